@@ -19,7 +19,7 @@ from fogactors.messages import PRIORITIES
 from fogactors.tasks.capacity import Budget, Capacity
 from fogactors.tasks.executor.actor import MIN_SLEEP_S
 from fogactors.tasks.executor.outcomes import Recorded, Returned
-from fogactors.tasks.executor.sources import Source, Subscribe, Subscription, Unsubscribe
+from fogactors.tasks.executor.sources import QueueConsumer, Source, Subscribe, Unsubscribe
 from fogactors.tasks.executor.state import Entry, WorkerState
 from fogactors.tasks.placement import Placement, place
 from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tiers
@@ -49,7 +49,7 @@ class Consumer:
     """The broker's record of a subscription."""
 
     worker: Worker
-    subscription: Subscription[Entry]
+    subscription: QueueConsumer[Entry]
     credit: int
     is_cancelled: bool = False
 
@@ -121,22 +121,22 @@ class Worker:
         self._slot = None if is_sized else capacity.need(_TIERS.lightest)
         self._state = WorkerState(Budget(capacity.size), sources)
         self._state.round_trip_s = simulation.round_trip_s
-        self._consumers: dict[Subscription[Entry], Consumer] = {}
+        self._consumers: dict[QueueConsumer[Entry], Consumer] = {}
         self._timer_at = math.inf
 
     def connect(self) -> None:
         self._state.connected(self._simulation.now)
         self._step()
 
-    def on_subscribed(self, subscription: Subscription[Entry]) -> None:
+    def on_subscribed(self, subscription: QueueConsumer[Entry]) -> None:
         self._state.subscribed(subscription, self._simulation.now)
         self._step()
 
-    def on_unsubscribed(self, subscription: Subscription[Entry]) -> None:
+    def on_unsubscribed(self, subscription: QueueConsumer[Entry]) -> None:
         self._state.unsubscribed(subscription)
         self._step()
 
-    def on_delivery(self, subscription: Subscription[Entry], index: int) -> None:
+    def on_delivery(self, subscription: QueueConsumer[Entry], index: int) -> None:
         job = self._simulation.workload.jobs[index]
         task = Entry(index, subscription, self._slot or Amount(job.cpu, job.memory_mb))
         self._state.delivered(task, self._simulation.now)

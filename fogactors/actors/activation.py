@@ -16,9 +16,9 @@ from fogactors.actors.handoff import Offer
 from fogactors.actors.turn import (
     MAX_MESSAGE_BYTES,
     MAX_STATE_BYTES,
-    Problem,
-    Record,
-    Timer,
+    ActorProblem,
+    ActorRecord,
+    ActorTimer,
     Turn,
     check_size,
     reply_id,
@@ -47,7 +47,7 @@ from fogactors.store.actors import (
     DELETE,
     MAX_CRASHES,
     MAYBE_LOST,
-    Claim,
+    ActorClaim,
     is_outbox,
     record_bytes,
     timer_name,
@@ -74,7 +74,7 @@ STATE_SLACK_BYTES: Final = 256
 """When states have reached their share of the store's memory, a record may still grow to a multiple of this size."""
 
 _decode_message: Final = json.Decoder(ActorMessage).decode
-_decode_record: Final = json.Decoder(Record).decode
+_decode_record: Final = json.Decoder(ActorRecord).decode
 _NULL: Final = b"null"
 
 
@@ -115,17 +115,17 @@ class Activation:
         has_started: Whether there was time to start a turn before the claim had to be released.
     """
 
-    def __init__(self, host: Host, kind: ActorType, address: str, claim: Claim) -> None:
+    def __init__(self, host: Host, kind: ActorType, address: str, claim: ActorClaim) -> None:
         self._host, self._kind, self._claim, self.address = host, kind, claim, address
         self.is_outbox = is_outbox(address)
         self.is_alone, self.has_started = claim.crashes >= ALONE_CRASHES, False
         self._problem = _read_problem(claim.problem)
         self._unknown_s = self._problem.unknown_s if self._problem else 0.0
         """The time in seconds that the actor has waited for a compatible worker."""
-        self._expired: Problem | None = None
+        self._expired: ActorProblem | None = None
         """The problem recorded when an earlier message timed out waiting for a compatible worker."""
         self._stored = b"" if self.is_outbox else claim.record
-        self._record = Record(kind.version, Raw(kind.initial))
+        self._record = ActorRecord(kind.version, Raw(kind.initial))
         self._actor: Durable | None = None
         """An instance that has the record's state, if one is available."""
         self._is_loaded = False
@@ -283,7 +283,7 @@ class Activation:
     def _commit(self, body: bytes, message: ActorMessage, turn: Turn, state: Raw, value: Raw) -> None:
         """Add a successful turn to the next commit, or raise an exception if it exceeds a limit."""
         timers = {} if turn.forgets else self._timers_after(message, turn)
-        record = Record(self._kind.version, state, timers)
+        record = ActorRecord(self._kind.version, state, timers)
         # Reading a new actor stores nothing. An assigned value is stored even if it is the default, which may change.
         is_default = not (self._stored or timers or turn.has_assigned) and bytes(state) == self._kind.initial
         stored = b"" if turn.forgets or is_default else json.encode(record)
@@ -308,7 +308,7 @@ class Activation:
         if turn.forgets:
             self._is_loaded = False
 
-    def _timers_after(self, message: ActorMessage, turn: Turn, *, was_skipped: bool = False) -> dict[str, Timer]:
+    def _timers_after(self, message: ActorMessage, turn: Turn, *, was_skipped: bool = False) -> dict[str, ActorTimer]:
         """Return the actor's timers as they will be after a turn."""
         timers = self._record.timers
         if message.due_ms is None and not turn.timers:
@@ -325,7 +325,7 @@ class Activation:
                 timers[name] = change[0]
         return timers
 
-    def _save(self, message: ActorMessage, turn: Turn, record: Record, stored: bytes) -> None:
+    def _save(self, message: ActorMessage, turn: Turn, record: ActorRecord, stored: bytes) -> None:
         """Add a changed record to the next commit, and schedule or cancel its timers."""
         report, before = self._host.report_for(self.address), self._record.timers
         for name, timer in before.items():
@@ -382,7 +382,7 @@ class Activation:
         info = replace(info, traceback=retry_traceback(info, attempt))
         retried = TurnRetried(address=self.address, method=message.method, attempt=attempt, delay_s=delay_s, error=info)
         self._host.ctx.emit(retried)
-        raise self._pause(Problem(brief(info), attempt), 0.0 if self._host.config.skips_retry_delays else delay_s)
+        raise self._pause(ActorProblem(brief(info), attempt), 0.0 if self._host.config.skips_retry_delays else delay_s)
 
     async def _postpone(self, body: bytes, message: ActorMessage, error: Exception, cause: Reason) -> None:
         """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
@@ -392,7 +392,7 @@ class Activation:
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
         if (waited_s := self._unknown_s) < self._host.config.unknown_for_s or self._early_s:
             raise self._block(message, error, is_unknown=True)
-        self._expired = Problem(str(error), waited_s=waited_s, unknown_s=waited_s)
+        self._expired = ActorProblem(str(error), waited_s=waited_s, unknown_s=waited_s)
         return await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
 
     async def _fail(
@@ -448,18 +448,18 @@ class Activation:
 
     def _block(self, message: ActorMessage, error: Exception, *, is_unknown: bool = False) -> _Pause:
         """Return the pause for a problem that the message did not cause. The pause does not count as an attempt."""
-        before, info = self._problem or Problem(), error_info(error)
+        before, info = self._problem or ActorProblem(), error_info(error)
         # If a handoff interrupted a pause, wait only for the remainder. `waited_s` already includes the whole pause.
         delay_s = 0 if self._early_s else min(next_delay_s(before.waited_s), MAX_PAUSE_S)
         unknown_s = before.unknown_s + (delay_s if is_unknown else 0)
         self._host.report_blocked(self._kind, self.address, info)
-        problem = Problem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s, not self._is_loaded)
+        problem = ActorProblem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s, not self._is_loaded)
         if not isinstance(error, StoreFull):  # A full store affects every worker.
             offer = Offer(self.address, message.id, problem.waited_s)
             self._host.handoff.offer(offer, is_incompatible=is_unknown or problem.is_unreadable)
         return self._pause(problem, self._early_s or delay_s)
 
-    def _pause(self, problem: Problem, delay_s: float) -> _Pause:
+    def _pause(self, problem: ActorProblem, delay_s: float) -> _Pause:
         self._host.report_for(self.address).problem = json.encode(problem).decode()
         return _Pause(delay_s)
 
@@ -496,8 +496,8 @@ def _without_cancellation(error: BaseException) -> BaseException:
     return StrayCancellation().with_traceback(error.__traceback__)
 
 
-def _read_problem(stored: bytes) -> Problem | None:
+def _read_problem(stored: bytes) -> ActorProblem | None:
     try:
-        return json.decode(stored, type=Problem) if stored else None
+        return json.decode(stored, type=ActorProblem) if stored else None
     except BAD_VALUE:
-        return Problem()
+        return ActorProblem()

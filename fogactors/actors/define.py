@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Raw, Struct, StructMeta
 from msgspec.structs import fields
 
-from fogactors.actors.turn import Timer, Turn, current_turn, running
+from fogactors.actors.turn import ActorTimer, Turn, current_turn, running
 from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, read_signature, reason, to_json
 from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, RemoteError, TaskArgumentError, WireError
@@ -184,7 +184,7 @@ def _set_timer(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any], se
     if not isinstance(seconds, Real) or not least <= seconds <= MAX_DELAY_S:
         raise ConfigError(f"the timer for {method.name} must be {least} to {MAX_DELAY_S:.0f} seconds, not {seconds!r}")
     delay_ms = round(seconds * 1000)
-    turn.timers[method.name] = Timer(random_hex(4), method.encode(args, kwargs), repeats * delay_ms), delay_ms
+    turn.timers[method.name] = ActorTimer(random_hex(4), method.encode(args, kwargs), repeats * delay_ms), delay_ms
 
 
 def _check_key(what: str, key: object) -> None:

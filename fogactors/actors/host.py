@@ -43,11 +43,11 @@ from fogactors.store.actors import (
     GAP_S,
     OUTBOX,
     STEP_BYTES,
-    Claim,
+    ActorClaim,
+    HostStep,
     Replies,
-    Report,
-    Step,
     Stepped,
+    TurnReport,
     renew_lease,
     reply_channel,
     wake_channel,
@@ -121,7 +121,7 @@ class Host(Actor[Any]):
         """The number of running outboxes. They do not occupy slots, so a slow broker cannot delay turns."""
         self._slots = SLOTS
         self._suspect: Activation | None = None
-        self._reports: dict[str, Report] = {}
+        self._reports: dict[str, TurnReport] = {}
         self._report_bytes = 0
         self._step_started = asyncio.Event()
         self._replies = defaultdict[str, dict[str, float]](dict)
@@ -142,10 +142,10 @@ class Host(Actor[Any]):
             self._step_started.clear()
             await self._step_started.wait()
 
-    def report_for(self, address: str) -> Report:
+    def report_for(self, address: str) -> TurnReport:
         """Return an actor's part of the next commit. It is only valid until the caller awaits."""
         self._wake.set()
-        return self._reports.get(address) or self._reports.setdefault(address, Report(address))
+        return self._reports.get(address) or self._reports.setdefault(address, TurnReport(address))
 
     def reserve(self, size: int, depth: int) -> bool:
         """Reserve `size` bytes of the store's memory for a turn's messages. Return whether they were available.
@@ -238,7 +238,7 @@ class Host(Actor[Any]):
         replies = self._take_replies()
         may_claim = is_open and not (self._suspect and self._suspect.is_alone)
         slots = self._slots - len(self._running) + self._outboxes if may_claim else 0
-        step = Step(
+        step = HostStep(
             service=config.service,
             worker=self._id,
             token=self._token,
@@ -280,7 +280,7 @@ class Host(Actor[Any]):
             replies.append(Replies(reply_channel(sender), id_, ttl_ms(max(timeouts.values())), body))
         return replies
 
-    async def _until_stored(self, step: Step, replies: list[Replies]) -> Stepped:
+    async def _until_stored(self, step: HostStep, replies: list[Replies]) -> Stepped:
         store, service, has_failed = self.config.store, self.config.service, False
         while True:
             try:
@@ -302,7 +302,7 @@ class Host(Actor[Any]):
                     self.ctx.emit(ActorCommitsRecovered(service=service))
                 return stepped
 
-    def _emit(self, reports: list[Report], stepped: Stepped) -> None:
+    def _emit(self, reports: list[TurnReport], stepped: Stepped) -> None:
         turns = Counter[str]()
         for report in reports:
             service, name, key = report.address.split("/", 2)
@@ -314,7 +314,7 @@ class Host(Actor[Any]):
             text = f"messages did not arrive within {GAP_S} s, so later ones were delivered; was the queue purged?"
             self.ctx.emit(ActorMessagesMissing(service=self.config.service, error=text))
 
-    def _activate(self, claim: Claim) -> None:
+    def _activate(self, claim: ActorClaim) -> None:
         address = claim.address.decode()
         service, name, _ = address.split("/", 2)
         activation = Activation(self, self._types[f"{service}/{name}"], address, claim)

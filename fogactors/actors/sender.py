@@ -21,7 +21,7 @@ import anyio
 from msgspec import Raw, Struct, json
 
 from fogactors.actors.fallback import BATCH_TYPE, batch_item
-from fogactors.actors.turn import MAX_MESSAGE_BYTES, Problem, check_size, reply_id
+from fogactors.actors.turn import MAX_MESSAGE_BYTES, check_size, reply_id
 from fogactors.bus.base import Bus, Message
 from fogactors.calls import BAD_VALUE
 from fogactors.clock import loop_time, unix_time
@@ -188,7 +188,7 @@ class Sender:
         with anyio.move_on_after(self._timings.store_timeout_s):
             try:
                 if problem := await self._store.actors.problem(address):
-                    return f"the actor is waiting: {json.decode(problem, type=Problem).error}"
+                    return f"the actor is waiting: {json.decode(problem, type=ActorProblem).error}"
             except (StoreError, *BAD_VALUE) as error:
                 return str(error)
             cause = f"it was queued in the broker ({self._outage[0]}); " if self._after and self._outage else ""

@@ -31,7 +31,7 @@ OUTGOING: Final[dict[type[Outgoing], str]] = {
 }
 
 
-class Timer(Struct, array_like=True, omit_defaults=True, frozen=True):
+class ActorTimer(Struct, array_like=True, omit_defaults=True, frozen=True):
     """A timer in an actor's record. A due timer runs only if the record still has its `id`.
 
     Attributes:
@@ -44,15 +44,15 @@ class Timer(Struct, array_like=True, omit_defaults=True, frozen=True):
     was_skipped: bool = False
 
 
-class Record(Struct, array_like=True, omit_defaults=True):
+class ActorRecord(Struct, array_like=True, omit_defaults=True):
     """The stored form of an actor. `timers` maps method names to their timers."""
 
     version: int
     state: Raw
-    timers: dict[str, Timer] = {}
+    timers: dict[str, ActorTimer] = {}
 
 
-class Problem(Struct, omit_defaults=True):
+class ActorProblem(Struct, omit_defaults=True):
     """The reason why an actor's first message has not been handled yet.
 
     Attributes:
@@ -84,7 +84,7 @@ class Turn(Struct):
 
     address: str
     depth: int = 0
-    timers: dict[str, tuple[Timer, int] | None] = {}
+    timers: dict[str, tuple[ActorTimer, int] | None] = {}
     tells: list[tuple[str, str]] = []
     size: int = 0
     forgets: bool = False

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from fogactors.actors.turn import Problem
+from fogactors.actors.turn import ActorProblem
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
 from fogactors.errors import ActorError, ConfigError
 from fogactors.observe.terminal import PlainTable, create_console
@@ -98,7 +98,7 @@ def _print_summary(found: actors.ActorSummary) -> None:
         print_line(f"{address}: {_describe(problem)}")
 
 
-def _describe(problem: Problem) -> str:
+def _describe(problem: ActorProblem) -> str:
     state = f"blocked for about {span(problem.waited_s)}" if problem.waited_s else f"attempt {problem.attempts} failed"
     return f"{state}{' (skip requested)' if problem.skip else ''}: {problem.error}"
 

@@ -14,7 +14,7 @@ from fogactors.clock import loop_time
 from fogactors.core import Backoff
 from fogactors.core.scopes import background
 from fogactors.edge.backlog import Backlog
-from fogactors.edge.sender import Sender
+from fogactors.edge.sender import UplinkSender
 from fogactors.entropy import new_rng
 from fogactors.errors import FogError
 
@@ -85,7 +85,7 @@ class _QueueState:
 class Forwarder:
     """The loop that forwards the backlog for the duration of one connection to the center."""
 
-    def __init__(self, backlog: Backlog, sender: Sender) -> None:
+    def __init__(self, backlog: Backlog, sender: UplinkSender) -> None:
         self._backlog = backlog
         self._sender = sender
         self._window = Window()

@@ -22,7 +22,7 @@ from fogactors.store.embedded.uplink import (
     AskWorkers,
     IsForwarded,
     PrepareQueue,
-    Publish,
+    PublishUpstream,
     RelayCalls,
     Reply,
     Request,
@@ -89,7 +89,7 @@ class Relay:
             case RunCommand():
                 async with self._store_slots:
                     return await self._run_command(request)
-            case Publish():
+            case PublishUpstream():
                 return await center.publish(request.exchange, request.key, request.message, mandatory=request.mandatory)
             case PrepareQueue():
                 return await center.prepare(request.queue)

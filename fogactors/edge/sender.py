@@ -64,7 +64,7 @@ class Outbound:
 
 
 @dataclass(frozen=True, slots=True)
-class Sender:
+class UplinkSender:
     """A sender of batches to the center. Call `prepare` and then `send` for each batch; both are safe to repeat."""
 
     backlog: Backlog

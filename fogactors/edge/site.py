@@ -29,7 +29,7 @@ from fogactors.edge.backlog import Backlog
 from fogactors.edge.center import Center
 from fogactors.edge.forwarder import Forwarder
 from fogactors.edge.relay import Relay
-from fogactors.edge.sender import Sender
+from fogactors.edge.sender import UplinkSender
 from fogactors.entropy import new_rng, random_hex
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, FogError, StoreError, Unroutable
 from fogactors.journal import Journal
@@ -85,7 +85,7 @@ class Site:
         self.program = program
         self.backlog = backlog
         self.center = Center(clients)
-        self.sender = Sender(backlog, program.clients, self.center, program.system.events)
+        self.sender = UplinkSender(backlog, program.clients, self.center, program.system.events)
         self.forwarder: Forwarder | None = None
         self._worker_errors: dict[str, BusError] = {}
         self._store_monitor = monitor_of(clients.settings.store.url)

@@ -8,7 +8,7 @@ import anyio
 from msgspec import Struct, json
 from msgspec.structs import replace
 
-from fogactors.actors.turn import Problem, Record
+from fogactors.actors.turn import ActorProblem, ActorRecord
 from fogactors.calls import BAD_VALUE
 from fogactors.clock import loop_time
 from fogactors.errors import ActorError, ConfigError
@@ -39,12 +39,12 @@ class ActorSummary(Struct, frozen=True, kw_only=True):
     """
 
     types: dict[str, ActorCounts]
-    problems: dict[str, Problem] = {}
+    problems: dict[str, ActorProblem] = {}
     stalled: tuple[str, ...] = ()
     overdue: tuple[str, ...] = ()
 
 
-class Call(Struct, frozen=True, kw_only=True):
+class ActorCall(Struct, frozen=True, kw_only=True):
     """A message or a timer. If a message cannot be decoded, `method` is empty and `args` is the whole message.
 
     Attributes:
@@ -71,10 +71,10 @@ class ActorReport(Struct, frozen=True, kw_only=True):
     address: str
     version: int | None
     state: str
-    timers: list[Call]
+    timers: list[ActorCall]
     mailbox: int
-    messages: list[Call]
-    problem: Problem | None
+    messages: list[ActorCall]
+    problem: ActorProblem | None
     crashes: int
 
 
@@ -100,11 +100,11 @@ async def report(store: Store, address: str, limit: int) -> ActorReport | None:
     stored = await store.actor_inspection.read(_checked(address), limit)
     if not (stored.record or stored.length):
         return None
-    record, timers = _decode(stored.record, Record), list[Call]()
+    record, timers = _decode(stored.record, ActorRecord), list[ActorCall]()
     for method, timer in record.timers.items() if record else ():
         due_ms = await store.actor_inspection.due_ms(timer_name(address, method, timer.id))
         due = None if due_ms is None else due_ms / 1000 + (store.clock.offset or 0.0)
-        timers.append(Call(method=method, args=_text(bytes(timer.args)), due=due, period_s=timer.period_ms / 1000))
+        timers.append(ActorCall(method=method, args=_text(bytes(timer.args)), due=due, period_s=timer.period_ms / 1000))
     return ActorReport(
         address=address,
         version=record.version if record else None,
@@ -117,7 +117,7 @@ async def report(store: Store, address: str, limit: int) -> ActorReport | None:
     )
 
 
-async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> Call:
+async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> ActorCall:
     """Ask the workers to dead-letter the first message of a blocked or retrying actor, and return that message.
 
     Raises:
@@ -163,10 +163,10 @@ def _text(body: bytes) -> str:
     return body.decode(errors="replace")
 
 
-def _problem(body: bytes) -> Problem:
-    return _decode(body, Problem) or Problem("the stored problem cannot be decoded")
+def _problem(body: bytes) -> ActorProblem:
+    return _decode(body, ActorProblem) or ActorProblem("the stored problem cannot be decoded")
 
 
-def _call(body: bytes) -> Call:
+def _call(body: bytes) -> ActorCall:
     message = _decode(body, ActorMessage)
-    return Call(method=message.method if message else "", args=_text(bytes(message.args) if message else body))
+    return ActorCall(method=message.method if message else "", args=_text(bytes(message.args) if message else body))

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class HostProcess:
     """A worker process in which services connect automatically on first use. See `hosting`."""
 
     settings: Settings
@@ -45,9 +45,9 @@ class Host:
     """See `EventBus.handled`. A worker that loses the broker during startup replaces its event bus."""
 
 
-current_host: Final[RunVar[Host | None]] = RunVar("fogactors host of services", None)
-remote_hosts: Final[list[Host]] = []
-"""The active `Host` objects that use an external broker rather than an in-memory one.
+current_host: Final[RunVar[HostProcess | None]] = RunVar("fogactors host of services", None)
+remote_hosts: Final[list[HostProcess]] = []
+"""The active `HostProcess` objects that use an external broker rather than an in-memory one.
 
 Calls from other threads, including the `blocking` API, are forwarded to the host's event loop, so that they share its
 connections. A forked process opens separate connections with the host's settings.
@@ -65,7 +65,7 @@ async def hosting(settings: Settings, services: Sequence[object], config: Path |
         config: The configuration file, if it is not the default one.
     """
     async with AsyncExitStack() as stack:
-        current_host.set(host := Host(settings, services, config, stack))
+        current_host.set(host := HostProcess(settings, services, config, stack))
         if not settings.bus.is_embedded:
             remote_hosts.append(host)
             stack.callback(remote_hosts.remove, host)

@@ -78,9 +78,9 @@ OUTBOX: Final = "$outbox."
 They are mailboxes like any other, so they commit with the turn. This is the transactional outbox pattern.
 """
 DELETE: Final = "-"
-"""The value of `Report.record` or `Report.problem` that deletes the stored value."""
+"""The value of `TurnReport.record` or `TurnReport.problem` that deletes the stored value."""
 MAYBE_LOST: Final = "?"
-"""The value of `Claim.record` if the actor has no record, but may have lost it. See `fogactors.store.damage`."""
+"""The value of `ActorClaim.record` if the actor has no record, but may have lost it. See `fogactors.store.damage`."""
 BLOCKED: Final = '"waited_s":'
 """A substring that occurs in an encoded `Problem` only if the actor is blocked, rather than waiting for a retry."""
 NOT_KEPT: Final = "-"
@@ -99,7 +99,7 @@ STEP: Final = LuaScript("actors/step")
 
 
 def wake_channel(service: str) -> str:
-    """Return the channel that notifies a service's workers of ready actors and of offers (see `Step.offers`)."""
+    """Return the channel that notifies a service's workers of ready actors and of offers (see `HostStep.offers`)."""
     return f"{PREFIX}wake:{service}"
 
 
@@ -152,7 +152,7 @@ class Posted(NamedTuple):
     full: frozenset[str]
 
 
-class Report(Struct, omit_defaults=True):
+class TurnReport(Struct, omit_defaults=True):
     """The combined effects of one actor's finished turns.
 
     Attributes:
@@ -180,7 +180,7 @@ class Report(Struct, omit_defaults=True):
     pause_ms: int = 0
 
 
-class Step(Struct):
+class HostStep(Struct):
     """A worker's request to commit turns, renew its lease and claim actors.
 
     Attributes:
@@ -199,7 +199,7 @@ class Step(Struct):
     worker: str
     token: int
     number: int
-    reports: list[Report]
+    reports: list[TurnReport]
     types: list[str]
     slots: int
     takes_suspect: bool
@@ -218,7 +218,7 @@ class Replies(NamedTuple):
     body: str
 
 
-class Claim(NamedTuple):
+class ActorClaim(NamedTuple):
     """An actor that a worker now holds.
 
     Attributes:
@@ -240,14 +240,14 @@ class Stepped(NamedTuple):
     Attributes:
         wait_ms: The time until a timer or another wakeup is due.
         gaps: The number of senders whose batches were appended although an earlier batch never arrived.
-        checked: The number of addresses in `Step.wanted` that were checked. The others did not fit in the step.
+        checked: The number of addresses in `HostStep.wanted` that were checked. The others did not fit in the step.
         spare: The unused memory for live data in bytes. It is negative if the `overdraft` is in use.
         accepts_state, fires_timers: Whether the memory budget allows states to grow, and timers to add messages.
         is_full: Whether the store has reached its memory limit.
     """
 
     token: int
-    claims: list[Claim]
+    claims: list[ActorClaim]
     wait_ms: int
     gaps: int
     checked: int
@@ -272,7 +272,7 @@ class ActorStore(Operations):
             self.transport, "send queued messages to actors", service=service, batch=json.encode(batch)
         )
 
-    async def step(self, step: Step, replies: Iterable[Replies] = (), *, publishes: bool = False) -> Stepped:
+    async def step(self, step: HostStep, replies: Iterable[Replies] = (), *, publishes: bool = False) -> Stepped:
         """Run a step. Raises `LeaseLost`, and commits nothing, if the worker's actors have been taken from it.
 
         The commit includes `replies`. If `publishes` is true, the script also notifies their senders.
@@ -287,7 +287,7 @@ class ActorStore(Operations):
         if reply is None:
             raise LeaseLost("the lease on this worker's actors has expired; their uncommitted turns will run again")
         token, claims, wait_ms, gaps, checked, spare, overdraft, flags = reply
-        claims = list(starmap(Claim, claims))
+        claims = list(starmap(ActorClaim, claims))
         return Stepped(token, claims, wait_ms, gaps, checked, spare, overdraft, *map(bool, flags))
 
     async def replies(self, sender: str, received: Sequence[str] = ()) -> list[bytes]:

@@ -87,7 +87,7 @@ class ScheduleRun(Struct, frozen=True, kw_only=True):
     pending_state: TaskState | None = None
 
 
-class Mismatch(Struct, frozen=True):
+class ScheduleMismatch(Struct, frozen=True):
     """The reason that a worker cannot run a schedule's task, and the time at which a worker last confirmed it."""
 
     reason: str
@@ -143,7 +143,7 @@ class Schedule(Struct, kw_only=True, omit_defaults=True):
     missed: int = 0
     skipped: int = 0
     error: str = ""
-    mismatch: Mismatch | None = None
+    mismatch: ScheduleMismatch | None = None
 
     @property
     def is_failing(self) -> bool:

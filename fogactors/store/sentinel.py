@@ -48,7 +48,7 @@ _POLL_S: Final = 0.005
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class PrimaryReport:
     """The primary as reported by one Sentinel.
 
     Attributes:
@@ -187,18 +187,18 @@ class Discovery:
             self._raise_if_failed()
         return self._primary
 
-    def _select_primary(self, reports: list[Report]) -> str:
+    def _select_primary(self, reports: list[PrimaryReport]) -> str:
         if reports:
             self._primary = max(reports, key=lambda report: (report.epoch, not report.is_down)).primary
             self._has_seen_replica |= any(report.replicas for report in reports)
         return self._primary
 
-    def _reports(self) -> list[Report]:
-        return [reply for sentinel in self._sentinels if isinstance(reply := sentinel.reply, Report)]
+    def _reports(self) -> list[PrimaryReport]:
+        return [reply for sentinel in self._sentinels if isinstance(reply := sentinel.reply, PrimaryReport)]
 
     def _awaits_majority(self) -> bool:
         finished = [sentinel.reply for sentinel in self._sentinels if not sentinel.is_busy]
-        replied = sum(isinstance(reply, Report) for reply in finished)
+        replied = sum(isinstance(reply, PrimaryReport) for reply in finished)
         return replied < self._majority and len(finished) < len(self._sentinels)
 
     def _raise_if_failed(self) -> None:
@@ -221,7 +221,7 @@ class _Sentinel:
 
     def __init__(self, url: RedisUrl, address: str, timings: Timings) -> None:
         self.address = address
-        self.reply: Report | StoreError | None = None
+        self.reply: PrimaryReport | StoreError | None = None
         self.is_busy = False
         self._asked_at = -math.inf
         self._name = url.primary_name
@@ -280,7 +280,7 @@ class _Sentinel:
             state, primary = _mapping(fields), join_address(host, port)
             flags = state["flags"].split(",") if _address(state) == primary else []
             valid_ms = int(state["down-after-milliseconds"]) - int(state["last-ok-ping-reply"])
-            self.reply = Report(
+            self.reply = PrimaryReport(
                 primary=primary,
                 epoch=int(state["config-epoch"]),
                 is_down="s_down" in flags,

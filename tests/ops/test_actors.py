@@ -10,14 +10,14 @@ import pytest_asyncio
 import redis
 from msgspec.structs import replace
 
-from fogactors.actors.turn import Problem
+from fogactors.actors.turn import ActorProblem
 from fogactors.cli import actor as commands
 from fogactors.errors import ActorError, ConfigError
 from fogactors.messages import ActorCounts
 from fogactors.ops import actors
 from fogactors.ops.queues import QueueState, merged
 from fogactors.store import Keyspace, local_store
-from fogactors.store.actors import Batch, Report, Step
+from fogactors.store.actors import Batch, HostStep, TurnReport
 from fogactors.store.connect import create_store
 from fogactors.wire.access import User, redis_rules
 from tests.ops import test_doctor, test_problems
@@ -73,13 +73,13 @@ def run(stores, capsys, monkeypatch):
 
 
 async def claim(store, token=0, reports=(), slots=1):
-    return await store.actors.step(Step("s", "w", token, token + 1, list(reports), ["s/Cart"], slots, False))
+    return await store.actors.step(HostStep("s", "w", token, token + 1, list(reports), ["s/Cart"], slots, False))
 
 
 async def pause(store, problem=BLOCKED, record=RECORD, message=MESSAGE):
     await store.actors.post(Batch("sender", 1, 0, [(A, message, "")]))
     timers = [(f"{A}\ntick\nt", 60_000, 0)]
-    report = Report(A, record=record, timers=timers, problem=problem, is_released=True, pause_ms=60_000)
+    report = TurnReport(A, record=record, timers=timers, problem=problem, is_released=True, pause_ms=60_000)
     await claim(store, (await claim(store)).token, [report])
 
 
@@ -143,7 +143,7 @@ async def test_skip_leaves_claimed_and_healthy_actors_unchanged(stores):
     await worker.actors.post(Batch("sender", 1, 0, [(A, MESSAGE, "")]))
     with raises(ActorError, "neither blocked"):
         await actors.skip(operator, A)
-    await claim(worker, (await claim(worker)).token, [Report(A, problem=BLOCKED)])
+    await claim(worker, (await claim(worker)).token, [TurnReport(A, problem=BLOCKED)])
     with raises(ActorError, "running"):
         await actors.skip(operator, A, timeout_s=0.1)
     assert not (await actors.report(operator, A, 1)).problem.skip
@@ -171,14 +171,16 @@ async def test_overdue_work_is_stalled_only_without_busy_worker(stores, key, mem
 
     assert await problems(-60) == []
     await problems(60)
-    await claim(worker, token, [Report(A, done=1, is_released=True)])
+    await claim(worker, token, [TurnReport(A, done=1, is_released=True)])
     assert await problems(-1) == []
     assert await problems(-60) == [Mentions("actors_stalled", "overdue", "fogactors worker MODULE:s")]
 
 
 def test_status_reports_stalled_and_blocked_actors():
     types = {"s/Cart": ActorCounts(blocked=2), "s/Idle": ActorCounts(ready=3), "s/Flaky": ActorCounts(retrying=1)}
-    summary = actors.ActorSummary(types=types, problems={A: Problem("no decoder", waited_s=1)}, stalled=("s/Idle",))
+    summary = actors.ActorSummary(
+        types=types, problems={A: ActorProblem("no decoder", waited_s=1)}, stalled=("s/Idle",)
+    )
     assert test_problems.told(actors=summary) == [
         Mentions("actors_stalled", "3 actors", "fogactors worker MODULE:s"),
         Mentions("actors_blocked", "2 actors", "no decoder", f"fogactors actor show {A}"),

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from fogactors.errors import LeaseLost
 from fogactors.store import actors
-from fogactors.store.actors import Batch, Report, Step
+from fogactors.store.actors import Batch, HostStep, TurnReport
 
 pytestmark = pytest.mark.asyncio
 
@@ -17,8 +17,8 @@ def batch(number: int, *, after: int = 0, address: str = A) -> Batch:
     return Batch("sender", number, after, [(address, str(number), "")])
 
 
-def step(worker: str, token: int, number: int, *reports: Report, slots: int = 10, **fields) -> Step:
-    return Step("s", worker, token, number, list(reports), ["s/T"], slots, True, **fields)
+def step(worker: str, token: int, number: int, *reports: TurnReport, slots: int = 10, **fields) -> HostStep:
+    return HostStep("s", worker, token, number, list(reports), ["s/T"], slots, True, **fields)
 
 
 async def mailbox(store, address: str = A) -> list[int]:
@@ -64,7 +64,7 @@ async def test_missing_batch_is_skipped_but_still_accepted_once(store):
 async def test_repeated_step_returns_its_claims_and_commits_once(store):
     await store.actors.post(batch(1))
     await store.actors.step(step("w", 0, 1))
-    commit = step("w", 1, 2, Report(A, done=1, tells=[(B, "7")], is_released=True))
+    commit = step("w", 1, 2, TurnReport(A, done=1, tells=[(B, "7")], is_released=True))
     first, second = await store.actors.step(commit), await store.actors.step(commit)
     assert first.claims == second.claims == [(B.encode(), b"", b"", 0, [b"7"], 0)]
     assert await mailbox(store, B) == [7]
@@ -75,14 +75,14 @@ async def test_evicted_worker_cannot_commit(store):
     await store.actors.step(step("w", 0, 1))
     await crash(store, "w")
     with pytest.raises(LeaseLost):
-        await store.actors.step(step("w", 1, 2, Report(A, done=1, is_released=True)))
+        await store.actors.step(step("w", 1, 2, TurnReport(A, done=1, is_released=True)))
     assert await mailbox(store) == [1]
 
 
 async def test_message_to_itself_makes_an_actor_ready_once(store):
     await store.actors.post(batch(1))
     await store.actors.step(step("w", 0, 1))
-    stepped = await store.actors.step(step("w", 1, 2, Report(A, done=1, tells=[(A, "2")], is_released=True)))
+    stepped = await store.actors.step(step("w", 1, 2, TurnReport(A, done=1, tells=[(A, "2")], is_released=True)))
     assert [claim.bodies for claim in stepped.claims] == [[b"2"]]
 
 
@@ -129,7 +129,7 @@ async def test_one_step_makes_thousands_of_actors_ready_in_order(store):
     await store.actors.post(batch(1))
     await store.actors.step(step("w", 0, 1))
     tells = [(f"s/T/{number}", "1") for number in range(9000)]
-    await store.actors.step(step("w", 1, 2, Report(A, done=1, tells=tells, is_released=True), slots=0))
+    await store.actors.step(step("w", 1, 2, TurnReport(A, done=1, tells=tells, is_released=True), slots=0))
     ready = await store.transport.command("read", "LRANGE", f"{actors.PREFIX}ready:s/T", 0, -1)
     assert ready == [address.encode() for address, _ in tells]
 
@@ -146,7 +146,7 @@ async def test_only_small_replies_are_kept_when_keys_reach_their_share(store):
     await store.transport.command("fill", "HINCRBY", "fog:budget:usage", "idempotency_keys", round(1.2 * share))
     assert await store.actors.post(Batch("sender", 2, 0, [(A, "3", "new")])) == ("keys_full", {"new"})
     replies = [("small", "x"), ("large", "x" * 1000)]
-    await store.actors.step(step("w", 1, 2, Report(A, done=2, replies=replies, is_released=True)))
+    await store.actors.step(step("w", 1, 2, TurnReport(A, done=2, replies=replies, is_released=True)))
     assert await store.actors.kept_replies(["small", "large"]) == {"small": b"x", "large": actors.NOT_KEPT.encode()}
 
 
@@ -155,7 +155,9 @@ async def pause(store, problem: str, record: str = "") -> None:
     for number, address in enumerate((A, B), 1):
         await store.actors.post(batch(number, address=address))
     await store.actors.step(step("old", 0, 1))
-    reports = (Report(each, record=record, problem=problem, is_released=True, pause_ms=3_600_000) for each in (A, B))
+    reports = (
+        TurnReport(each, record=record, problem=problem, is_released=True, pause_ms=3_600_000) for each in (A, B)
+    )
     await store.actors.step(step("old", 1, 2, *reports))
 
 

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.store.actors import MAYBE_LOST, Batch, Report, Step
+from fogactors.store.actors import MAYBE_LOST, Batch, HostStep, TurnReport
 from fogactors.store.damage import Damage, DamageReport
 from fogactors.store.limits import Permit
 from tests.store.test_contract import result
@@ -25,7 +25,7 @@ async def tell(store, *addresses):
 
 async def claim(store, worker="w"):
     """Return the record of each actor that a new worker claims."""
-    stepped = await store.actors.step(Step("s", worker, 0, 1, [], ["s/A", "s/B"], 10, True))
+    stepped = await store.actors.step(HostStep("s", worker, 0, 1, [], ["s/A", "s/B"], 10, True))
     return [(each.address.decode(), each.record.decode()) for each in stepped.claims]
 
 
@@ -76,7 +76,7 @@ async def test_duplicate_ready_entry_does_not_give_an_actor_two_owners(store):
     assert await claim(store, "v") == [("s/A/a", "")]
     await send(store, "RPUSH", "fog:actor:ready:s/A", "s/A/a")
     assert await claim(store, "w") == []
-    await store.actors.step(Step("s", "v", 1, 2, [Report("s/A/a", is_released=True)], [], 0, False))
+    await store.actors.step(HostStep("s", "v", 1, 2, [TurnReport("s/A/a", is_released=True)], [], 0, False))
     assert await claim(store, "w") == [("s/A/a", "")]
 
 
@@ -86,7 +86,7 @@ async def test_batches_in_a_huge_gap_are_delivered_once(store):
 
     await post(2**50, 2**50 - 1)
     await send(store, "ZADD", "fog:actor:wakeups:s", 0, "sender x")
-    assert (await store.actors.step(Step("s", "w", 0, 1, [], [], 0, False))).gaps == 1
+    assert (await store.actors.step(HostStep("s", "w", 0, 1, [], [], 0, False))).gaps == 1
     for number in (5, 5, 4, 2**40, 4):
         await post(number, number - 1)
     assert await send(store, "LRANGE", "fog:actor:box:s/A/a", 0, -1) == [b"%d" % n for n in (2**50, 5, 4, 2**40)]
@@ -97,7 +97,7 @@ async def test_long_run_of_early_batches_is_appended_over_several_steps(store):
         await store.actors.post_queued("s", Batch("x", number, number - 1, [("s/A/a", str(number), "")]))
     assert await send(store, "LLEN", "fog:actor:box:s/A/a") < 250
     for _ in range(2):
-        assert (await store.actors.step(Step("s", "w", 0, 1, [], [], 0, False))).gaps == 0
+        assert (await store.actors.step(HostStep("s", "w", 0, 1, [], [], 0, False))).gaps == 0
     assert await send(store, "LRANGE", "fog:actor:box:s/A/a", 0, -1) == [b"%d" % n for n in range(1, 251)]
 
 

@@ -5,7 +5,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.messages import TaskMessage
-from fogactors.store.flows import FlowNode, ReadyStep, Turn
+from fogactors.store.flows import FlowNode, ReadyStep, WindowTurn
 from fogactors.wire.codec import encode
 from tests.store.test_contract_flows import AT, HEAD, ID, TASK, result
 
@@ -24,13 +24,13 @@ async def add(store, flow_id: str, steps: str) -> None:
     await store.flows.add(replace(HEAD, id=flow_id), nodes, 60)
 
 
-async def take(store, flow_id: str, turn: Turn | None = None, lease_s: float = 60) -> list[ReadyStep]:
+async def take(store, flow_id: str, turn: WindowTurn | None = None, lease_s: float = 60) -> list[ReadyStep]:
     steps = (await store.flows.take(flow_id, WINDOW, lease_s, turn)).steps
     await store.flows.confirm(flow_id, numbers(steps))
     return list(steps)
 
 
-async def release(store, step: ReadyStep, lease_s: float = 60) -> list[Turn]:
+async def release(store, step: ReadyStep, lease_s: float = 60) -> list[WindowTurn]:
     return await store.flows.release("q", step.sequence, WINDOW, lease_s, 8)
 
 
@@ -72,10 +72,10 @@ async def test_flow_cannot_overtake_waiting_flows(store):
     await add(store, "c-1.flow", "a a")
     first, second, _ = await take(store, OTHER)
     assert await take(store, ID) == await take(store, "c-1.flow") == []
-    assert await release(store, first) == [Turn(OTHER, "q", 1)]
+    assert await release(store, first) == [WindowTurn(OTHER, "q", 1)]
     assert await take(store, OTHER) == []
-    assert await release(store, second) == [Turn(ID, "q", 1), Turn("c-1.flow", "q", 1)]
-    assert numbers(await take(store, ID, Turn(ID, "q", 1))) == [1]
+    assert await release(store, second) == [WindowTurn(ID, "q", 1), WindowTurn("c-1.flow", "q", 1)]
+    assert numbers(await take(store, ID, WindowTurn(ID, "q", 1))) == [1]
 
 
 async def test_finished_flow_leaves_the_waiting_list(store):

@@ -23,12 +23,12 @@ from fogactors.errors import LeaseLost, StoreUnavailable, TaskResultError
 from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskMessage, TaskResult
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, DeadLetterEntry, Lease, Store
 from fogactors.store.actor_export import copy_actor
-from fogactors.store.actors import Batch, Replies, Report, Step, reply_channel
+from fogactors.store.actors import Batch, HostStep, Replies, TurnReport, reply_channel
 from fogactors.store.budget import Backpressure
 from fogactors.store.damage import DamageReport
 from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
-from fogactors.store.flows import END, FlowHead, FlowNode, ResumedStep, Turn
+from fogactors.store.flows import END, FlowHead, FlowNode, ResumedStep, WindowTurn
 from fogactors.store.limits import Permit
 from fogactors.store.loss import marked_flow_id
 from fogactors.store.scripts import LuaScript
@@ -138,7 +138,7 @@ address = one("s/A/a", "s/A/é b", "s/B/a")
 item = st.tuples(address, one("{}", '"é"'), one("", "once"))
 batch = st.builds(Batch, name, one(1, 2, 3), one(0, 0, 1, 2), st.lists(item, min_size=1, max_size=2))
 report = st.builds(
-    Report,
+    TurnReport,
     address,
     done=small,
     record=one("", "[1,{}]", "-"),
@@ -151,7 +151,7 @@ report = st.builds(
     pause_ms=one(0, 1000),
 )
 actor_step = st.builds(
-    Step,
+    HostStep,
     one("s"),
     one("v", "w"),
     one(0, 0, 1, 2),
@@ -196,7 +196,7 @@ FEATURES = [
         [
             call("flows.add", head, one(nodes, nodes[:1], nodes[1:]), seconds),
             call("flows.take", flow, count, seconds),
-            call("flows.take", flow, count, seconds, one(Turn(FLOW, "q", 1))),
+            call("flows.take", flow, count, seconds, one(WindowTurn(FLOW, "q", 1))),
             call("flows.release", one("q"), sequence, count, seconds, count),
             call("flows.defer", flow, one(1, 2), copy, seconds, small),
             call("flows.confirm", flow, one([1], [2, 3], [])),

@@ -12,7 +12,7 @@ import redis
 from fogactors.errors import FogError
 from fogactors.messages import TaskResult
 from fogactors.store import Claim, Keyspace, Store, local_store
-from fogactors.store.actors import Batch, Report, Step, wake_channel
+from fogactors.store.actors import Batch, HostStep, TurnReport, wake_channel
 from fogactors.store.connect import create_store
 from fogactors.store.export import copy_plan
 from fogactors.wire.access import User, redis_rules
@@ -92,9 +92,9 @@ async def with_actors() -> Keyspace:
     actors = local_store(source).actors
     await actors.post(Batch("x", 1, 0, [(CART, "1", "once"), (CART, "2", ""), (OUTBOX, "3", "")]))
     await actors.post_queued("s", Batch("x", 3, 2, [(CART, "5", "")]))
-    await actors.step(Step("s", "w", 0, 1, [], ["s/Cart"], 1, False))
-    report = Report(CART, record="[1,{}]", growth=67, timers=[(f"{CART}\ntick\nt", 60_000, 0)])
-    await actors.step(Step("s", "w", 1, 2, [report], [], 0, False))  # The worker still holds the actor.
+    await actors.step(HostStep("s", "w", 0, 1, [], ["s/Cart"], 1, False))
+    report = TurnReport(CART, record="[1,{}]", growth=67, timers=[(f"{CART}\ntick\nt", 60_000, 0)])
+    await actors.step(HostStep("s", "w", 1, 2, [report], [], 0, False))  # The worker still holds the actor.
     return source
 
 

@@ -20,7 +20,7 @@ from fogactors.errors import FogError
 from fogactors.messages import TaskResult
 from fogactors.store import DeadLetterEntry, Keyspace, Store, local_store
 from fogactors.store.actor_export import copy_actor
-from fogactors.store.actors import Batch, Report, Step
+from fogactors.store.actors import Batch, HostStep, TurnReport
 from fogactors.store.budget import Backpressure
 from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.limits import Permit
@@ -142,12 +142,12 @@ async def check_other_work(store: Store) -> None:
     assert await store.dlq.get("new-6") == entry
 
     assert (await store.actors.post(Batch("new", 1, 0, [("s/A/new", "{}", "")]))).status == "stored"
-    stepped = await store.actors.step(Step("s", "new", 0, 1, [], ["s/A", "s/B"], 100, True))
+    stepped = await store.actors.step(HostStep("s", "new", 0, 1, [], ["s/A", "s/B"], 100, True))
     addresses = [claim.address.decode() for claim in stepped.claims]
     assert "s/A/new" in addresses
     assert all(each.startswith(("s/A/", "s/B/")) for each in addresses)
     await store.actors.step(
-        Step("s", "new", 1, 2, [Report("s/A/new", 1, record="[1,{}]", is_released=True)], [], 0, False)
+        HostStep("s", "new", 1, 2, [TurnReport("s/A/new", 1, record="[1,{}]", is_released=True)], [], 0, False)
     )
     await store.actor_inspection.summary()
 

@@ -24,7 +24,7 @@ from pamqp.base import Frame
 from fogactors.bus.amqp.connection import BY_CLIENT, AmqpChannel, AmqpConnection
 from fogactors.bus.amqp.connector import CLOSE_S, HEARTBEAT_S, ConnectionPair, Connector
 from fogactors.bus.amqp.consumer import AmqpConsumer
-from fogactors.bus.amqp.publisher import Publish, Publisher, Sender
+from fogactors.bus.amqp.publisher import Publish, Publisher, UnconfirmedChannel
 from fogactors.bus.base import (
     MAX_BODY,
     PUBLISH_TIMEOUT_S,
@@ -78,7 +78,7 @@ class AmqpBus:
         self._channels: WeakSet[AmqpChannel] = WeakSet()
         self._exclusive_queues: set[str] = set()
         self._publisher: Publisher | None = None
-        self._sender: Sender | None = None
+        self._sender: UnconfirmedChannel | None = None
         self._message_ids = (f"{prefix}-{number:x}" for prefix in [random_hex(8)] for number in count(1))
         self._opening: set[anyio.CancelScope] = set()
         self._open_lock = anyio.Lock()
@@ -193,7 +193,7 @@ class AmqpBus:
         with suppress(BusError):
             await self.publish(exchange, key, message, mandatory=False)
             if self._pair is not None and (self._sender is None or self._sender.close_reason is not None):
-                self._sender = self._owned(Sender(self._pair.upload))
+                self._sender = self._owned(UnconfirmedChannel(self._pair.upload))
                 await self._sender.open()
 
     def _is_expendable(self, message: Message) -> bool:

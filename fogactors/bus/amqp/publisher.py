@@ -188,7 +188,7 @@ class Publisher(AmqpChannel):
             resolve(it.outcome, _closure_error(it, reason))
 
 
-class Sender(AmqpChannel):
+class UnconfirmedChannel(AmqpChannel):
     """The channel for fire-and-forget messages.
 
     It does not use confirms, because processing a confirm costs as much as processing the message itself.

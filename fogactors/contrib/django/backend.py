@@ -176,7 +176,7 @@ class States:
         return await has_expired(self._store, id)
 
 
-class Site(Facade[States]):
+class DjangoSite(Facade[States]):
     """The service and connection for a Django site.
 
     Django creates a separate backend for each thread, and all of those backends share this object.
@@ -268,7 +268,7 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
     return value
 
 
-_site: Final = cache(Site)
+_site: Final = cache(DjangoSite)
 
 
 class FogactorsBackend(BaseTaskBackend):

@@ -31,7 +31,7 @@ class RunCommand(Struct, tag=True):
     durable: bool
 
 
-class Publish(Struct, tag=True):
+class PublishUpstream(Struct, tag=True):
     """A request to publish a message to the central broker, bypassing the backlog."""
 
     exchange: str
@@ -61,7 +61,7 @@ class RelayCalls(Struct, tag=True):
     function: str
 
 
-Request = IsForwarded | RunCommand | Publish | PrepareQueue | AskWorkers | RelayCalls
+Request = IsForwarded | RunCommand | PublishUpstream | PrepareQueue | AskWorkers | RelayCalls
 
 
 class Reply(Struct):

@@ -101,7 +101,7 @@ from fogactors.store.flows.model import (
     Resumption,
     StepState,
     StepStatus,
-    Turn,
+    WindowTurn,
     node_of,
 )
 from fogactors.store.flows.operations import FlowStore
@@ -126,6 +126,6 @@ __all__ = [
     "Resumption",
     "StepState",
     "StepStatus",
-    "Turn",
+    "WindowTurn",
     "node_of",
 ]

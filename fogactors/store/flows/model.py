@@ -131,7 +131,7 @@ class ReadyStep(Struct, frozen=True):
     generation: int = 0
 
 
-class Turn(Struct, frozen=True):
+class WindowTurn(Struct, frozen=True):
     """The permission for a waiting flow to publish up to `steps` steps to a queue."""
 
     flow_id: str

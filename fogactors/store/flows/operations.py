@@ -25,7 +25,7 @@ from fogactors.store.flows.model import (
     ResumedStep,
     Resumption,
     StepStatus,
-    Turn,
+    WindowTurn,
 )
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
@@ -142,7 +142,7 @@ class FlowStore(Operations):
         )
         return reply.decode()
 
-    async def take(self, flow_id: str, window: int, lease_s: float, turn: Turn | None = None) -> FlowWork:
+    async def take(self, flow_id: str, window: int, lease_s: float, turn: WindowTurn | None = None) -> FlowWork:
         """Lease a page of ready steps for publishing. If a queue's window is full, add the flow to its waiting list.
 
         Args:
@@ -167,7 +167,7 @@ class FlowStore(Operations):
         state, page = (_decode_state(flow_id, outcome[0]), _decode_page(outcome[1])) if outcome else (None, None)
         return FlowWork(steps, bool(has_more), bool(outcome), in_flight, handlers, state, page)
 
-    async def release(self, queue: str, sequence: int, window: int, lease_s: float, limit: int) -> list[Turn]:
+    async def release(self, queue: str, sequence: int, window: int, lease_s: float, limit: int) -> list[WindowTurn]:
         """Record that the steps up to `sequence` have left a queue, and share the free slots among waiting flows.
 
         Return up to `limit` turns to pass to `take`. A flow whose turn is not used is due after `lease_s` seconds.
@@ -182,7 +182,7 @@ class FlowStore(Operations):
             limit=limit,
             durable=False,
         )
-        return [Turn(each.decode(errors="replace"), queue, steps) for each in flow_ids]
+        return [WindowTurn(each.decode(errors="replace"), queue, steps) for each in flow_ids]
 
     async def defer(self, flow_id: str, number: int, copy: bytes, delay_s: float, window: int) -> bool:
         """Try to delay a step in the store. If this returns `False`, publish the step to a delay queue instead.

@@ -30,7 +30,7 @@ from fogactors.store.embedded.uplink import (
     AskWorkers,
     IsForwarded,
     PrepareQueue,
-    Publish,
+    PublishUpstream,
     RunCommand,
     ask_relay,
 )
@@ -127,7 +127,7 @@ class _RelayPublisher:
     async def publish(self, exchange: str, key: str, message: Message, *, mandatory: bool, timeout: float) -> None:
         del timeout  # The relay applies its own timeout.
         try:
-            await ask_relay(self.local, Publish(exchange, key, message, mandatory))
+            await ask_relay(self.local, PublishUpstream(exchange, key, message, mandatory))
         except StoreUnavailable as error:
             raise BusUnavailable(str(error), unsent=message, sent=True) from error
 

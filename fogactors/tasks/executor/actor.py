@@ -35,7 +35,7 @@ from fogactors.tasks.executor.crashes import RECYCLE_AFTER, CrashCounter, possib
 from fogactors.tasks.executor.flows import FlowSteps, flow_of
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.holds import ResultHolds
-from fogactors.tasks.executor.inspection import Inspection, Load, Reporter
+from fogactors.tasks.executor.inspection import Inspection, Inspector, Load
 from fogactors.tasks.executor.intake import Intake
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.limiter import Limiter
@@ -55,7 +55,7 @@ from fogactors.tasks.executor.placements import Placements
 from fogactors.tasks.executor.preparation import Preparer
 from fogactors.tasks.executor.quarantine import Quarantine
 from fogactors.tasks.executor.settle import Settler
-from fogactors.tasks.executor.sources import Source, Subscription
+from fogactors.tasks.executor.sources import QueueConsumer, Source
 from fogactors.tasks.executor.state import STARTED, WAITING, Action, WorkerState
 from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.executor.store import GuardedStore
@@ -222,7 +222,7 @@ class TierExecutor(Actor[Any]):
         )
         self._loss = LossWatcher(self._store, config.worker, emit, config.timings)
         self._preparer = Preparer(config, guarded, self._flows, self._limiter, self._crashes)
-        self._reporter = Reporter(state, config, self._tiers, guarded, self._settler.passed_on, self.ctx.now)
+        self._reporter = Inspector(state, config, self._tiers, guarded, self._settler.passed_on, self.ctx.now)
         self._statuses = StatusWriter(self._reporter, self._store, config.timings)
         self._intake = Intake(
             self._bus, state, config, self._routes.topology, deliver=self._admit, changed=self._schedule_step, emit=emit
@@ -410,7 +410,7 @@ class TierExecutor(Actor[Any]):
 
     # -- the path of a task: admit, prepare, run, settle and forget
 
-    def _admit(self, subscription: Subscription[HeldTask], delivery: Delivery) -> None:
+    def _admit(self, subscription: QueueConsumer[HeldTask], delivery: Delivery) -> None:
         now = self.ctx.now()
         held = self._admission.read(subscription, delivery, now)
         if isinstance(held, Rejection):

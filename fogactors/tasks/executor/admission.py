@@ -19,7 +19,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, is_always_registered
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Outcome, TooLarge
-from fogactors.tasks.executor.sources import Subscription
+from fogactors.tasks.executor.sources import QueueConsumer
 from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import Registry, TaskDef
 from fogactors.tasks.task import task as define
@@ -44,7 +44,7 @@ UNKNOWN_TASK: Final = _unknown
 class Rejection(Struct, frozen=True):
     """A delivery that no worker could run, and its dead letter. `task` is `None` if the message is not a task."""
 
-    subscription: Subscription[HeldTask]
+    subscription: QueueConsumer[HeldTask]
     delivery: Delivery
     dead_letter: DeadLetter
     task: TaskMessage | None = None
@@ -80,7 +80,7 @@ class Admission:
         self._longest_s = longest_s(config.consumer_timeout_s)
         self._unknown_for_s = config.unknown_for_s
 
-    def read(self, subscription: Subscription[HeldTask], delivery: Delivery, now: float) -> HeldTask | Rejection:
+    def read(self, subscription: QueueConsumer[HeldTask], delivery: Delivery, now: float) -> HeldTask | Rejection:
         """Decode a delivery that arrived at `now`. If it cannot run here and now, the task's `outcome` is set."""
         try:
             task = decode(delivery.body, TaskMessage, delivery.content_type)
@@ -96,7 +96,7 @@ class Admission:
             return Rejection(subscription, delivery, dead_letter, task)
 
     def _hold(
-        self, task: TaskMessage, subscription: Subscription[HeldTask], delivery: Delivery, now: float
+        self, task: TaskMessage, subscription: QueueConsumer[HeldTask], delivery: Delivery, now: float
     ) -> HeldTask:
         definition, tier, is_step = self._definition(task), subscription.source.tier, FLOW in task.id
         limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s

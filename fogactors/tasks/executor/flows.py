@@ -22,7 +22,7 @@ from fogactors.clock import loop_time
 from fogactors.errors import FogError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.latency import REMOTE_S
 from fogactors.messages import TaskMessage
-from fogactors.store.flows import ResultPage, Turn, node_of
+from fogactors.store.flows import ResultPage, WindowTurn, node_of
 from fogactors.tasks import slot
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.jobs import Jobs
@@ -194,7 +194,7 @@ class FlowSteps:
 
     async def _release(self, queue: str) -> None:
         """Report a queue's progress to the store, and advance the flows that are waiting for its window."""
-        advancer, timings, reported, turns = self._advancer, self._advancer.timings, 0, list[Turn]()
+        advancer, timings, reported, turns = self._advancer, self._advancer.timings, 0, list[WindowTurn]()
         while turns or reported < self._received[queue]:
             sequence = self._received[queue]
             release = partial(self._flows.release, queue, sequence, self._window, timings.flow_lease_s, TURNS)

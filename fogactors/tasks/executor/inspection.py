@@ -91,7 +91,7 @@ class Inspection(Struct, frozen=True):
     running: dict[Text, HeldTaskStatus]
 
 
-class Reporter:
+class Inspector:
     """The part of an executor that replies to requests about its load and its tasks."""
 
     def __init__(

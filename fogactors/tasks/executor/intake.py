@@ -18,9 +18,9 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.sources import (
     CloseChannel,
     ConsumerInstruction,
+    QueueConsumer,
     Source,
     Subscribe,
-    Subscription,
     Unsubscribe,
 )
 from fogactors.tasks.executor.state import WorkerState
@@ -59,7 +59,7 @@ class Intake:
         config: ExecutorConfig,
         topology: Topology | None,
         *,
-        deliver: Callable[[Subscription[HeldTask], Delivery], None],
+        deliver: Callable[[QueueConsumer[HeldTask], Delivery], None],
         changed: Callable[[], None],
         emit: Callable[[object], None],
     ) -> None:
@@ -69,7 +69,7 @@ class Intake:
         self._deliver = deliver
         self._changed = changed
         self._emit = emit
-        self._consumers: dict[Subscription[HeldTask], Consumer] = {}
+        self._consumers: dict[QueueConsumer[HeldTask], Consumer] = {}
         self._declaring = anyio.Lock()
         self._declarations: dict[Source[HeldTask], _Declaration] = {}
         if topology is not None:
@@ -103,7 +103,7 @@ class Intake:
             for subscription in tuple(self._consumers):
                 group.start_soon(self._close, subscription)
 
-    async def _subscribe(self, subscription: Subscription[HeldTask]) -> None:
+    async def _subscribe(self, subscription: QueueConsumer[HeldTask]) -> None:
         def on_delivery(delivery: Delivery) -> None:
             if not subscription.is_closed:
                 self._deliver(subscription, delivery)
@@ -126,12 +126,12 @@ class Intake:
             on_lost=on_lost,
         )
 
-    async def _close(self, subscription: Subscription[HeldTask]) -> None:
+    async def _close(self, subscription: QueueConsumer[HeldTask]) -> None:
         if (consumer := self._consumers.pop(subscription, None)) is not None:
             with suppress(BusError):
                 await consumer.close()
 
-    def _failed(self, subscription: Subscription[HeldTask], error: BusError) -> None:
+    def _failed(self, subscription: QueueConsumer[HeldTask], error: BusError) -> None:
         """Handle a failure to start or cancel a consumer, as happens while a queue is electing a new leader."""
         source = subscription.source
         if isinstance(error, QueueMissing) and source in self._declarations:

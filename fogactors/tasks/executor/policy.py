@@ -81,7 +81,7 @@ def lookahead_for(rate: float, slots: int, refill_s: float = ROUND_TRIP_S) -> in
     return 0 if per_round_trip < max(2, slots / 2) else min(per_round_trip, MAX_LOOKAHEAD)
 
 
-class Policy:
+class SchedulingPolicy:
     """The rules and counters used to select the next task to start."""
 
     def __init__(self) -> None:

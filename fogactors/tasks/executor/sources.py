@@ -38,7 +38,7 @@ MAX_PREFETCH: Final = 20_000
 
 
 @dataclass(slots=True, eq=False)
-class Subscription(Generic[T]):
+class QueueConsumer(Generic[T]):
     """A consumer and its channel. The channel stays open until all of its deliveries are settled.
 
     Attributes:
@@ -56,7 +56,7 @@ class Subscription(Generic[T]):
 
     source: Source[T]
     prefetch: int
-    replaces: tuple[Subscription[T], ...] = ()
+    replaces: tuple[QueueConsumer[T], ...] = ()
     unsettled: int = 0
     settling: int = 0
     is_confirmed: bool = False
@@ -70,21 +70,21 @@ class Subscription(Generic[T]):
 class Subscribe(Generic[T]):
     """An instruction to start a consumer. Report back with `subscribed` or `subscription_lost`."""
 
-    subscription: Subscription[T]
+    subscription: QueueConsumer[T]
 
 
 @dataclass(frozen=True, slots=True)
 class Unsubscribe(Generic[T]):
     """An instruction to cancel a consumer. Report back with `unsubscribed` or `subscription_lost`."""
 
-    subscription: Subscription[T]
+    subscription: QueueConsumer[T]
 
 
 @dataclass(frozen=True, slots=True)
 class CloseChannel(Generic[T]):
     """An instruction to close a consumer's channel."""
 
-    subscription: Subscription[T]
+    subscription: QueueConsumer[T]
 
 
 ConsumerInstruction = Subscribe[T] | Unsubscribe[T] | CloseChannel[T]
@@ -137,7 +137,7 @@ class Source(Generic[T]):
     level: int = field(init=False)
     least: Amount = field(init=False)
     waiting: deque[T] = field(default_factory=lambda: deque[T]())
-    subscriptions: list[Subscription[T]] = field(default_factory=lambda: list[Subscription[T]]())
+    subscriptions: list[QueueConsumer[T]] = field(default_factory=lambda: list[QueueConsumer[T]]())
     credit: int = 0
     settling: int = 0
     received: int = 0
@@ -165,7 +165,7 @@ class Source(Generic[T]):
         self.least = self.need
 
     @property
-    def active(self) -> tuple[Subscription[T], ...]:
+    def active(self) -> tuple[QueueConsumer[T], ...]:
         """The subscriptions from which the executor wants deliveries."""
         return tuple(each for each in self.subscriptions if each.is_active)
 
@@ -181,7 +181,7 @@ class Source(Generic[T]):
 
     def subscribe(self, prefetch: int, now: float, *, replace: bool = False) -> Subscribe[T]:
         """Add a consumer. With `replace`, the existing consumers are cancelled once the new one is confirmed."""
-        subscription = Subscription(self, min(prefetch, MAX_PREFETCH), self.active if replace else ())
+        subscription = QueueConsumer(self, min(prefetch, MAX_PREFETCH), self.active if replace else ())
         self.subscriptions.append(subscription)
         self.credit += subscription.prefetch
         self.must_subscribe = False
@@ -189,7 +189,7 @@ class Source(Generic[T]):
             self.expected_until = now + SUBSCRIBE_S
         return Subscribe(subscription)
 
-    def subscribed(self, subscription: Subscription[T], now: float) -> list[ConsumerInstruction[T]]:
+    def subscribed(self, subscription: QueueConsumer[T], now: float) -> list[ConsumerInstruction[T]]:
         """Record that the broker has confirmed a consumer."""
         subscription.is_confirmed = True
         self.failures = 0
@@ -202,17 +202,17 @@ class Source(Generic[T]):
             self.expected_until = now + FIRST_DELIVERY_S
         return self.unsubscribe(replaced)
 
-    def unsubscribe(self, subscriptions: tuple[Subscription[T], ...]) -> list[ConsumerInstruction[T]]:
+    def unsubscribe(self, subscriptions: tuple[QueueConsumer[T], ...]) -> list[ConsumerInstruction[T]]:
         """Cancel consumers. If the broker has not confirmed a consumer yet, defer its cancellation until then."""
         cancelled = [each for each in subscriptions if self._deactivate(each)]
         return [Unsubscribe(each) for each in cancelled if each.is_confirmed]
 
-    def unsubscribed(self, subscription: Subscription[T]) -> list[ConsumerInstruction[T]]:
+    def unsubscribed(self, subscription: QueueConsumer[T]) -> list[ConsumerInstruction[T]]:
         """Record that the broker has cancelled a consumer on request."""
         subscription.is_cancelled = True
         return [] if subscription.unsettled else self._close(subscription)
 
-    def lost(self, subscription: Subscription[T], now: float) -> list[ConsumerInstruction[T]]:
+    def lost(self, subscription: QueueConsumer[T], now: float) -> list[ConsumerInstruction[T]]:
         """Record that a consumer could not be started, or that its channel can no longer be used."""
         subscription.is_lost = True
         if self._deactivate(subscription) and not self.active:
@@ -223,7 +223,7 @@ class Source(Generic[T]):
             self.expected_until = -math.inf
         return self._close(subscription)
 
-    def _deactivate(self, subscription: Subscription[T]) -> bool:
+    def _deactivate(self, subscription: QueueConsumer[T]) -> bool:
         if not subscription.is_active:
             return False
         subscription.is_active = False
@@ -231,7 +231,7 @@ class Source(Generic[T]):
         self.settling -= subscription.settling
         return True
 
-    def _close(self, subscription: Subscription[T]) -> list[ConsumerInstruction[T]]:
+    def _close(self, subscription: QueueConsumer[T]) -> list[ConsumerInstruction[T]]:
         if subscription.is_closed:
             return []
         subscription.is_closed = True
@@ -240,7 +240,7 @@ class Source(Generic[T]):
 
     # -- deliveries
 
-    def delivered(self, subscription: Subscription[T]) -> None:
+    def delivered(self, subscription: QueueConsumer[T]) -> None:
         """Count a delivery."""
         self.received += 1
         subscription.unsettled += 1
@@ -255,7 +255,7 @@ class Source(Generic[T]):
         """Update `run_s` with the duration of an attempt."""
         self.run_s = seconds if self.run_s is None else self.run_s + (seconds - self.run_s) / 8
 
-    def finished(self, subscription: Subscription[T], now: float) -> None:
+    def finished(self, subscription: QueueConsumer[T], now: float) -> None:
         """Record that a delivery is about to be settled."""
         subscription.settling += 1
         if subscription.is_active:
@@ -263,7 +263,7 @@ class Source(Generic[T]):
             if self.credit <= 0:
                 self.expected_until = now + REFILL_S
 
-    def settled(self, subscription: Subscription[T], now: float) -> list[ConsumerInstruction[T]] | None:
+    def settled(self, subscription: QueueConsumer[T], now: float) -> list[ConsumerInstruction[T]] | None:
         """Record that a finished delivery has been settled."""
         subscription.settling -= 1
         subscription.unsettled -= 1

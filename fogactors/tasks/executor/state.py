@@ -29,8 +29,13 @@ from fogactors.tasks.executor.outcomes import (
     Recycled,
     Returned,
 )
-from fogactors.tasks.executor.policy import REFILL_ROUND_TRIPS, Policy, adjust_lookahead, adjust_remote_lookahead
-from fogactors.tasks.executor.sources import ConsumerInstruction, Source, Subscription
+from fogactors.tasks.executor.policy import (
+    REFILL_ROUND_TRIPS,
+    SchedulingPolicy,
+    adjust_lookahead,
+    adjust_remote_lookahead,
+)
+from fogactors.tasks.executor.sources import ConsumerInstruction, QueueConsumer, Source
 from fogactors.tasks.tiers import MAX_SLOTS, Amount
 
 Stage = Literal[
@@ -143,7 +148,7 @@ class Entry(Struct, eq=False):
     """
 
     key: Hashable
-    subscription: Subscription[Any]
+    subscription: QueueConsumer[Any]
     amount: Amount
     needs_preparation: bool = False
     is_pinned: bool = False
@@ -219,7 +224,7 @@ class WorkerState(Generic[T]):
         self.wake_at = math.inf
         self._wake = wake
         self._fixed_lookahead = fixed_lookahead
-        self._policy = Policy()
+        self._policy = SchedulingPolicy()
         self._blocks: list[str] = []
         self._attempts: dict[Hashable, T] = {}
         self._resuming: dict[T, None] = {}
@@ -290,13 +295,13 @@ class WorkerState(Generic[T]):
 
     # -- events about consumers
 
-    def subscribed(self, subscription: Subscription[T], now: float) -> None:
+    def subscribed(self, subscription: QueueConsumer[T], now: float) -> None:
         self._instructions += subscription.source.subscribed(subscription, now)
 
-    def unsubscribed(self, subscription: Subscription[T]) -> None:
+    def unsubscribed(self, subscription: QueueConsumer[T]) -> None:
         self._instructions += subscription.source.unsubscribed(subscription)
 
-    def subscription_lost(self, subscription: Subscription[T], now: float) -> None:
+    def subscription_lost(self, subscription: QueueConsumer[T], now: float) -> None:
         """Record that a consumer failed to start or was lost. The broker will redeliver its unsettled tasks."""
         if subscription.is_closed:
             return
@@ -316,12 +321,12 @@ class WorkerState(Generic[T]):
         if source.credit > 0:
             self._instructions.append(source.subscribe(source.credit, now, replace=True))
 
-    def rejecting(self, subscription: Subscription[T], now: float) -> None:
+    def rejecting(self, subscription: QueueConsumer[T], now: float) -> None:
         """Count a delivery that is not a valid task. After settling the delivery, call `rejected`."""
         subscription.source.delivered(subscription)
         subscription.source.finished(subscription, now)
 
-    def rejected(self, subscription: Subscription[T], now: float) -> None:
+    def rejected(self, subscription: QueueConsumer[T], now: float) -> None:
         self._instructions += subscription.source.settled(subscription, now) or ()
 
     # -- events about tasks
@@ -379,7 +384,7 @@ class WorkerState(Generic[T]):
 
         A busy worker replaces its consumers often. Without this, each waiting task could keep its own channel open.
         """
-        by_channel = defaultdict[Subscription[T], list[T]](list)
+        by_channel = defaultdict[QueueConsumer[T], list[T]](list)
         for task in self.tasks:
             if task.stage == "limited" and task.subscription.is_cancelled:
                 by_channel[task.subscription].append(task)

@@ -21,7 +21,7 @@ from fogactors.errors import StoreError, WireError
 from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.statuses import StatusUpdate
-from fogactors.tasks.executor.inspection import Reporter
+from fogactors.tasks.executor.inspection import Inspector
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.timings import Timings
 from fogactors.wire.codec import encode
@@ -30,7 +30,7 @@ from fogactors.wire.codec import encode
 class StatusWriter:
     """The part of an executor that keeps the statuses of its tasks in the store."""
 
-    def __init__(self, reporter: Reporter, store: Store, timings: Timings) -> None:
+    def __init__(self, reporter: Inspector, store: Store, timings: Timings) -> None:
         self._reporter = reporter
         self._store = store.statuses
         self._round_trip = store.round_trip

@@ -29,7 +29,7 @@ from fogactors.errors import BusError, FlowNotResumable, FogError, MessageTooLar
 from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
-from fogactors.store.flows import START, FlowHead, FlowWork, HandlerRun, ReadyStep, Resumption, Turn
+from fogactors.store.flows import START, FlowHead, FlowWork, HandlerRun, ReadyStep, Resumption, WindowTurn
 from fogactors.tasks.data_loss import LOST, finish_if_lost
 from fogactors.tasks.events import FlowDelayed, FlowLost
 from fogactors.tasks.flows.results import FlowFailure, error_of
@@ -71,7 +71,7 @@ class Advancer:
     failed_ttl_s: float = DLQ_RETENTION_S
 
     async def advance(
-        self, flow_id: str, turn: Turn | None = None, *, is_cancelled: bool = False, has_step: bool = False
+        self, flow_id: str, turn: WindowTurn | None = None, *, is_cancelled: bool = False, has_step: bool = False
     ) -> int | None:
         """Perform a flow's pending work, and return the number of its steps that are in flight.
 

@@ -47,7 +47,7 @@ from fogactors.tasks.process.frames import (
 from fogactors.tasks.process.guard import ProcessGroup
 from fogactors.tasks.process.lifetime import Guard, current_deadline
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
-from fogactors.tasks.process.relay import Relay, RelayTarget
+from fogactors.tasks.process.relay import RelayTarget, RequestRelay
 from fogactors.tasks.process.setup import preloaded
 from fogactors.tasks.resources import CLOSE_S
 from fogactors.tasks.steps import current_store
@@ -104,7 +104,7 @@ class _Child:
         self._stdin = cast("ByteSendStream", process.stdin)
         self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
 
-    async def ask(self, command: Command, watch: MemoryWatch | None = None, relay: Relay | None = None) -> Reply:
+    async def ask(self, command: Command, watch: MemoryWatch | None = None, relay: RequestRelay | None = None) -> Reply:
         """Send a command and return the reply. While waiting, pass the task's progress and requests to `relay`.
 
         Raises:
@@ -119,7 +119,7 @@ class _Child:
                 received = decode_reply(await self._stdout.receive_exactly(size))
                 if not isinstance(received, Progress | Request):
                     return received
-                relay = cast("Relay", relay)  # The child sends these frames only while it runs a task.
+                relay = cast("RequestRelay", relay)  # The child sends these frames only while it runs a task.
                 if isinstance(received, Progress):
                     relay.report(received)
                 else:
@@ -294,7 +294,9 @@ class ProcessPool:
                     if outcome is None:
                         await self._open(child, job, resources, timeout, memory_mb)
                         with child.killing_leftovers():
-                            outcome = await self._job(child, job, Relay(about, service, steps), timeout, memory_mb)
+                            outcome = await self._job(
+                                child, job, RequestRelay(about, service, steps), timeout, memory_mb
+                            )
             except BaseException:
                 await self._destroy(child)
                 raise
@@ -432,7 +434,7 @@ class ProcessPool:
             child.resource_mb[name] = max(0.0, child.measure() - before_mb)
 
     async def _job(
-        self, child: _Child, job: RunTask, relay: Relay, timeout: float | None, memory_mb: float | None
+        self, child: _Child, job: RunTask, relay: RequestRelay, timeout: float | None, memory_mb: float | None
     ) -> Outcome | ResourceFailed:
         is_first = job.name not in child.cache_mb
         before_mb = child.measure() if is_first else 0.0

@@ -36,7 +36,7 @@ services: Final[WeakValueDictionary[str, RelayTarget]] = WeakValueDictionary()
 """The services that are defined in this process, by name."""
 
 
-class Relay:
+class RequestRelay:
     """A handler for the requests that a task sends during one attempt.
 
     Args:

@@ -37,7 +37,7 @@ from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, St
 from fogactors.messages import ErrorInfo, TaskResult
 from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.store.loss import DataLoss
-from fogactors.store.schedules import Definition, Mismatch, Schedule, ScheduleRun, Template
+from fogactors.store.schedules import Definition, Schedule, ScheduleMismatch, ScheduleRun, Template
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import broadcast
 from fogactors.tasks.events import TaskFinished
@@ -361,7 +361,7 @@ class Scheduler:
         change = f"{'changed' if stored else 'added'}: {mine.task.name}, {describe(mine.timing)}"
         events.append(ScheduleChanged(schedule=schedule_id, change=change))
         if stored is not None and (reason := self._explain(stored.definition.task)):
-            stored.mismatch = Mismatch(reason, now)  # This marks an unfinished run as stranded.
+            stored.mismatch = ScheduleMismatch(reason, now)  # This marks an unfinished run as stranded.
         schedule = rules.define(stored, schedule_id, mine, now, applies_since)
         schedule.declared, schedule.extension_s, schedule.mismatch = now, extension.total_seconds(), None
         return schedule
@@ -392,7 +392,7 @@ class Scheduler:
         reason, known = self._mismatch(schedule), schedule.mismatch
         if reason:
             if known is None or now >= known.confirmed + CONFIRM:
-                schedule.mismatch = Mismatch(reason, now)
+                schedule.mismatch = ScheduleMismatch(reason, now)
         elif known is not None and (schedule.id in self._unchecked or now >= known.confirmed + DECLARATION):
             schedule.mismatch = None
         return reason

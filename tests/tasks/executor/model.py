@@ -16,7 +16,7 @@ from msgspec import Raw
 from fogactors.messages import PRIORITIES
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.outcomes import Cancelled, Postponed, Recorded, Returned, Succeeded
-from fogactors.tasks.executor.sources import CloseChannel, Source, Subscribe, Subscription, Unsubscribe
+from fogactors.tasks.executor.sources import CloseChannel, QueueConsumer, Source, Subscribe, Unsubscribe
 from fogactors.tasks.executor.state import STARTED, Entry, WorkerState
 from fogactors.tasks.tiers import Amount
 
@@ -51,7 +51,7 @@ class Channel:
     """The broker's side of a subscription. `replies` holds what is on its way to the worker, in order."""
 
     worker: Worker
-    subscription: Subscription
+    subscription: QueueConsumer
     is_consuming: bool = True
     is_open: bool = True
     unacked: list[Delivery] = field(default_factory=list)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fogactors.messages import PRIORITIES
-from fogactors.tasks.executor.policy import GUARANTEE_EVERY, PASSES, Policy, lookahead_for
+from fogactors.tasks.executor.policy import GUARANTEE_EVERY, PASSES, SchedulingPolicy, lookahead_for
 from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.tiers import Amount
 
@@ -20,7 +20,7 @@ class Queues:
     """A policy and queues that never run out of tasks. `needs` maps each queue's name to the size of its tasks."""
 
     def __init__(self, needs):
-        self.policy, self.sources = Policy(), []
+        self.policy, self.sources = SchedulingPolicy(), []
         for name, need in needs.items():
             priority, tier = name.split()
             self.sources.append(Source(name, tier, priority, need, precedence=TIERS.index(tier)))

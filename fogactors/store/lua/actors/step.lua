@@ -1,7 +1,7 @@
 -- Commits a worker's finished turns, renews its lease and claims more actors. Returns the fields of `Stepped`, or nil
 -- if the worker has lost its lease.
 --
--- `Step` describes most of the arguments. `sender_replies` has the four fields of each `Replies`.
+-- `HostStep` describes most of the arguments. `sender_replies` has the four fields of each `Replies`.
 
 --- @include actors/_mailboxes
 --- @import fogactors.store.actors: ALONE_CRASHES, BLOCKED, CLAIM_MESSAGES, DELETE, IDEMPOTENCY_S, LEASE_S, MAYBE_LOST
@@ -32,7 +32,7 @@ local function set_field(key, field, value)
   if value == DELETE then call('HDEL', key, field) elseif value ~= '' then defer('HSET', key, field, value) end
 end
 
--- Commits a `Report`, except for its tells. Fields that have their default values are nil.
+-- Commits a `TurnReport`, except for its tells. Fields that have their default values are nil.
 local function commit(report)
   local address, done, problem = report.address, report.done or 0, report.problem or ''
   local box, name = P .. 'box:' .. address, type_of(address)

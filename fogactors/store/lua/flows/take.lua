@@ -1,7 +1,7 @@
 -- Takes the steps and error handlers that are ready to publish, and returns the fields of `FlowWork`. If the reply is
 -- lost, its steps are taken again after their lease expires.
 --
--- `turn_queue` and `turn_steps` describe a `Turn`, if the flow has one.
+-- `turn_queue` and `turn_steps` describe a `WindowTurn`, if the flow has one.
 
 --- @include flows/_flow
 --- @include flows/_ready
