@@ -30,8 +30,8 @@ from rivals.ours_actors import Counter, bench
 
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import MailboxFull
-from fogactors.messages import StoreMemory
 from fogactors.store.connect import close_store, create_store
+from fogactors.wire.messages import StoreMemory
 
 sys.path.append(str(compare.ROOT))
 from tests.services.state import records

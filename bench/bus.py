@@ -41,7 +41,6 @@ import anyio
 from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorSystem, ChildSpec
-from fogactors.messages import PRIORITIES, TaskMessage
 from fogactors.runtime.boot import GC_AFTER
 from fogactors.store import Keyspace, Store, local_store
 from fogactors.store.connect import create_store
@@ -52,6 +51,7 @@ from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.task import Registry, task
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import PRIORITIES, TaskMessage
 from fogactors.wire.topology import RESULTS, TASKS, Binding, Exchange, Queue, Topology, task_key, task_queue
 
 CONCURRENCY = (1, 50, 200)

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.bus import Message
-from fogactors.messages import (
+from fogactors.wire.messages import (
     Control,
     DeadLetter,
     DeadLetterUpdate,

@@ -15,7 +15,6 @@ from heapq import heappop, heappush
 from itertools import count, product
 from typing import Any
 
-from fogactors.messages import PRIORITIES
 from fogactors.tasks.capacity import Budget, Capacity
 from fogactors.tasks.executor.actor import MIN_SLEEP_S
 from fogactors.tasks.executor.outcomes import Recorded, Returned
@@ -23,6 +22,7 @@ from fogactors.tasks.executor.sources import QueueConsumer, Source, Subscribe, U
 from fogactors.tasks.executor.state import Entry, WorkerState
 from fogactors.tasks.placement import Placement, place
 from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tiers
+from fogactors.wire.messages import PRIORITIES
 
 from .workloads import MB_PER_CORE, Job, Run, Workload
 

@@ -24,7 +24,6 @@ from fogactors.actors.turn import (
     reply_id,
     running,
 )
-from fogactors.calls import BAD_VALUE, brief, error_info, from_json, reason, to_json
 from fogactors.clock import monotonic
 from fogactors.entropy import random_hex
 from fogactors.errors import (
@@ -40,8 +39,6 @@ from fogactors.errors import (
     WireError,
     WorkerLost,
 )
-from fogactors.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason
-from fogactors.roundtrip import check_unchanged, is_equal
 from fogactors.store.actors import (
     ALONE_CRASHES,
     DELETE,
@@ -59,7 +56,10 @@ from fogactors.tasks.resources import current_values
 from fogactors.tasks.retry import Skip, delay_after, retry_traceback
 from fogactors.tasks.tracing import join
 from fogactors.tasks.unknown import next_delay_s, unmatched
+from fogactors.wire.calls import BAD_VALUE, brief, error_info, from_json, reason, to_json
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason
+from fogactors.wire.roundtrip import check_unchanged, is_equal
 from fogactors.wire.work import actor_queue
 
 if TYPE_CHECKING:

@@ -17,16 +17,16 @@ from msgspec import Raw, Struct, StructMeta
 from msgspec.structs import fields
 
 from fogactors.actors.turn import ActorTimer, Turn, current_turn, running
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, read_signature, reason, to_json
 from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, RemoteError, TaskArgumentError, WireError
-from fogactors.messages import ActorMessage, ActorReply
-from fogactors.roundtrip import check_unchanged, has_untyped_parts
 from fogactors.store.actors import OUTBOX
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.placement import check_label
 from fogactors.tasks.resources import Use
 from fogactors.tasks.retry import MAX_DELAY_S
+from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder, Function, read_signature, reason, to_json
+from fogactors.wire.messages import ActorMessage, ActorReply
+from fogactors.wire.roundtrip import check_unchanged, has_untyped_parts
 
 if TYPE_CHECKING:
     from fogactors.tasks.retry import RetryPolicy

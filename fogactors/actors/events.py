@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fogactors.messages import ErrorInfo, Reason
+from fogactors.wire.messages import ErrorInfo, Reason
 
 
 class TurnsCommitted(Struct, frozen=True, kw_only=True):

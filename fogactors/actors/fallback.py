@@ -13,12 +13,12 @@ from msgspec import Raw, json
 from fogactors.actors.turn import reply_id
 from fogactors.bus.base import Bus
 from fogactors.bus.consuming import ConsumerActor
-from fogactors.calls import BAD_VALUE
 from fogactors.errors import StoreError, WireError
-from fogactors.messages import ActorBatch, ActorMessage
 from fogactors.store import Store
 from fogactors.store.actors import Batch
+from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import ActorBatch, ActorMessage
 from fogactors.wire.work import actor_queue, work_topology
 
 BATCH_TYPE: Final = "actor_batch"

@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 from msgspec import json
 
-from fogactors.calls import BAD_VALUE
 from fogactors.clock import monotonic
+from fogactors.wire.calls import BAD_VALUE
 
 MAX_BACKOFF_S: Final = 30.0
 """The maximum backoff, in seconds, during which a worker with a temporary problem ignores offers for an actor.

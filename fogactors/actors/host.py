@@ -37,7 +37,6 @@ from fogactors.core import Actor, Exit, StopRequested
 from fogactors.core.scopes import background
 from fogactors.entropy import random_hex
 from fogactors.errors import LeaseLost, StoreError
-from fogactors.messages import ActorMessage, ErrorInfo
 from fogactors.store import Store
 from fogactors.store.actors import (
     GAP_S,
@@ -57,6 +56,7 @@ from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.event_log import REPEAT_S
 from fogactors.tasks.invoke import TimeLimits
 from fogactors.timings import Timings
+from fogactors.wire.messages import ActorMessage, ErrorInfo
 
 SLOTS: Final = 256
 """The maximum number of actors that a worker runs concurrently."""

@@ -21,9 +21,8 @@ import anyio
 from msgspec import Raw, Struct, json
 
 from fogactors.actors.fallback import BATCH_TYPE, batch_item
-from fogactors.actors.turn import MAX_MESSAGE_BYTES, check_size, reply_id
+from fogactors.actors.turn import MAX_MESSAGE_BYTES, ActorProblem, check_size, reply_id
 from fogactors.bus.base import Bus, Message
-from fogactors.calls import BAD_VALUE
 from fogactors.clock import loop_time, unix_time
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.entropy import random_hex
@@ -37,11 +36,12 @@ from fogactors.errors import (
     StoreFull,
     StoreUnavailable,
 )
-from fogactors.messages import ActorBatch, ActorMessage, ActorReply
 from fogactors.store import Store
 from fogactors.store.actors import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, Batch, reply_channel
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import actor_queue
 

@@ -11,10 +11,10 @@ from typing import Final
 from msgspec import Raw, Struct, json
 
 from fogactors.errors import ConfigError, MessageTooLarge
-from fogactors.forks import at_fork
-from fogactors.messages import ActorMessage, DeadLetter, EventMessage, TaskMessage, schema_of
 from fogactors.store.actors import OUTBOX
+from fogactors.util.forks import at_fork
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import ActorMessage, DeadLetter, EventMessage, TaskMessage, schema_of
 
 MAX_STATE_BYTES: Final = 64 << 10
 MAX_MESSAGE_BYTES: Final = 256 << 10

@@ -22,12 +22,12 @@ from fogactors.blocking.compat.client import MessageQueueClient, check_durable
 from fogactors.blocking.facade import Facade, options_of
 from fogactors.blocking.loop import check_can_consume
 from fogactors.blocking.program import broker_url, program_name
-from fogactors.calls import Function
 from fogactors.errors import ConfigError
 from fogactors.messaging.event import GROUP_LIMIT, Event, check_pattern, group_queue
 from fogactors.messaging.events import EventBus as AsyncEventBus
 from fogactors.messaging.events import EventBusOptions, SubscribeOptions
 from fogactors.messaging.subscriber import Subscription
+from fogactors.wire.calls import Function
 from fogactors.wire.topology import Binding, Queue, Topology
 
 PERSISTENT: Final = 2

@@ -20,10 +20,10 @@ from weakref import WeakSet
 import anyio
 
 from fogactors.blocking.loop import LoopThread, check_can_consume, check_thread, current, leak_unused_loops
-from fogactors.bridge import LoopCall
 from fogactors.core.signals import stopped_by_signals
 from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
-from fogactors.forks import Process, current_process
+from fogactors.util.bridge import LoopCall
+from fogactors.util.forks import Process, current_process
 
 EXIT_S: Final = 20.0
 """The timeout, in seconds, for disconnecting at program exit. It includes 10 seconds for running handlers to finish."""

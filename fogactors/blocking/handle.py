@@ -6,12 +6,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 
 from fogactors.blocking.facade import Facade
-from fogactors.forks import Process, current_process
-from fogactors.messages import TaskResult
 from fogactors.store.flows import StepStatus
 from fogactors.tasks.client import handle as tasks
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.flows import handle as flows
+from fogactors.util.forks import Process, current_process
+from fogactors.wire.messages import TaskResult
 
 if TYPE_CHECKING:
     from fogactors.tasks.flows.define import Flow

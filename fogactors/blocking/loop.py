@@ -27,10 +27,10 @@ from typing import Any, Final, TypeVar
 import anyio
 
 from fogactors.blocking.greenlets import hide_from_other_greenlets
-from fogactors.bridge import LOOP_STOPPED, LoopCall, in_event_loop, in_new_thread
 from fogactors.errors import BusUnavailable, ConfigError
-from fogactors.forks import Process, at_fork, current_process
 from fogactors.tasks.middleware import installed
+from fogactors.util.bridge import LOOP_STOPPED, LoopCall, in_event_loop, in_new_thread
+from fogactors.util.forks import Process, at_fork, current_process
 
 PAUSE_S: Final = 1.0
 """The maximum time that a fork waits for the loop to become idle, in seconds."""

@@ -10,7 +10,7 @@ from typing import Final, NoReturn
 from urllib.parse import quote
 
 from fogactors.errors import FogError, exit_code
-from fogactors.text import printable
+from fogactors.util.text import printable
 from fogactors.wire.url import with_quoted_login
 
 EXIT_CTRL_C = 130

@@ -23,7 +23,7 @@ from fogactors.runtime.connect import connect, tiers_of
 from fogactors.runtime.program import role_context
 from fogactors.service.loading import unrunnable
 from fogactors.tasks.commands import COMMAND_WAIT_S
-from fogactors.text import printable
+from fogactors.util.text import printable
 
 EXIT_CONFIG = 2
 

@@ -21,7 +21,7 @@ from fogactors.config.settings import URL_VARIABLE, Settings, load, with_urls
 from fogactors.errors import ConfigError
 from fogactors.runtime import boot
 from fogactors.runtime.discovery import attach, find_for_command, remember, use, with_instance
-from fogactors.text import printable, printable_json
+from fogactors.util.text import printable, printable_json
 
 P = ParamSpec("P")
 

@@ -13,13 +13,13 @@ import typer
 
 from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
 from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError
-from fogactors.messages import Command, ControlReply
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
 from fogactors.store.flows import FLOW
 from fogactors.tasks.client.site import SiteTracker
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
+from fogactors.wire.messages import Command, ControlReply
 
 EXIT_NO_PROCESSES: Final = 1
 EXIT_NOT_CANCELLED: Final = 1

@@ -33,7 +33,7 @@ from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
 from fogactors.runtime.workers import worker_tree
 from fogactors.tasks.events import TaskDeadLettered
-from fogactors.text import printable
+from fogactors.util.text import printable
 
 EXIT_LOST: Final = 1
 

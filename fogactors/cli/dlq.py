@@ -37,7 +37,6 @@ from fogactors.cli.dlq_output import as_json, print_dead_letter, print_json_arra
 from fogactors.config.settings import Settings
 from fogactors.core.scopes import background
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError, UnknownTask
-from fogactors.messages import DeadLetter, DeadLetterState, Reason, TaskMessage
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
 from fogactors.runtime.boot import Stopping, run_loop
 from fogactors.runtime.connect import connect
@@ -45,8 +44,9 @@ from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.binary import split_json
 from fogactors.tasks.task import Registry, TaskDef, default_registry
-from fogactors.text import printable, printable_json
+from fogactors.util.text import printable, printable_json
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import DeadLetter, DeadLetterState, Reason, TaskMessage
 from fogactors.wire.topology import WORK_PREFIX
 
 EXIT_FAILED: Final = 1

@@ -14,11 +14,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict
 
-from fogactors.calls import brief
-from fogactors.messages import DeadLetter
 from fogactors.ops.dlq import HistoryEntry
 from fogactors.store.dlq import DeadLetterEntry
-from fogactors.text import printable, printable_json
+from fogactors.util.text import printable, printable_json
+from fogactors.wire.calls import brief
+from fogactors.wire.messages import DeadLetter
 
 TEXT_LIMIT: Final = 65_536
 HEX_LIMIT: Final = 1_024

@@ -7,7 +7,6 @@ from typing import Annotated, Final
 
 import typer
 
-from fogactors.calls import brief
 from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.dlq import Operator
@@ -15,6 +14,7 @@ from fogactors.ops.flows import FlowReport, UnfinishedFlow, report, unfinished
 from fogactors.ops.formats import clock, number, span
 from fogactors.runtime.connect import connect
 from fogactors.store.flows import FLOW, node_of
+from fogactors.wire.calls import brief
 
 EXIT_NOT_RESUMED: Final = 1
 

@@ -14,13 +14,13 @@ from rich.text import Text
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.errors import ConfigError
-from fogactors.messages import Heartbeat, NodeState
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of, forget_nodes, lost_nodes, read_nodes
 from fogactors.ops.problems import backlog_text, count_of
 from fogactors.runtime.connect import connect
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
+from fogactors.wire.messages import Heartbeat, NodeState
 
 EXIT_NO_PROCESSES: Final = 1
 EXIT_NOT_LOST: Final = 1

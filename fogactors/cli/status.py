@@ -22,7 +22,7 @@ from fogactors.ops.problems import Problem, count_of, memory_text, problems_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
 from fogactors.store.replication import Member
-from fogactors.text import printable
+from fogactors.util.text import printable
 
 EXIT_PROBLEM: Final = 1
 WATCH_S: Final = 2.0

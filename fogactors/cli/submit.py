@@ -34,7 +34,6 @@ from fogactors.config.settings import Settings
 from fogactors.core import Events
 from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import ConfigError
-from fogactors.messages import Priority
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.roles import WORK
 from fogactors.runtime.boot import Stopping
@@ -44,6 +43,7 @@ from fogactors.service.link import discover
 from fogactors.service.service import Service
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef, default_registry
+from fogactors.wire.messages import Priority
 
 EXIT_FAILED = 1
 

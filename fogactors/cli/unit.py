@@ -10,7 +10,7 @@ from math import ceil
 from pathlib import Path
 from typing import Final
 
-from fogactors.text import printable
+from fogactors.util.text import printable
 
 OPTION: Final = "--service-file"
 MARGIN_S: Final = 5

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from fogactors.ranges import Seconds
+from fogactors.util.ranges import Seconds
 
 STOP_DRAIN_S: Final = 30.0
 """The timeout in seconds for moving clients and queue leaders off a node that is shutting down."""

@@ -14,8 +14,6 @@ from msgspec import Meta
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.cluster.config import ClusterConfig, host_name
 from fogactors.errors import ConfigError
-from fogactors.ranges import YEAR_S, Count, Delay, Port, Seconds
-from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.store.embedded.keyspace import MEMORY_MB
 from fogactors.store.schedules import Missed, Overlap, Timing
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
@@ -26,6 +24,8 @@ from fogactors.tasks.placement import LABEL
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
 from fogactors.tasks.tiers import DEFAULT_TIERS, MAX_SLOTS, Tier
 from fogactors.tasks.times import SETTLE_MARGIN_S, longest_s
+from fogactors.util.ranges import YEAR_S, Count, Delay, Port, Seconds
+from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.wire.topology import (
     CONSUMER_TIMEOUT_S,
     EVENTS_MAX_LENGTH,

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from fogactors.config.load import dotted, env_name
 from fogactors.config.tables import PolicySettings, QueueSettings, Tables
-from fogactors.messages import PRIORITIES
 from fogactors.wire.cycles import dead_letter_cycles
+from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import (
     CONSUMER_TIMEOUT_S,
     EVENTS_PREFIX,

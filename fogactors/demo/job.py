@@ -22,9 +22,9 @@ from fogactors.core.scopes import move_on_when
 from fogactors.demo import work
 from fogactors.demo.work import Compression, Digest, Tokens, Unparsable
 from fogactors.errors import BusUnavailable, ConfigError, QueueFull, ResultTimeout, TaskArgumentError
-from fogactors.messages import PRIORITIES, ErrorInfo, Priority, TaskState
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef
+from fogactors.wire.messages import PRIORITIES, ErrorInfo, Priority, TaskState
 
 Kind = Literal["digest", "compression", "tokens"]
 

@@ -19,8 +19,8 @@ from fogactors.bus.embedded.queue import MemoryQueue
 from fogactors.bus.embedded.shovel import Batch, Shovel
 from fogactors.config.tables import UplinkSettings
 from fogactors.journal import Journal
-from fogactors.messages import EventMessage, TaskMessage, UplinkReport
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import EventMessage, TaskMessage, UplinkReport
 from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding, Queue, Topology
 
 EVENT_QUEUE: Final = "uplink.events"

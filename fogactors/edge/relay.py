@@ -13,10 +13,8 @@ import msgspec
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.replies import ReplyQueue
-from fogactors.calls import error_info
 from fogactors.edge.center import Center
 from fogactors.errors import BusError, BusUnavailable, CallLost, FogError, NoSuchService, StoreRejected, WireError
-from fogactors.messages import ErrorInfo, RpcReply, RpcRequest
 from fogactors.messaging.rpc_server import service_queue
 from fogactors.store.embedded.uplink import (
     AskWorkers,
@@ -30,7 +28,9 @@ from fogactors.store.embedded.uplink import (
 )
 from fogactors.store.scripts import find_script
 from fogactors.tasks.client.tracker import Tracker
+from fogactors.wire.calls import error_info
 from fogactors.wire.codec import amend, decode, encode
+from fogactors.wire.messages import ErrorInfo, RpcReply, RpcRequest
 from fogactors.wire.topology import REPLIES, RPC, Binding, Queue, Topology
 
 TIMEOUT_S: Final = 4.0

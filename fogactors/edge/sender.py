@@ -21,7 +21,6 @@ from fogactors.core import Events
 from fogactors.edge.backlog import Backlog, read
 from fogactors.edge.center import Center
 from fogactors.errors import FogError, MessageTooLarge, StoreFull, StoreUnavailable, WireError
-from fogactors.messages import ErrorInfo, EventMessage, TaskMessage, TaskResult
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
 from fogactors.store.flows import FLOW
@@ -32,6 +31,7 @@ from fogactors.tasks.executor.settle import dead_lettered
 from fogactors.tasks.unique import scoped_key
 from fogactors.timeline import STEP_S
 from fogactors.wire.codec import amend
+from fogactors.wire.messages import ErrorInfo, EventMessage, TaskMessage, TaskResult
 from fogactors.wire.topology import DLX, EVENTS, TASK_QUEUES, WORK_PREFIX
 
 EXPIRED_KEYS: Final = 10_000

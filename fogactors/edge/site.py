@@ -33,7 +33,6 @@ from fogactors.edge.sender import UplinkSender
 from fogactors.entropy import new_rng, random_hex
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, FogError, StoreError, Unroutable
 from fogactors.journal import Journal
-from fogactors.messages import UplinkReport
 from fogactors.roles import ROOT, heartbeat, tier_executor
 from fogactors.runtime.connect import Clients, connect, routes_of
 from fogactors.runtime.program import START_S, Program, executor_configs, role_context
@@ -45,6 +44,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.placement import Placement, place
 from fogactors.tasks.task import Registry
 from fogactors.tasks.worker import EXECUTOR
+from fogactors.wire.messages import UplinkReport
 from fogactors.wire.topology import Topology
 
 NAME: Final = "uplink"

@@ -26,13 +26,11 @@ import anyio
 from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S, Message
-from fogactors.calls import BAD_VALUE, reason, to_json
 from fogactors.clock import loop_time, utc_now
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.entropy import random_hex
 from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, StoreError, StoreUnsupported, WireError
-from fogactors.messages import EventMessage
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.subscriber import Deduplicator, Subscription, child
@@ -43,7 +41,9 @@ from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.tasks.tracing import causation_id
 from fogactors.tasks.tracing import correlation_id as current_correlation
 from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.wire.calls import BAD_VALUE, reason, to_json
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import EventMessage
 from fogactors.wire.topology import EVENTS, EVENTS_MAX_LENGTH
 from fogactors.wire.url import MEMORY
 

@@ -10,7 +10,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fogactors.messages import Reason
+from fogactors.wire.messages import Reason
 
 
 class QueueEvent(Struct, frozen=True, kw_only=True):

@@ -21,7 +21,6 @@ from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
 from fogactors.bus.replies import ReplyQueue
-from fogactors.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.clock import utc_now
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.core.timers import TIMED_OUT, Waiter
@@ -39,12 +38,13 @@ from fogactors.errors import (
     Unroutable,
     WireError,
 )
-from fogactors.messages import RpcReply, RpcRequest
 from fogactors.messaging.rpc_server import check_service, service_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.interception import sending
 from fogactors.tasks.tracing import causation_id, correlation_id
+from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import RpcReply, RpcRequest
 from fogactors.wire.topology import REPLIES, RPC
 
 TIMER_TOLERANCE_S: Final = 0.01

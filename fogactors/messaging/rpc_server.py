@@ -34,19 +34,19 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason
 from fogactors.clock import utc_now
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stop_signal
 from fogactors.errors import BusError, ConfigError, MessageTooLarge, NoSuchChild, TimeLimitExceeded, WireError
-from fogactors.messages import ErrorInfo, RpcReply, RpcRequest
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.interception import intercept
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.tracing import join
+from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import ErrorInfo, RpcReply, RpcRequest
 from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Queue, Topology
 
 BAD_REQUEST: Final = "BadRequest"

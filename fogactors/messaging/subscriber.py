@@ -32,13 +32,10 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S, retry_publish
-from fogactors.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.clock import loop_time, utc_now
 from fogactors.core import ChildSpec
 from fogactors.entropy import random_hex
 from fogactors.errors import BusError, TimeLimitExceeded, WireError
-from fogactors.latency import RoundTrip
-from fogactors.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
@@ -52,7 +49,10 @@ from fogactors.tasks.times import longest_s
 from fogactors.tasks.tracing import join
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.util.latency import RoundTrip
+from fogactors.wire.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.wire.codec import amend, decode
+from fogactors.wire.messages import DeadLetter, ErrorInfo, EventMessage, Reason
 from fogactors.wire.topology import DLX, LIVE_PREFIX, RETRY_STEPS_S, Binding, Queue, Topology, retry_exchange
 
 if TYPE_CHECKING:

@@ -34,11 +34,9 @@ import anyio
 from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
-from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.errors import ConfigError, NoSuchChild, SpecError, TaskArgumentError, UnknownTask, WireError
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.messaging import compat
 from fogactors.messaging.session import Connected, Session
 from fogactors.store import RESULT_TTL_S, Store
@@ -57,6 +55,8 @@ from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.tasks.times import DRAIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, longest_s
 from fogactors.tasks.worker import EXECUTOR, build_worker
+from fogactors.wire.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
+from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES
 from fogactors.wire.url import MEMORY
 from fogactors.wire.work import priority_of

@@ -1,7 +1,7 @@
 """The HTTP server for probes and metrics.
 
 The server has a dedicated thread and event loop, so it responds even while the main loop is blocked. Clients are not
-authenticated, so the limits that `fogactors.listener` sets for unauthenticated connections always apply. Each
+authenticated, so the limits that `fogactors.util.listener` sets for unauthenticated connections always apply. Each
 connection is closed after one request.
 """
 
@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler
 from io import BytesIO
 from typing import Any, Final, cast
 
-from fogactors.listener import Listener, bind
+from fogactors.util.listener import Listener, bind
 
 MAX_REQUEST_BYTES: Final = 16 * 1024
 CLOSE_S: Final = 2.0

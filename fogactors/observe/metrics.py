@@ -14,7 +14,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from fogactors.errors import ConfigError
-from fogactors.messages import (
+from fogactors.observe.http import Handler, HttpServer
+from fogactors.roles.metrics.reports import ReceivedReport, Reports
+from fogactors.wire.messages import (
     ActorCounts,
     ClusterCondition,
     Histogram,
@@ -28,8 +30,6 @@ from fogactors.messages import (
     TierLoad,
     UplinkReport,
 )
-from fogactors.observe.http import Handler, HttpServer
-from fogactors.roles.metrics.reports import ReceivedReport, Reports
 
 SENTINEL: Final = "node-sentinel"
 MIB: Final = 1 << 20

@@ -16,8 +16,8 @@ from typing import Final
 
 from fogactors.errors import ConfigError
 from fogactors.observe.http import Handler, HttpServer
-from fogactors.role_config import HeartbeatConfig
 from fogactors.roles.health import Health
+from fogactors.util.role_config import HeartbeatConfig
 
 TICK_S: Final = 0.5
 """The interval in seconds between health checks. A probe response is at most this old."""

@@ -10,7 +10,7 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from fogactors.text import printable
+from fogactors.util.text import printable
 
 UNLIMITED_WIDTH: Final = 1_000_000
 """The console width used when output is piped. Rich's default of 80 columns would truncate or wrap long lines."""
@@ -24,7 +24,7 @@ def create_console(*, stderr: bool = False) -> Console:
 
 
 class PlainTable(Table):
-    """A borderless table that is as wide as its content. Cells may hold untrusted text; see `fogactors.text`.
+    """A borderless table that is as wide as its content. Cells may hold untrusted text; see `fogactors.util.text`.
 
     Args:
         headers: The column headers.

@@ -10,7 +10,7 @@ from rich.text import Text
 
 from fogactors.core import ActorNode, ChildSpec, SupervisorSpec, walk
 from fogactors.observe.terminal import PlainTable
-from fogactors.text import printable
+from fogactors.util.text import printable
 
 _STYLES: Final = {"running": "green", "stuck": "bold red", "restarting": "yellow", "starting": "yellow"}
 

@@ -9,12 +9,12 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from fogactors.actors.turn import ActorProblem, ActorRecord
-from fogactors.calls import BAD_VALUE
 from fogactors.clock import loop_time
 from fogactors.errors import ActorError, ConfigError
-from fogactors.messages import ActorCounts, ActorMessage
 from fogactors.store import Store
 from fogactors.store.actors import timer_name
+from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.messages import ActorCounts, ActorMessage
 
 T = TypeVar("T")
 

@@ -27,7 +27,6 @@ import msgspec
 from msgspec.structs import replace
 
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Consumer, Delivery, Message
-from fogactors.calls import BAD_VALUE, brief, from_json, is_json, reason
 from fogactors.clock import loop_time
 from fogactors.core import Backoff
 from fogactors.entropy import new_rng
@@ -44,7 +43,6 @@ from fogactors.errors import (
     Unroutable,
     WireError,
 )
-from fogactors.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.flows import node_of
@@ -65,7 +63,9 @@ from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.task import TaskDef
 from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.wire.calls import BAD_VALUE, brief, from_json, is_json, reason
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
+from fogactors.wire.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
 from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 from fogactors.wire.work import actor_service
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from fogactors.messages import PRIORITIES, Heartbeat
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
+from fogactors.wire.messages import PRIORITIES, Heartbeat
 from fogactors.wire.topology import WORK_PREFIX, task_queue
 from fogactors.wire.work import actor_service
 

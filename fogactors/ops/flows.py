@@ -11,10 +11,10 @@ from datetime import datetime
 from msgspec import Struct
 
 from fogactors.errors import StoreError, TaskResultError, WireError
-from fogactors.messages import ErrorInfo, TaskResult
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import FlowState, StepState, StepStatus
+from fogactors.wire.messages import ErrorInfo, TaskResult
 
 
 class UnfinishedFlow(Struct, frozen=True):

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from fogactors.calls import BAD_VALUE
 from fogactors.errors import ConfigError
-from fogactors.messages import LimitBacklog
-from fogactors.text import printable_json
+from fogactors.util.text import printable_json
+from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.messages import LimitBacklog
 
 MAX_DEPTH: Final = 32
 """The maximum JSON nesting depth to process. Deep nesting is expensive, because the data is reparsed at each level."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from fogactors.errors import StoreRejected
-from fogactors.messages import Heartbeat, NodeState
 from fogactors.store import Store
 from fogactors.store.nodes import merged
+from fogactors.wire.messages import Heartbeat, NodeState
 
 
 async def read_nodes(store: Store, heartbeats: Sequence[Heartbeat]) -> list[NodeState]:

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, cast
 
-from fogactors.text import printable
+from fogactors.util.text import printable
 
 QUESTIONS: Final = ("livez", "readyz")
 TIMEOUT_S: Final = 3.0

@@ -14,7 +14,6 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from fogactors.messages import Heartbeat, LiveKind, StoreMemory, UplinkReport
 from fogactors.ops.actors import ActorSummary
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.formats import span
@@ -30,6 +29,7 @@ from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.access import control_queue
+from fogactors.wire.messages import Heartbeat, LiveKind, StoreMemory, UplinkReport
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX
 from fogactors.wire.work import actor_service
 

@@ -20,12 +20,10 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus, Message
 from fogactors.bus.embedded import MemoryBroker, QueueDepth
 from fogactors.bus.management import Management
-from fogactors.calls import BAD_VALUE
 from fogactors.clock import loop_time, utc_now
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
-from fogactors.messages import PRIORITIES, UTC, Heartbeat, LimitBacklog
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
@@ -35,6 +33,8 @@ from fogactors.runtime.connect import Clients, routes_of
 from fogactors.store import PAUSED_QUEUES, Store, placements_key
 from fogactors.tasks.commands import CommandClient
 from fogactors.wire.access import control_queue
+from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.messages import PRIORITIES, UTC, Heartbeat, LimitBacklog
 from fogactors.wire.topology import (
     CANCELLATIONS,
     DLQ,

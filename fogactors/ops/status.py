@@ -19,7 +19,6 @@ from fogactors.bus import Bus
 from fogactors.clock import utc_now
 from fogactors.config.settings import Settings
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreError, StoreUnavailable
-from fogactors.messages import Heartbeat, NodeState, StoreMemory
 from fogactors.ops.actors import ActorSummary, summarize
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.nodes import read_nodes
@@ -32,6 +31,7 @@ from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Replication
 from fogactors.tasks.schedules.manage import ScheduleClient
+from fogactors.wire.messages import Heartbeat, NodeState, StoreMemory
 
 CONNECT_S: Final = 3.0
 """The broker connection timeout in seconds.

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 
 import msgspec
 
-from fogactors.calls import BAD_VALUE
 from fogactors.core import ActorNode
-from fogactors.messages import ControlReply
 from fogactors.roles import ROOT
+from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.messages import ControlReply
 
 
 @dataclass(frozen=True, slots=True)

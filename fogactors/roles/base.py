@@ -15,8 +15,6 @@ from fogactors.clock import utc_now
 from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, StopRequested, SupervisorSpec
 from fogactors.errors import AccessRefused, QueueMissing, TopologyMismatch
-from fogactors.messages import Control, UplinkReport
-from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store import Store
@@ -29,6 +27,8 @@ from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
+from fogactors.wire.messages import Control, UplinkReport
 
 
 @dataclass(slots=True)

@@ -15,9 +15,9 @@ import anyio
 
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.errors import FogError
-from fogactors.role_config import HeartbeatConfig
 from fogactors.store import Store
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.role_config import HeartbeatConfig
 
 Check = Callable[[], str | None]
 """A function that returns a short description of a problem, or `None` if there is no problem."""

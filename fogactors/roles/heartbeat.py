@@ -28,7 +28,6 @@ from msgspec.structs import replace
 
 from fogactors.core import Actor, ActorStarted, ChildSpec, Exit, StopRequested, SupervisorPaused, SupervisorSpec
 from fogactors.errors import ActorError, StoreError
-from fogactors.messages import Heartbeat, UplinkReport
 from fogactors.roles.background import FailingJobs
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
@@ -36,6 +35,7 @@ from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined, WorkerStuck
 from fogactors.tasks.executor.inspection import Load
+from fogactors.wire.messages import Heartbeat, UplinkReport
 
 TICK_S: Final = 0.2
 """The interval in seconds at which the event loop signals that it is responsive."""

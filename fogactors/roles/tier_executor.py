@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from fogactors.core import SupervisorSpec
-from fogactors.messages import Control
 from fogactors.roles.base import RoleContext, with_link
 from fogactors.tasks.commands import ControlActor
 from fogactors.tasks.executor.inspection import Signature, signature_of
 from fogactors.tasks.worker import build_worker
+from fogactors.wire.messages import Control
 
 
 def name_of(tier: str, service: str = "") -> str:

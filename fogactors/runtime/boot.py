@@ -34,7 +34,7 @@ from fogactors.core import ChildStuck, Events
 from fogactors.core.signals import REPEAT_S, receiving_signals
 from fogactors.errors import FogError, exit_code, leaves
 from fogactors.runtime.process import hide_memory
-from fogactors.text import printable
+from fogactors.util.text import printable
 
 T = TypeVar("T")
 

@@ -39,7 +39,6 @@ from fogactors.errors import (
     TopologyMismatch,
 )
 from fogactors.journal import Journal
-from fogactors.latency import TIMEOUT_ROUND_TRIPS
 from fogactors.runtime.timekeeping import following_clock
 from fogactors.store import Keyspace, Store
 from fogactors.store.connect import close_store, create_store, embedded_store
@@ -48,6 +47,7 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
 from fogactors.timeline import Timeline
 from fogactors.timings import Timings
+from fogactors.util.latency import TIMEOUT_ROUND_TRIPS
 from fogactors.wire.topology import TIER_MAX_LENGTH, WORK_MAX_LENGTH, Topology
 from fogactors.wire.url import is_redis_url, parse_redis_url
 

@@ -17,7 +17,6 @@ from typing import Final
 from fogactors.clock import utc_now
 from fogactors.journal import Journal, Loss
 from fogactors.journal.salvage import FIRST_KEY, LAST_KEY, Key
-from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, local_store
 from fogactors.store.actors import PREFIX as ACTORS
 from fogactors.store.damage import ALL_CLASSES, CLASSES, REPORTS, DamageReport
@@ -26,6 +25,7 @@ from fogactors.store.embedded.data import Collection, Database
 from fogactors.store.results import result_key
 from fogactors.tasks.data_loss import LOST
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import TaskResult
 
 LOST_FLOW_TTL_S: Final = 7 * 86_400
 """The retention period of a lost flow's result. It is long, because the flow may have been running for days."""

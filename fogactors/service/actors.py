@@ -17,7 +17,6 @@ from fogactors.actors.turn import MAX_MESSAGE_BYTES, OUTGOING, Turn, check_size,
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
 from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError
-from fogactors.messages import ActorMessage, ActorReply, DeadLetter, EventMessage, TaskMessage
 from fogactors.messaging.events import create_event, event_of
 from fogactors.roles.background import CoroutineActor
 from fogactors.tasks.client.handle import Handle
@@ -27,6 +26,7 @@ from fogactors.tasks.process import relay
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tracing import correlation_id
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import ActorMessage, ActorReply, DeadLetter, EventMessage, TaskMessage
 from fogactors.wire.topology import DLX, EVENTS
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from inspect import Signature
 from typing import Final
 
-from fogactors.calls import Function
 from fogactors.core.spec import ChildSpec, SupervisorSpec, validate
 from fogactors.tasks.placement import check_label
 from fogactors.tasks.resources import Use
+from fogactors.wire.calls import Function
 
 CLEANUP_S: Final = 5.0
 """The time limit in seconds for a function to exit after it is cancelled."""

@@ -8,8 +8,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
 from fogactors.blocking.facade import Facade
 from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.blocking.loop import check_thread
-from fogactors.bridge import LoopCall
-from fogactors.calls import from_json
 from fogactors.errors import FogError
 from fogactors.messaging.event import Event
 from fogactors.tasks.client.handle import Handle
@@ -17,6 +15,8 @@ from fogactors.tasks.context import step_decoder
 from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.handle import FlowHandle
 from fogactors.tasks.middleware import installed
+from fogactors.util.bridge import LoopCall
+from fogactors.wire.calls import from_json
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable

@@ -11,7 +11,6 @@ from typing import Final
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.clock import monotonic
 from fogactors.errors import ConfigError
-from fogactors.messages import TaskMessage
 from fogactors.messaging.event import group_queue
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.runtime.discovery import find
@@ -20,6 +19,7 @@ from fogactors.store.actors import PREFIX as ACTORS
 from fogactors.store.connect import embedded_store
 from fogactors.tasks.tracing import causation_id
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import delayed_s
 
 RECHECK_S: Final = 0.05

@@ -48,10 +48,10 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient
 
 if TYPE_CHECKING:
-    from fogactors.messages import ActorMessage, ActorReply
     from fogactors.messaging.event import Event
     from fogactors.service.service import Service
     from fogactors.testing import Fog
+    from fogactors.wire.messages import ActorMessage, ActorReply
 
 C = TypeVar("C", bound=Connected)
 

@@ -12,11 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec import Raw
 
-from fogactors.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.clock import utc_now
 from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, PartiallySubmitted, WireError
-from fogactors.messages import ActorMessage, ActorReply, EventMessage, TaskMessage
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.interception import Sending, relayed, sending
 from fogactors.tasks.middleware import Outgoing, installed
@@ -35,12 +33,14 @@ from fogactors.tasks.process.frames import (
 from fogactors.tasks.slot import cannot_wait
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tracing import correlation_id, traceparent
+from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
+from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage
 
 if TYPE_CHECKING:
-    from fogactors.messages import TaskResult
     from fogactors.messaging.event import Event
     from fogactors.service.link import Link
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
+    from fogactors.wire.messages import TaskResult
 
 BATCH: Final = 100
 """The maximum number of calls in one request. The worker submits them concurrently."""

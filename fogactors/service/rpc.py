@@ -9,11 +9,11 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 import anyio
 from msgspec import Raw
 
-from fogactors.calls import Arguments, Decoder, Function
 from fogactors.clock import loop_time
 from fogactors.errors import RemoteError, WireError
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.resources import Use
+from fogactors.wire.calls import Arguments, Decoder, Function
 
 CALL_S = 30.0
 RETRY_S = 0.02

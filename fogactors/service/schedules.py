@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
-from fogactors.calls import to_json
 from fogactors.errors import ScheduleError, TaskError, WireError
 from fogactors.store.schedules import Definition, Template, Timing, service_of
 from fogactors.tasks.schedules.timing import TimingOptions, create_timing
 from fogactors.tasks.task import TaskCall, TaskDef
+from fogactors.wire.calls import to_json
 from fogactors.wire.codec import decode, encode
 
 if TYPE_CHECKING:

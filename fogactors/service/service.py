@@ -38,7 +38,6 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar
 from msgspec.structs import replace
 
 from fogactors.actors.turn import current_turn
-from fogactors.calls import Function, from_json
 from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError
 from fogactors.service.connection import ServiceConnection
 from fogactors.tasks.client.handle import Handle
@@ -47,12 +46,12 @@ from fogactors.tasks.process import is_worker_process, relay
 from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, call_of
+from fogactors.wire.calls import Function, from_json
 
 if TYPE_CHECKING:
     from fogactors.actors.define import ActorType, Durable
     from fogactors.config.settings import Settings
     from fogactors.core import ChildSpec, SupervisorSpec
-    from fogactors.messages import ActorMessage, ActorReply, TaskResult
     from fogactors.messaging.event import Event
     from fogactors.service.background import BackgroundJob
     from fogactors.service.blocking import BlockingService
@@ -69,6 +68,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.retry import RetryPolicy
     from fogactors.tasks.schedules.timing import TimingOptions
     from fogactors.testing import Fog
+    from fogactors.wire.messages import ActorMessage, ActorReply, TaskResult
 
 
 P = ParamSpec("P")

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import anyio.from_thread
 
-from fogactors.calls import Function
 from fogactors.core import ActorSystem, Backoff, ChildSpec
 from fogactors.messaging import EventBus, RPCServer, Session
 from fogactors.roles import background
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
 from fogactors.tasks.resources import Use, current_values
+from fogactors.wire.calls import Function
 
 if TYPE_CHECKING:
     from fogactors.config.settings import Settings

@@ -14,12 +14,12 @@ from typing import Final
 
 from msgspec import Raw, json, msgpack
 
-from fogactors.calls import BAD_VALUE
 from fogactors.errors import FogError
 from fogactors.store.actors import PREFIX, record_bytes, wake_channel
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Transport
+from fogactors.wire.calls import BAD_VALUE
 
 _COPY: Final = LuaScript("actors/copy")
 

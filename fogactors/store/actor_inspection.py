@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from fogactors.messages import ActorCounts
 from fogactors.store.actors import PREFIX
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations
+from fogactors.wire.messages import ActorCounts
 
 MAX_PROBLEMS: Final = 5000
 """The maximum number of blocked or retrying actors to count per service. Counting blocks the store."""

@@ -9,9 +9,9 @@ from typing import Final, TypeVar
 
 from fogactors.clock import loop_time
 from fogactors.errors import StoreError, StoreUnavailable, WireError
-from fogactors.latency import RoundTrip
 from fogactors.store.budget import Backpressure
 from fogactors.store.timeouts import RequestTimeout
+from fogactors.util.latency import RoundTrip
 
 T = TypeVar("T")
 

@@ -41,9 +41,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from fogactors.messages import LIVE_KINDS, MemoryKind, StoreMemory
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations
+from fogactors.wire.messages import LIVE_KINDS, MemoryKind, StoreMemory
 
 MIN_RETENTION_S: Final = 30.0
 """The age in seconds below which a result is never evicted."""

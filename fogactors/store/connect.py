@@ -10,7 +10,6 @@ from anyio.lowlevel import RunVar
 
 from fogactors.bus.embedded.registry import per_loop
 from fogactors.errors import ConfigError
-from fogactors.messages import TaskResult
 from fogactors.store.attempts import UNCOUNTED, AttemptStart, Starts
 from fogactors.store.client import Store
 from fogactors.store.clock import Clock
@@ -20,6 +19,7 @@ from fogactors.store.idempotency import Claim, KeyRequest
 from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.wire.messages import TaskResult
 from fogactors.wire.url import MEMORY, is_redis_url, with_quoted_login
 
 CLOSE_S: Final = 3.0

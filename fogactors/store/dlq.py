@@ -27,10 +27,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fogactors.errors import WireError
-from fogactors.messages import UTC, DeadLetterState, DeadLetterUpdate, Reason
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, transient
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import UTC, DeadLetterState, DeadLetterUpdate, Reason
 
 BATCH = 1000
 """The number of entries per request.

@@ -24,7 +24,7 @@ from typing import Any
 import redis
 from redis.asyncio import Connection, ConnectionPool, SSLConnection
 
-from fogactors.bridge import in_new_thread
+from fogactors.util.bridge import in_new_thread
 
 
 def isolate_lookups(pool: ConnectionPool) -> None:

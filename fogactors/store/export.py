@@ -13,7 +13,6 @@ from typing import Final
 from msgspec import json
 from msgspec.structs import replace
 
-from fogactors.messages import TaskResult
 from fogactors.store.actor_export import ActorSource
 from fogactors.store.actors import PREFIX, Batch
 from fogactors.store.client import Store
@@ -23,6 +22,7 @@ from fogactors.store.holds import holder_key
 from fogactors.store.results import CANCELLED
 from fogactors.store.schedules import Schedule
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import TaskResult
 
 _OPERATION: Final = "copy the store"
 

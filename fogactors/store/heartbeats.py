@@ -20,11 +20,11 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from fogactors.errors import StoreUnavailable, WireError
-from fogactors.messages import Heartbeat, NodeState
 from fogactors.store.clock import Clock
 from fogactors.store.nodes import NODES, state_of
 from fogactors.store.transport import Argument, Operations, Transport, transient, ttl_ms
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import Heartbeat, NodeState
 
 _PREFIX: Final = transient("fog:beat:")
 _INDEX: Final = transient("fog:beats")

@@ -42,9 +42,9 @@ from typing import Any, Final
 
 from msgspec import Struct, convert
 
-from fogactors.messages import PRIORITIES, LimitBacklog
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, transient
+from fogactors.wire.messages import PRIORITIES, LimitBacklog
 
 FRONT: Final = 1000
 """The number of tasks at the front of a key's waiting list that may wait in executors instead of a delay queue."""

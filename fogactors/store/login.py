@@ -17,9 +17,9 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ResponseError
 
 from fogactors.clock import loop_time
-from fogactors.latency import RoundTrip
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.timings import METERED_IDLE_S, Timings
+from fogactors.util.latency import RoundTrip
 
 
 class NamedPool(ConnectionPool):

@@ -21,10 +21,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from fogactors.errors import WireError
-from fogactors.messages import Heartbeat, NodeState
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import Heartbeat, NodeState
 
 NODES: Final = "fog:nodes"
 MAX_LOST: Final = 1000

@@ -17,7 +17,6 @@ from typing import Any, Final, Literal
 from msgspec.structs import replace
 
 from fogactors.errors import MessageTooLarge
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store.budget import Backpressure, FlowBackpressure
 from fogactors.store.finished import chunks_of
 from fogactors.store.flows import FLOW
@@ -25,6 +24,7 @@ from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import notification_of
+from fogactors.wire.messages import TaskMessage, TaskResult
 
 RESULT_TTL_S: Final = 900.0
 """The default result TTL in seconds. Duplicate results for a task are ignored during this time."""

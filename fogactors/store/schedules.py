@@ -22,10 +22,10 @@ from typing import Final, Literal
 
 from msgspec import Raw, Struct
 
-from fogactors.messages import UTC, Priority, TaskState
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Notifications, Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import UTC, Priority, TaskState
 
 Missed = Literal["once", "all", "skip"]
 Overlap = Literal["skip", "queue", "allow", "replace"]

@@ -11,11 +11,11 @@ from typing import Any, ClassVar, Final, cast
 from msgspec import json
 
 from fogactors.errors import StoreUnavailable
-from fogactors.latency import RoundTrip
 from fogactors.store.clock import Clock
 from fogactors.store.replication import Replication
 from fogactors.store.scripts import LuaScript
 from fogactors.timeline import Epochs
+from fogactors.util.latency import RoundTrip
 
 Argument = bytes | str | int | float
 

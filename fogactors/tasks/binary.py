@@ -17,8 +17,8 @@ import msgspec
 import msgspec.inspect as types
 from msgspec import Raw
 
-from fogactors.calls import BAD_VALUE, Arguments, Decoder
 from fogactors.errors import ConfigError
+from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder
 
 RESULT: Final = "return"
 MAX_PATHS: Final = 32

@@ -25,14 +25,14 @@ from msgspec import Raw
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.bus.replies import ReplyQueue
-from fogactors.calls import brief, error_info
 from fogactors.clock import utc_now
 from fogactors.core import ChildSpec
 from fogactors.entropy import random_hex
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, WireError
-from fogactors.messages import Command, Control, ControlReply
 from fogactors.wire.access import control_queue
+from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import Command, Control, ControlReply
 from fogactors.wire.topology import CONTROL, REPLIES, command_exchange
 
 COMMAND_WAIT_S: Final = 1.0

@@ -16,8 +16,8 @@ from fogactors.errors import TaskDefinitionError
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from fogactors.messages import TaskMessage
     from fogactors.tasks.steps import Step
+    from fogactors.wire.messages import TaskMessage
 
 
 P = ParamSpec("P")

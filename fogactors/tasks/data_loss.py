@@ -12,11 +12,11 @@ import anyio
 
 from fogactors.clock import loop_time
 from fogactors.errors import StoreError
-from fogactors.messages import ErrorInfo, TaskResult
 from fogactors.store import Store
 from fogactors.store.loss import WARN_FOR, DataLoss
 from fogactors.tasks.events import FlowLost, StoreDataLost
 from fogactors.timings import Timings
+from fogactors.wire.messages import ErrorInfo, TaskResult
 
 IDLE_MARK_S: Final = 60.0
 """The interval in seconds between the marks of an idle process.

@@ -16,14 +16,14 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Delivery, Message
-from fogactors.calls import brief, error_info
 from fogactors.errors import BusUnavailable, FogError, MessageTooLarge, WireError
-from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
-from fogactors.ranges import YEAR_S, Delay
 from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.retry import step_for
+from fogactors.util.ranges import YEAR_S, Delay
+from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import amend, decode, encode
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.wire.topology import (
     DLQ,
     DLQ_RETENTION_S,

@@ -21,14 +21,14 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fogactors.calls import brief, error_info
 from fogactors.core import ActorEvent, ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import RemoteError
-from fogactors.messages import ErrorInfo
 from fogactors.store.outage import OutageMonitor
 from fogactors.tasks.logs import format_fields
 from fogactors.tasks.tracing import trace_id, traced
-from fogactors.text import printable
+from fogactors.util.text import printable
+from fogactors.wire.calls import brief, error_info
+from fogactors.wire.messages import ErrorInfo
 
 REPEAT_S: Final = 60.0
 """The minimum number of seconds between warnings about the same actor failure."""

@@ -9,7 +9,7 @@ from datetime import datetime
 
 from msgspec import Struct
 
-from fogactors.messages import Priority, Reason, TaskState
+from fogactors.wire.messages import Priority, Reason, TaskState
 
 
 class WorkerEvent(Struct, frozen=True, kw_only=True):

@@ -16,14 +16,14 @@ import anyio
 import msgspec
 from msgspec import Raw, Struct
 
-from fogactors.calls import BAD_VALUE
 from fogactors.errors import StoreError
-from fogactors.messages import UTC, Count, ErrorInfo, TaskMessage, TaskState, Text
-from fogactors.ranges import Count as Positive
-from fogactors.ranges import Delay
 from fogactors.store import Store
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
 from fogactors.tasks.binary import with_sizes
+from fogactors.util.ranges import Count as Positive
+from fogactors.util.ranges import Delay
+from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.messages import UTC, Count, ErrorInfo, TaskMessage, TaskState, Text
 
 WRITE_EVERY_S: Final = 0.5
 CLOSE_S: Final = 1.0

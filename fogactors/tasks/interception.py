@@ -19,10 +19,10 @@ from typing import Any, Final, Literal
 
 from fogactors import errors
 from fogactors.clock import utc_now
-from fogactors.messages import ActorMessage, DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
 from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, installed
 from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
 from fogactors.tasks.tracing import correlated, traced, traceparent
+from fogactors.wire.messages import ActorMessage, DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
 
 MAX_HEADERS: Final = 16_384
 """The maximum total length of a message's header names and values, in characters."""
@@ -158,12 +158,12 @@ class Sending:
         self._context.run(self._stack.__exit__, *exc_info)
 
     async def __aenter__(self) -> Outgoing:
-        from fogactors.bridge import run_in_calling_thread
+        from fogactors.util.bridge import run_in_calling_thread
 
         return await run_in_calling_thread(self.__enter__)
 
     async def __aexit__(self, *exc_info: Any) -> None:
-        from fogactors.bridge import run_in_calling_thread
+        from fogactors.util.bridge import run_in_calling_thread
 
         await run_in_calling_thread(partial(self.__exit__, *exc_info))
 

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from fogactors.calls import release_locals
 from fogactors.errors import TimeLimitExceeded
 from fogactors.tasks.interception import Interceptor
+from fogactors.wire.calls import release_locals
 
 CANCEL_RETRY_S: Final = 1.0
 """How long to wait before cancelling a job again if it has suppressed a cancellation, in seconds."""

@@ -18,10 +18,10 @@ from typing import Any, Final, Literal
 
 from msgspec import Raw
 
-from fogactors.calls import from_json
 from fogactors.errors import ConfigError, StepStoreUnavailable
-from fogactors.messages import Reason
 from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
+from fogactors.wire.calls import from_json
+from fogactors.wire.messages import Reason
 
 
 @dataclass(kw_only=True, slots=True, eq=False)

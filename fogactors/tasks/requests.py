@@ -7,8 +7,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from fogactors.messages import UTC
 from fogactors.tasks.task import Mode
+from fogactors.wire.messages import UTC
 
 
 class HeldTaskStatus(Struct, kw_only=True, frozen=True):

@@ -11,8 +11,8 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
-from fogactors.calls import read_signature
 from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot
+from fogactors.wire.calls import read_signature
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from random import Random
 
-    from fogactors.messages import ErrorInfo
+    from fogactors.wire.messages import ErrorInfo
 
 
 MIN_DELAY_S: Final = 0.1

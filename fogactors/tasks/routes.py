@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from fogactors.messages import PRIORITIES, Priority
 from fogactors.tasks.placement import LABEL, Placement
+from fogactors.wire.messages import PRIORITIES, Priority
 from fogactors.wire.topology import TASK_QUEUES, TASKS, WORK_PREFIX, Topology, due_queue, task_key, task_queue
 from fogactors.wire.work import work_delay_queue, work_queue, work_topology
 

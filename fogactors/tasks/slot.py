@@ -15,10 +15,10 @@ from weakref import ref
 
 import anyio
 
-from fogactors.bridge import LoopCall
 from fogactors.errors import TaskError
-from fogactors.forks import at_fork
 from fogactors.tasks.process import is_worker_process
+from fogactors.util.bridge import LoopCall
+from fogactors.util.forks import at_fork
 
 if TYPE_CHECKING:
     from fogactors.tasks.client.handle import Handle

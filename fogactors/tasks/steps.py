@@ -18,8 +18,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, get_origin
 import anyio
 import anyio.to_thread
 
-from fogactors.bridge import LoopCall, in_event_loop
-from fogactors.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.errors import (
     StepStoreUnavailable,
     StoreError,
@@ -36,6 +34,8 @@ from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import MAX_FRAME, GetStep, PutStep
 from fogactors.tasks.threads import ThreadCall, ThreadScope
 from fogactors.timings import Timings
+from fogactors.util.bridge import LoopCall, in_event_loop
+from fogactors.wire.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.wire.ids import GENERATED
 
 if TYPE_CHECKING:  # Importing the store would slow down the first step in each worker process.

@@ -43,7 +43,6 @@ from typing import (
 from msgspec import MsgspecError, Raw, Struct
 from msgspec.structs import replace
 
-from fogactors.calls import BAD_VALUE, Arguments, Decoder, Function, Parameter, fingerprint, from_json, is_json, reason
 from fogactors.errors import (
     ConfigError,
     TaskArgumentError,
@@ -52,24 +51,35 @@ from fogactors.errors import (
     UnknownTask,
     WireError,
 )
-from fogactors.messages import PRIORITIES
 from fogactors.tasks.binary import binary_paths
 from fogactors.tasks.context import AttemptInfo, Context, step_decoder
 from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.relay import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
+from fogactors.wire.calls import (
+    BAD_VALUE,
+    Arguments,
+    Decoder,
+    Function,
+    Parameter,
+    fingerprint,
+    from_json,
+    is_json,
+    reason,
+)
 from fogactors.wire.ids import check_custom
+from fogactors.wire.messages import PRIORITIES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
     from datetime import datetime
     from typing import Self, Unpack
 
-    from fogactors.messages import Priority, TaskMessage
     from fogactors.tasks.client.handle import Handle, TaskClient
     from fogactors.tasks.flows.define import Flow
     from fogactors.tasks.flows.handle import FlowHandle
+    from fogactors.wire.messages import Priority, TaskMessage
 
 
 P = ParamSpec("P")

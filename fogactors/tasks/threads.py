@@ -15,8 +15,8 @@ from typing import Any, Final, Literal, TypeVar
 import anyio
 import anyio.to_thread
 
-from fogactors.calls import release_locals
 from fogactors.clock import expect_thread
+from fogactors.wire.calls import release_locals
 
 try:
     from sniffio import current_async_library_cvar as library_marker

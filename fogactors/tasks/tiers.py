@@ -10,7 +10,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from fogactors.errors import ConfigError, NoTierFits
-from fogactors.ranges import Count
+from fogactors.util.ranges import Count
 
 MAX_SLOTS: Final = 10_000
 """The maximum value of a tier's `slots` and of a worker's concurrency."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Final
 
-from fogactors.messages import TaskMessage
+from fogactors.wire.messages import TaskMessage
 
 QUEUED_S: Final = 86_400.0
 """How long a unique task may wait in its queue, in addition to `unique_s`, before it is presumed lost, in seconds."""

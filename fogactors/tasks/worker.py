@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from fogactors.bus.base import Bus
 from fogactors.core import ChildSpec, Ref
-from fogactors.messages import Command, Control
 from fogactors.store import Store
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
@@ -19,6 +18,7 @@ from fogactors.tasks.requests import Cancel, GetStatus, Inspect, Pause, PauseSta
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import MAX_SLOTS, Tiers
+from fogactors.wire.messages import Command, Control
 
 EXECUTOR: Final = "executor"
 """The child ID of a worker's executor."""

@@ -9,10 +9,10 @@ import anyio
 
 from fogactors.actors.define import dead_letter_names
 from fogactors.bus import MemoryBroker
-from fogactors.messages import DeadLetter, Reason
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.task import TaskDef
 from fogactors.wire import decode
+from fogactors.wire.messages import DeadLetter, Reason
 from fogactors.wire.topology import DLQ_STREAM
 
 

@@ -46,8 +46,6 @@ from fogactors.config.topology import queue_limit, topology_of
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import ActorDead, ActorError
-from fogactors.messages import TaskResult
-from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles import ROLES, RoleContext, background, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.runtime.connect import connect, create_submitter
@@ -75,6 +73,8 @@ from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
 from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.store import KitKeyspace
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
+from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TIER_MAX_LENGTH
 
 P = ParamSpec("P")

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from fogactors.clock import monotonic
-from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, actors, limits
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.flows.operations import DEFER
@@ -18,6 +17,7 @@ from fogactors.store.results import attempt_key, result_key
 from fogactors.store.transport import Argument
 from fogactors.store.unique import LOCK
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import TaskResult
 
 
 class KitKeyspace(Keyspace):

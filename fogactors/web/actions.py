@@ -14,9 +14,7 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import Raw
 
-from fogactors.calls import BAD_VALUE, reason
 from fogactors.errors import ConfigError, FlowNotResumable, FogError, ScheduleError, TaskResultError, leaves
-from fogactors.messages import PRIORITIES, Command
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.nodes import forget_nodes, lost_nodes
 from fogactors.ops.queues import set_paused
@@ -28,6 +26,8 @@ from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.index import FAILURES, FINAL_STATES, STATES, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.pages import Query, parsed
+from fogactors.wire.calls import BAD_VALUE, reason
+from fogactors.wire.messages import PRIORITIES, Command
 
 SHOWN: Final = 20
 """The maximum number of IDs shown in a preview, and the maximum number of notes shown in a report."""

@@ -17,14 +17,14 @@ import anyio.to_thread
 import msgspec
 from msgspec import Meta, Struct
 
-from fogactors.calls import brief
 from fogactors.errors import ConfigError
-from fogactors.messages import TaskState, Text
 from fogactors.ops.formats import moment
 from fogactors.store.flows import FLOW
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record, State, records_of
 from fogactors.web.redaction import Redactor
+from fogactors.wire.calls import brief
+from fogactors.wire.messages import TaskState, Text
 
 T = TypeVar("T")
 Row = sqlite3.Row

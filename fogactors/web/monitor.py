@@ -17,11 +17,9 @@ import anyio
 import msgspec
 
 from fogactors.bus.base import Bus
-from fogactors.calls import BAD_VALUE
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.errors import FogError, StoreError, WireError, leaves
-from fogactors.messages import ClusterChange, Command, Reason, Text
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.formats import moment
 from fogactors.ops.queues import QueueState
@@ -35,7 +33,9 @@ from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
 from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
 from fogactors.web.redaction import Redactor
+from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import ClusterChange, Command, Reason, Text
 
 WATCHED_S: Final = 1.0
 """The polling interval in seconds while a console page is open."""

@@ -13,9 +13,7 @@ import anyio
 import msgspec
 from starlette.exceptions import HTTPException
 
-from fogactors.calls import brief
 from fogactors.errors import BusError, ConfigError, StoreError, WireError
-from fogactors.messages import ControlReply, Reason, TaskResult
 from fogactors.observe.trees import flatten
 from fogactors.ops.actors import no_actor, report
 from fogactors.ops.dlq import Operator, task_of
@@ -32,6 +30,8 @@ from fogactors.web.charts import charts_of
 from fogactors.web.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.timeline import Axis, Lane, group_bars_of, lane_of
+from fogactors.wire.calls import brief
+from fogactors.wire.messages import ControlReply, Reason, TaskResult
 from fogactors.wire.topology import EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX
 
 T = TypeVar("T")

@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from fogactors.calls import BAD_VALUE
 from fogactors.ops.formats import MAX_DEPTH
 from fogactors.tasks.binary import join_json, split_json
+from fogactors.wire.calls import BAD_VALUE
 
 HIDDEN: Final = b'"(hidden)"'
 _STRING: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)(\s*:)?')

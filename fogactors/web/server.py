@@ -23,11 +23,11 @@ from fogactors.config.settings import Settings
 from fogactors.config.tables import CONSOLE_PORT
 from fogactors.core import Actor, ChildSpec, StartChild, StopRequested, SupervisorSpec
 from fogactors.errors import BusError, ConfigError
-from fogactors.listener import Listener, bind
 from fogactors.roles import CONSOLE
 from fogactors.roles.base import controlled, with_link
 from fogactors.runtime.program import Program
 from fogactors.store import Store
+from fogactors.util.listener import Listener, bind
 from fogactors.web.access import Access
 from fogactors.web.monitor import Monitor
 from fogactors.web.site import ConsoleApp

@@ -35,7 +35,7 @@ from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreE
 from fogactors.ops import formats
 from fogactors.ops.nodes import condition_of
 from fogactors.ops.problems import backlog_text, memory_text, problems_of
-from fogactors.text import printable
+from fogactors.util.text import printable
 from fogactors.web import actions, pages
 from fogactors.web.access import Access, relative_url
 from fogactors.web.index import FINAL_STATES, ROWS

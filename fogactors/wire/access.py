@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, get_args
 
-from fogactors.messages import PRIORITIES
+from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import (
     ACTORS_PREFIX,
     CANCELLATIONS,

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from fogactors.errors import WireError
-from fogactors.messages import schema_of
+from fogactors.wire.messages import schema_of
 
 JSON: Final = "application/json"
 MSGPACK: Final = "application/msgpack"

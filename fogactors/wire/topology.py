@@ -23,7 +23,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from fogactors.errors import SpecError
-from fogactors.messages import PRIORITIES, Command, Priority
+from fogactors.wire.messages import PRIORITIES, Command, Priority
 
 TASKS: Final = "tasks.direct"
 RESULTS: Final = "results.topic"

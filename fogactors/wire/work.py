@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 from fogactors.errors import ConfigError
-from fogactors.messages import PRIORITIES, Priority
+from fogactors.wire.messages import PRIORITIES, Priority
 from fogactors.wire.topology import (
     ACTORS_PREFIX,
     CONSUMER_TIMEOUT_S,

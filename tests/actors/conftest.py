@@ -18,7 +18,6 @@ from fogactors.clock import utc_now
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
 from fogactors.journal import Journal
-from fogactors.messages import DeadLetter
 from fogactors.messaging import Session
 from fogactors.runtime.connect import embedded_servers
 from fogactors.runtime.program import Program
@@ -28,6 +27,7 @@ from fogactors.store.connect import close_store, create_store, embedded_store
 from fogactors.tasks.deadletter import from_delivery, replay_of
 from fogactors.tasks.resources import opened
 from fogactors.testing import EventRecorder
+from fogactors.wire.messages import DeadLetter
 from fogactors.wire.topology import DLQ
 from tests.integration.conftest import services, shared_services
 from tests.support.polling import eventually

@@ -49,11 +49,11 @@ from fogactors.errors import (
     TaskArgumentError,
     WireError,
 )
-from fogactors.messages import ActorMessage
 from fogactors.store import local_store
 from fogactors.tasks.events import StoreDataLost
 from fogactors.testing import eventually
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import ActorMessage
 
 asynchronous = pytest.mark.asyncio
 TRACE = f"00-{'1' * 32}-{'2' * 16}-01"

@@ -20,7 +20,6 @@ from fogactors import Context, Handle, QueueTask, RetryPolicy, Service, TaskQueu
 from fogactors.bus.base import QueueInfo
 from fogactors.config.settings import load
 from fogactors.core import Events
-from fogactors.messages import DeadLetter
 from fogactors.messaging.session import Session
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
@@ -29,6 +28,7 @@ from fogactors.tasks.deadletter import from_delivery, replay_of
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder
+from fogactors.wire.messages import DeadLetter
 from fogactors.wire.topology import DLQ
 from tests.support.backend import Backend, RabbitBackend
 from tests.support.polling import eventually

@@ -15,8 +15,8 @@ import anyio
 
 from fogactors import Flow, chain, gather
 from fogactors.errors import BusError, StoreError
-from fogactors.messages import TaskResult
 from fogactors.ops.dlq import Operator, Selection
+from fogactors.wire.messages import TaskResult
 from tests.chaos import app
 from tests.chaos.ledger import (
     Cancelled,

@@ -12,7 +12,7 @@ from fogactors.errors import ConfigError
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.task import Registry, task
-from fogactors.text import printable
+from fogactors.util.text import printable
 from tests.support.errors import raises
 
 AT = datetime(2030, 1, 2, 3, 4, 5, 678, UTC)

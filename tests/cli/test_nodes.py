@@ -8,8 +8,8 @@ from typer.testing import CliRunner
 
 from fogactors.cli import app
 from fogactors.cli.nodes import node_table, print_heartbeats
-from fogactors.messages import Heartbeat, NodeState, UplinkReport
 from fogactors.observe.terminal import create_console
+from fogactors.wire.messages import Heartbeat, NodeState, UplinkReport
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)

@@ -19,7 +19,6 @@ from fogactors.core import Events
 from fogactors.core.scopes import background
 from fogactors.edge.site import Site
 from fogactors.journal import Journal
-from fogactors.messages import TaskMessage, UplinkReport
 from fogactors.runtime.connect import routes_of
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
@@ -27,6 +26,7 @@ from fogactors.store.connect import embedded_store
 from fogactors.store.embedded.server import serve as listen
 from fogactors.testing import EventRecorder
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import TaskMessage, UplinkReport
 from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 

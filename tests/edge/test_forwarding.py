@@ -14,12 +14,12 @@ from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.edge.site import UplinkProblem
 from fogactors.errors import QueueFull, TaskExpired, TaskFailed
 from fogactors.journal import Journal
-from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.runtime.connect import create_submitter, routes_of
 from fogactors.store.connect import embedded_store
 from fogactors.store.results import result_key
 from fogactors.tasks.deadletter import replay_of
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import DeadLetter, TaskMessage
 from fogactors.wire.topology import DLQ_STREAM, EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
 from tests.edge.network import Network
 from tests.support.errors import Mentions, raises

@@ -20,10 +20,10 @@ import msgspec
 
 from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
-from fogactors.messages import ClusterChange
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MEMBERS, Store
 from fogactors.store.connect import create_store
+from fogactors.wire.messages import ClusterChange
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import PASSWORD, Node, Place
 from tests.integration.enter import folder_of_nodes

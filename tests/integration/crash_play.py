@@ -21,11 +21,11 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.bus import Bus, Message
 from fogactors.clock import utc_now
-from fogactors.messages import DeadLetter, TaskResult
 from fogactors.store import Store, done_channel
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.wire import decode, fog_topology
+from fogactors.wire.messages import DeadLetter, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.integration.crash_process import ZERO_BEFORE, Book, Order
 from tests.integration.fog import Services, connected, open_store

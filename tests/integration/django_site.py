@@ -24,8 +24,8 @@ from shop.tasks import charge
 
 from fogactors import PermanentError
 from fogactors.errors import TaskArgumentError
-from fogactors.messages import TaskResult
 from fogactors.store.results import result_key
+from fogactors.wire.messages import TaskResult
 
 used = []
 signals = []

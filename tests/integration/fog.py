@@ -29,7 +29,6 @@ from fogactors.bus import MAX_BODY
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.management import Management
 from fogactors.config.settings import Settings
-from fogactors.messages import DeadLetter
 from fogactors.runtime.connect import tiers_of
 from fogactors.store import Store
 from fogactors.store.connect import close_store, create_store
@@ -37,6 +36,7 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.deadletter import UPDATE_TYPE
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import DeadLetter
 from fogactors.wire.topology import DLQ_STREAM
 from tests.support.polling import eventually
 

@@ -8,10 +8,10 @@ import pytest
 from msgspec import Raw
 
 from fogactors.bus import Message
-from fogactors.messages import ActorBatch
 from fogactors.runtime.instance import Instance
 from fogactors.store.actors import Batch
 from fogactors.wire import encode
+from fogactors.wire.messages import ActorBatch
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import actor_queue
 from tests.integration.fog import Fog, Services, connected, open_store

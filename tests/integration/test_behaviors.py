@@ -17,7 +17,6 @@ from fogactors.bus.base import Delivery, Message
 from fogactors.config.tables import BusSettings
 from fogactors.core import ActorExited
 from fogactors.errors import BusUnavailable
-from fogactors.messages import DeadLetter, TaskMessage, TaskResult
 from fogactors.store import AttemptStart
 from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
@@ -26,6 +25,7 @@ from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.tasks.executor.policy import GUARANTEE_EVERY
 from fogactors.tasks.task import default_registry
 from fogactors.wire import decode
+from fogactors.wire.messages import DeadLetter, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ
 from tests.integration import worker_tasks as tasks
 from tests.integration.fog import Services, apply_topology, connected, open_store, submitting

@@ -19,9 +19,9 @@ from fogactors.cluster.config import ClusterConfig, host_of
 from fogactors.cluster.ctl import Ctl, CtlFailed
 from fogactors.cluster.queries import NodeQueries
 from fogactors.errors import BusError
-from fogactors.messages import NodeMetrics
 from fogactors.ops.probe import ask
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import NodeMetrics
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import PASSWORD, Node
 from tests.integration.brokers import Brokers

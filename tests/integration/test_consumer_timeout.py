@@ -16,11 +16,11 @@ import pytest
 from fogactors.bus import Message
 from fogactors.bus.base import Delivery
 from fogactors.core import ActorExited
-from fogactors.messages import PRIORITIES
 from fogactors.tasks.events import TaskFinished, TaskStarted
 from fogactors.tasks.executor.admission import Admission
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import fog_topology
+from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import work_queue, work_topology
 from tests.integration.fog import apply_topology, connected

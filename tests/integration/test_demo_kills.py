@@ -16,8 +16,8 @@ import psutil
 import pytest
 import redis.asyncio
 
-from fogactors.messages import PRIORITIES, TaskResult
 from fogactors.wire import decode
+from fogactors.wire.messages import PRIORITIES, TaskResult
 from fogactors.wire.topology import task_queue
 from tests.integration.fog import Command, Fog, Services, connected
 from tests.integration.own import Own

@@ -21,10 +21,10 @@ import redis
 from msgspec import Raw
 
 from fogactors import EventBus, PermanentError, TaskQueue
-from fogactors.messages import DeadLetter, TaskMessage
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire import decode, encode
+from fogactors.wire.messages import DeadLetter, TaskMessage
 from fogactors.wire.topology import DLQ, DLQ_STREAM
 from tests.integration.fog import Fog, Services, apply_topology, connected, open_store, own_vhost, submitting
 from tests.support.errors import Mentions

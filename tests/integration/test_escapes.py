@@ -10,8 +10,8 @@ import anyio
 import pytest
 
 from fogactors.bus import Message
-from fogactors.messages import DeadLetter, ErrorInfo, Heartbeat
 from fogactors.tasks.deadletter import publish_dead_letter
+from fogactors.wire.messages import DeadLetter, ErrorInfo, Heartbeat
 from fogactors.wire.topology import DLX, TASKS
 from tests.integration.fog import Fog, Services, connected, open_store
 from tests.services import RedisServer

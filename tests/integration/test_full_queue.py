@@ -11,10 +11,10 @@ import pytest
 from fogactors.bus.base import Delivery
 from fogactors.bus.management import Management
 from fogactors.errors import QueueFull
-from fogactors.messages import TaskMessage
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import TaskMessage
 from tests.integration import worker_tasks as tasks
 from tests.integration.fog import apply_topology, connected, own_vhost, submitting
 from tests.support.polling import eventually

@@ -25,11 +25,11 @@ from fogactors.bus.embedded.server.messages import read_message
 from fogactors.config.settings import Settings
 from fogactors.errors import BusUnavailable, FogError
 from fogactors.journal import Journal
-from fogactors.messages import TaskResult
 from fogactors.ops.migrate import BATCH_SIZE, MigrationProgress, MigrationStep, run_step
 from fogactors.store import Keyspace, local_store
 from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.wire import fog_topology
+from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
 from tests.cli.test_cli import start, wait_line

@@ -17,7 +17,7 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.errors import BusError
-from fogactors.messages import ClusterChange
+from fogactors.wire.messages import ClusterChange
 from fogactors.wire.topology import TASKS
 from tests.integration.broker_node import Node
 from tests.integration.brokers import Brokers

@@ -20,10 +20,10 @@ from msgspec import Raw
 
 from fogactors.bus import Message
 from fogactors.bus.base import Bus
-from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.store import Store
 from fogactors.tasks.deadletter import UPDATE_TYPE, publish_dead_letter
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
 from tests.integration.fog import Command, Fog, Services, connected, open_store, submitting
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail

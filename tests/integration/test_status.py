@@ -13,9 +13,9 @@ import redis
 from fogactors.bus import Message
 from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
-from fogactors.messages import Heartbeat
 from fogactors.ops.problems import problems_of
 from fogactors.ops.status import read_status
+from fogactors.wire.messages import Heartbeat
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING, TASKS
 from tests.integration.fog import Fog, Services, apply_topology, connected, open_store
 from tests.integration.own import Own

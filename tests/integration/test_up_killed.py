@@ -12,8 +12,8 @@ import anyio.to_thread
 import pytest
 
 from fogactors.errors import FogError
-from fogactors.messages import TaskResult
 from fogactors.tasks.client.handle import Handle
+from fogactors.wire.messages import TaskResult
 from tests.cli.test_cli import start, wait_line
 from tests.integration.up_service import square, squares
 from tests.services import ServiceUnavailable, skip_or_fail

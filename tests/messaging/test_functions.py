@@ -14,10 +14,10 @@ import pydantic
 import pytest
 
 from fogactors import Event, EventBus, QueueTask, RPCClient, RPCServer, TaskQueue
-from fogactors.calls import to_json
 from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually, fog
+from fogactors.wire.calls import to_json
 from tests.support.errors import raises
 
 if TYPE_CHECKING:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from fogactors.core import ActorExited, Events
-from fogactors.messages import EventMessage
 from fogactors.messaging import EventBus
 from fogactors.testing import EventRecorder
+from fogactors.wire.messages import EventMessage
 from fogactors.wire.topology import EVENTS
 from tests import hostile
 from tests.support.backend import memory_backend

@@ -30,7 +30,6 @@ from fogactors.errors import (
     RemoteError,
     WireError,
 )
-from fogactors.messages import RpcRequest
 from fogactors.messaging import (
     RequestDropped,
     RequestFailed,
@@ -46,6 +45,7 @@ from fogactors.testing import EventRecorder, run_virtual
 from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import RpcRequest
 from fogactors.wire.topology import REPLIES, RPC
 from tests.integration.fog import Services
 from tests.panics import PanicException

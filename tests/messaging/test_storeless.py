@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.messages import TaskResult
 from fogactors.store.connect import Storeless
+from fogactors.wire.messages import TaskResult
 
 
 @pytest.mark.asyncio

@@ -17,13 +17,13 @@ import pytest
 from fogactors.bus import Delivery, Message
 from fogactors.core import Events
 from fogactors.errors import BusUnavailable, QueueFull
-from fogactors.messages import DeadLetter
 from fogactors.messaging import QueueTask, TaskQueue
 from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.testing import EventRecorder, run_virtual
 from fogactors.timings import Timings
 from fogactors.wire import Queue
+from fogactors.wire.messages import DeadLetter
 from fogactors.wire.topology import DLQ, work_policy
 from fogactors.wire.work import work_queue
 from tests.support.backend import Backend, MemoryBackend, OpenBackend

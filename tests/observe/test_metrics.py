@@ -11,7 +11,10 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fogactors.errors import ConfigError
-from fogactors.messages import (
+from fogactors.observe.metrics import serve_metrics
+from fogactors.roles.metrics.reports import Reports
+from fogactors.roles.metrics.totals import Totals
+from fogactors.wire.messages import (
     ActorCounts,
     ClusterCondition,
     Histogram,
@@ -24,9 +27,6 @@ from fogactors.messages import (
     TierLoad,
     UplinkReport,
 )
-from fogactors.observe.metrics import serve_metrics
-from fogactors.roles.metrics.reports import Reports
-from fogactors.roles.metrics.totals import Totals
 from tests.support.errors import raises
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)

@@ -10,7 +10,6 @@ from typing import Any
 from msgspec import Raw
 
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
-from fogactors.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, TaskMessage
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.store import local_store
 from fogactors.store.clock import Clock
@@ -18,6 +17,7 @@ from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, entry_of, publish_dead_letter
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire import decode, encode, fog_topology
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, TaskMessage
 from fogactors.wire.topology import DLQ_STREAM
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)

@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from fogactors.actors.turn import ActorProblem
 from fogactors.cli import actor as commands
 from fogactors.errors import ActorError, ConfigError
-from fogactors.messages import ActorCounts
 from fogactors.ops import actors
 from fogactors.ops.queues import QueueState, merged
 from fogactors.store import Keyspace, local_store
 from fogactors.store.actors import Batch, HostStep, TurnReport
 from fogactors.store.connect import create_store
 from fogactors.wire.access import User, redis_rules
+from fogactors.wire.messages import ActorCounts
 from tests.ops import test_doctor, test_problems
 from tests.store.conftest import server
 from tests.support.errors import Mentions, raises

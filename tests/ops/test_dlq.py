@@ -8,10 +8,10 @@ from msgspec import Raw
 
 from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreUnavailable, TaskArgumentError, WireError
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.ops.dlq import Selection, edited, find, task_of
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import decode, encode
+from fogactors.wire.messages import TaskMessage, TaskResult
 from tests.ops.dlq_support import EVERYTHING, NOW, desk, letter_of
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from fogactors.messages import NodeState, UplinkReport
+from fogactors.wire.messages import NodeState, UplinkReport
 from tests.ops.test_problems import NOW, told
 from tests.support.errors import Mentions
 

@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
-from fogactors.messages import LIVE_KINDS, Heartbeat, StoreMemory
 from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import memory_text, problems_of
 from fogactors.ops.queues import Queues, QueueState
@@ -16,6 +15,7 @@ from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, St
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Member, Replication
+from fogactors.wire.messages import LIVE_KINDS, Heartbeat, StoreMemory
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)

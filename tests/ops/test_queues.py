@@ -6,10 +6,10 @@ import pytest
 
 from fogactors.cli.queues import consumer_lines, limit_table, queue_table
 from fogactors.clock import utc_now
-from fogactors.messages import Heartbeat, LimitBacklog
 from fogactors.observe.terminal import create_console
 from fogactors.ops.fleet import Fleet
 from fogactors.ops.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded, with_full_workers
+from fogactors.wire.messages import Heartbeat, LimitBacklog
 from tests.support.errors import Mentions
 
 

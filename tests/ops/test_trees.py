@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 import msgspec
 
 from fogactors.core import ActorNode
-from fogactors.messages import ControlReply
 from fogactors.ops.trees import trees_by_process
+from fogactors.wire.messages import ControlReply
 
 
 def actor(name: str, *children: str) -> ActorNode:

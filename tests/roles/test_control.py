@@ -15,7 +15,6 @@ from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
 from fogactors.errors import TaskCancelled
-from fogactors.messages import Command, Control, ControlReply
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import CommandClient
@@ -23,6 +22,7 @@ from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.testing import EventRecorder, eventually, fog
 from fogactors.wire import decode, encode
+from fogactors.wire.messages import Command, Control, ControlReply
 from fogactors.wire.topology import CONTROL, REPLIES, TASK_CONTROL, command_exchange, retry_exchange
 
 pytestmark = pytest.mark.asyncio

@@ -12,15 +12,15 @@ from msgspec import Raw
 from fogactors import RetryPolicy
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import Heartbeat, UplinkReport
-from fogactors.role_config import HeartbeatConfig
 from fogactors.roles.base import RoleContext, UplinkState
 from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.timings import Timings
+from fogactors.util.role_config import HeartbeatConfig
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import Heartbeat, UplinkReport
 from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio

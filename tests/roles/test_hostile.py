@@ -17,14 +17,14 @@ from fogactors.bus import Bus, Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorExited
 from fogactors.errors import QueueFull, WireError
-from fogactors.messages import Control, DeadLetter, DeadLetterUpdate, NodeMetrics, TaskMessage, TaskResult
-from fogactors.role_config import MetricsConfig
 from fogactors.store import Store, local_store
 from fogactors.store.connect import create_store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE
 from fogactors.testing.kit import Fog, fog
+from fogactors.util.role_config import MetricsConfig
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import Control, DeadLetter, DeadLetterUpdate, NodeMetrics, TaskMessage, TaskResult
 from fogactors.wire.topology import CONTROL, DLQ_STREAM, DLX, METRICS, RESULTS, RESULTS_PENDING, TASKS
 from tests import hostile
 from tests.integration.conftest import services, shared_services

@@ -10,12 +10,12 @@ from fogactors.bus.link import link_spec
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, ActorSystem, Backoff
 from fogactors.errors import BusUnavailable, NoTierFits, StartFailed
-from fogactors.role_config import MetricsConfig
 from fogactors.roles import ROLES, up_tree
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S
 from fogactors.testing import EventRecorder
+from fogactors.util.role_config import MetricsConfig
 from tests.support.errors import raises
 from tests.tasks.harness import fog
 

@@ -11,7 +11,6 @@ from fogactors import Context, Retry, Service, SupervisorSpec, chain
 from fogactors.bus import MemoryBus
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.errors import NoTierFits, StoreUnavailable, TaskDefinitionError
-from fogactors.messages import Heartbeat
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.store import PAUSED_QUEUES, Keyspace, local_store, placements_key
 from fogactors.store.export import copy_plan
@@ -27,6 +26,7 @@ from fogactors.tasks.tiers import DEFAULT_TIERS, Amount, Tiers
 from fogactors.tasks.worker import build_worker
 from fogactors.testing import Fog, eventually
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import Heartbeat
 from tests.support.errors import raises
 
 pytestmark = pytest.mark.virtual_time

@@ -13,7 +13,6 @@ import pytest
 from fogactors import Context, RetryPolicy, Service
 from fogactors.config.settings import load
 from fogactors.errors import ConfigError, ScheduleError
-from fogactors.messages import TaskResult
 from fogactors.ops.queues import set_paused
 from fogactors.roles.metrics.totals import Totals
 from fogactors.store.connect import create_store
@@ -32,6 +31,7 @@ from fogactors.tasks.schedules.rules import (
 )
 from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.testing import Fog, eventually
+from fogactors.wire.messages import TaskResult
 from tests.support.crash import Mortal, crash_at
 from tests.support.errors import raises
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, assert_type
 
 from fogactors import ActorRef, Context, Durable, Event, Flow, Handle, Outcome, Service, chain, gather, use
-from fogactors.messages import TaskResult
+from fogactors.wire.messages import TaskResult
 
 shop = Service("shop")
 

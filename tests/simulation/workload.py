@@ -19,7 +19,7 @@ from msgspec import json
 
 from fogactors import Handle, chain, gather
 from fogactors.errors import FlowNotResumable, FogError
-from fogactors.messages import DeadLetter, TaskResult
+from fogactors.wire.messages import DeadLetter, TaskResult
 from tests.simulation.app import ATTEMPTS, TIMER_S
 from tests.simulation.history import Run
 from tests.simulation.invariants import RECOVERY_S, Guarantee, could_use

@@ -4,8 +4,8 @@ from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
-from fogactors.messages import Heartbeat
 from fogactors.store import Store
+from fogactors.wire.messages import Heartbeat
 
 
 def write_beat(store: Store, beat: Heartbeat, ttl_s: float) -> None:

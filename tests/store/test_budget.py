@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from fogactors.errors import StoreError, StoreFull, TaskResultError
 from fogactors.journal import Journal
-from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import AttemptStart, DeadLetterEntry, Keyspace, Store, local_store
 from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure, FlowBackpressure
 from fogactors.store.flows import END, START, FlowNode
@@ -17,6 +16,7 @@ from fogactors.store.history import MIN_SHARE
 from fogactors.store.limits import FRONT, KEY_SHARE, TICKET_SHARE, Permit
 from fogactors.store.statuses import WAITING_SHARE, StatusUpdate
 from fogactors.testing.store import KitKeyspace
+from fogactors.wire.messages import DeadLetterUpdate, TaskResult
 from tests.store import test_contract_flows as flows
 from tests.store.test_contract_schedules import stored
 from tests.support.errors import Mentions

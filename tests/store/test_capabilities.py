@@ -12,10 +12,10 @@ import pytest
 import redis.asyncio
 
 from fogactors.errors import StoreUnavailable, StoreUnsupported
-from fogactors.messages import Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
 from fogactors.store.breaker import is_corrupt
 from fogactors.wire.access import ACCESS_ROLES
+from fogactors.wire.messages import Heartbeat, TaskResult
 from tests.integration.tls import TlsRedis, make_authority
 from tests.services import RedisServer
 from tests.services.releases import OLD_REDIS

@@ -10,9 +10,9 @@ import pytest
 from msgspec import Raw
 
 from fogactors.errors import LeaseLost, StoreUnavailable
-from fogactors.messages import ErrorInfo, Heartbeat, TaskResult
 from fogactors.store import Store, done_channel
 from fogactors.wire.ids import TaskIds
+from fogactors.wire.messages import ErrorInfo, Heartbeat, TaskResult
 from tests.store.heartbeats import write_beat
 from tests.support.notifications import token
 

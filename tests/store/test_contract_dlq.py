@@ -6,8 +6,8 @@ import anyio
 import pytest
 from msgspec import structs
 
-from fogactors.messages import DeadLetterUpdate
 from fogactors.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.wire.messages import DeadLetterUpdate
 
 pytestmark = pytest.mark.asyncio
 

@@ -8,7 +8,6 @@ from msgspec import Raw
 
 from fogactors.errors import StoreError
 from fogactors.journal import Journal
-from fogactors.messages import TaskResult
 from fogactors.store import Keyspace, Store, local_store
 from fogactors.store.flows import (
     END,
@@ -21,6 +20,7 @@ from fogactors.store.flows import (
     ReadyStep,
     ResultPage,
 )
+from fogactors.wire.messages import TaskResult
 
 pytestmark = pytest.mark.asyncio
 

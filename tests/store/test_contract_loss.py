@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from fogactors.messages import TaskResult
 from fogactors.store.loss import MAX_GAPS, LossDetector, marked_flow_id
+from fogactors.wire.messages import TaskResult
 from tests.store.conftest import MemoryHarness
 
 pytestmark = pytest.mark.asyncio

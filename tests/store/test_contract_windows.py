@@ -4,9 +4,9 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.messages import TaskMessage
 from fogactors.store.flows import FlowNode, ReadyStep, WindowTurn
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import TaskMessage
 from tests.store.test_contract_flows import AT, HEAD, ID, TASK, result
 
 pytestmark = pytest.mark.asyncio

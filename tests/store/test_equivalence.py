@@ -20,7 +20,6 @@ from hypothesis import strategies as st
 from msgspec import Raw
 
 from fogactors.errors import LeaseLost, StoreUnavailable, TaskResultError
-from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskMessage, TaskResult
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, DeadLetterEntry, Lease, Store
 from fogactors.store.actor_export import copy_actor
 from fogactors.store.actors import Batch, HostStep, Replies, TurnReport, reply_channel
@@ -35,6 +34,7 @@ from fogactors.store.scripts import LuaScript
 from fogactors.store.statuses import StatusUpdate
 from fogactors.store.transport import Operations
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskMessage, TaskResult
 from tests.store.mirror import Mirror
 from tests.store.test_contract_schedules import stored
 

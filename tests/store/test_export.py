@@ -10,12 +10,12 @@ import pytest_asyncio
 import redis
 
 from fogactors.errors import FogError
-from fogactors.messages import TaskResult
 from fogactors.store import Claim, Keyspace, Store, local_store
 from fogactors.store.actors import Batch, HostStep, TurnReport, wake_channel
 from fogactors.store.connect import create_store
 from fogactors.store.export import copy_plan
 from fogactors.wire.access import User, redis_rules
+from fogactors.wire.messages import TaskResult
 from tests.store.test_contract_schedules import stored
 from tests.support.errors import raises
 

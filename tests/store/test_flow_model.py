@@ -17,7 +17,6 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors import Service, chain, gather
-from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.flows import FlowNode, ReadyStep
 from fogactors.tasks.flows.define import Plan
@@ -27,6 +26,7 @@ from fogactors.tasks.flows.submit import draft, with_task
 from fogactors.tasks.task import Outline
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
 from tests.store.test_contract_flows import AT, HEAD
 
 pytestmark = pytest.mark.asyncio

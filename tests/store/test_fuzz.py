@@ -17,13 +17,13 @@ from hypothesis import strategies as st
 from msgspec import Raw
 
 from fogactors.errors import FogError
-from fogactors.messages import TaskResult
 from fogactors.store import DeadLetterEntry, Keyspace, Store, local_store
 from fogactors.store.actor_export import copy_actor
 from fogactors.store.actors import Batch, HostStep, TurnReport
 from fogactors.store.budget import Backpressure
 from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.limits import Permit
+from fogactors.wire.messages import TaskResult
 from tests.store.test_contract_schedules import stored
 from tests.store.test_equivalence import AT, FEATURES, call, item, name, one, search
 

@@ -12,7 +12,6 @@ import redis.asyncio
 from msgspec.structs import replace
 
 from fogactors.errors import StoreRejected
-from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.roles.sentinel.incarnation import incarnation_key
 from fogactors.store import (
     CLUSTER_MASTER,
@@ -28,6 +27,7 @@ from fogactors.store.budget import FlowBackpressure
 from fogactors.store.limits import Permit
 from fogactors.store.statuses import StatusUpdate
 from fogactors.wire.access import ACCESS_ROLES
+from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from tests.store import test_contract_flows as flows
 from tests.store.far import client
 from tests.store.heartbeats import write_beat, write_broker_beat

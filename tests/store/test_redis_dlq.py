@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 import pytest
 import pytest_asyncio
 
-from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import Claim, DeadLetterEntry, Store, done_channel
 from fogactors.store.dlq import KEYS
+from fogactors.wire.messages import DeadLetterUpdate, TaskResult
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
 from tests.support.notifications import token

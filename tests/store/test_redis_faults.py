@@ -13,13 +13,13 @@ from msgspec import structs
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
-from fogactors.latency import SAMPLES, RoundTrip
-from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.ops.flows import report, unfinished
 from fogactors.store import Store, done_channel
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.login import NamedPool
+from fogactors.util.latency import SAMPLES, RoundTrip
+from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
 from tests.store.heartbeats import write_beat, write_broker_beat

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import TaskResult
+from fogactors.wire.messages import TaskResult
 from tests.store.answering import Answering
 from tests.store.far import client
 

@@ -8,9 +8,9 @@ from secrets import token_urlsafe
 import anyio
 import pytest
 
-from fogactors.messages import TaskResult
 from fogactors.store import AttemptStart
 from fogactors.wire.access import User
+from fogactors.wire.messages import TaskResult
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.store.far import client
 from tests.store.walled import AclRedis

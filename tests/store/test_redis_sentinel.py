@@ -16,13 +16,13 @@ from anyio.from_thread import start_blocking_portal
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable
-from fogactors.messages import Heartbeat
 from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.connect import create_store
 from fogactors.store.replication import Member
 from fogactors.store.sentinel import MIN_VALIDITY_S, TIMEOUT_S
 from fogactors.wire.access import User, redis_rules
+from fogactors.wire.messages import Heartbeat
 from tests.integration.tls import TlsRedis, copy_into, make_authority
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.services.replicated import NAME, ReplicatedRedis, SentinelServer, frozen, replicated_redis, send

@@ -22,11 +22,11 @@ import anyio
 
 from fogactors.config.settings import Settings, load
 from fogactors.errors import BusError, FogError, StoreError
-from fogactors.messages import PRIORITIES
 from fogactors.runtime.program import Program
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.task import TaskDef
+from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import task_queue
 from tests.swarm.ledger import Entry, Ledger, Refusals, balance, quantile, read
 from tests.swarm.work import touch

@@ -21,7 +21,6 @@ import anyio
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
 from fogactors.core import ActorSystem, Events
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles import ROLES, RoleContext
 from fogactors.store import Store, local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE, DlqConfig
@@ -32,6 +31,7 @@ from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.store import KitKeyspace
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import decode, fog_topology
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, TASKS, Queue, Topology
 from tests.support.crash import Call, Mortal, When
 from tests.support.notifications import token

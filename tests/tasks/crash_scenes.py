@@ -18,13 +18,13 @@ import msgspec
 
 from fogactors.bus import Message
 from fogactors.errors import QueueFull
-from fogactors.messages import Control, TaskMessage, TaskResult
 from fogactors.store import local_store
 from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.task import TaskDef
 from fogactors.testing import run_virtual
 from fogactors.timings import Timings
 from fogactors.wire import encode
+from fogactors.wire.messages import Control, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, command_exchange
 from tests.tasks import crash_tasks as tasks
 from tests.tasks.crash_points import EPOCH, MOST_DELIVERIES, Schedule, World, topology

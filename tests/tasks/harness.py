@@ -12,11 +12,11 @@ import msgspec
 from fogactors.bus import Message
 from fogactors.core import ActorExited
 from fogactors.errors import StoreRejected
-from fogactors.messages import TaskMessage
 from fogactors.testing import run_virtual
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.wire import encode
+from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import TASKS
 from tests.support.timings import FAST
 from tests.tasks import fog_tasks

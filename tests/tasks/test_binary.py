@@ -11,11 +11,11 @@ import pytest
 from msgspec import Meta, Struct
 
 from fogactors import Service, chain
-from fogactors.calls import to_json
-from fogactors.messages import TaskMessage
 from fogactors.tasks.binary import with_sizes, with_values
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import decode
+from fogactors.wire.calls import to_json
+from fogactors.wire.messages import TaskMessage
 from tests.support.errors import raises
 from tests.tasks.test_history import records
 

@@ -11,7 +11,6 @@ import pytest
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import ActorStarted
 from fogactors.errors import BusUnavailable, StoreRejected, StoreUnavailable, TaskCancelled
-from fogactors.messages import DeadLetterUpdate, TaskResult
 from fogactors.store import local_store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.client.submitter import Submitter
@@ -20,6 +19,7 @@ from fogactors.tasks.events import TaskFinished, TaskStarted
 from fogactors.testing import eventually
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire import fog_topology
+from fogactors.wire.messages import DeadLetterUpdate, TaskResult
 from tests.support.errors import Mentions, raises
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Refusing, fog, settled

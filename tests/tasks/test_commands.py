@@ -7,10 +7,10 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.errors import BusUnavailable
-from fogactors.messages import Control, ControlReply
 from fogactors.tasks.commands import CommandClient
 from fogactors.testing import eventually
 from fogactors.wire import decode, encode, fog_topology
+from fogactors.wire.messages import Control, ControlReply
 from fogactors.wire.topology import CONTROL, REPLIES
 from tests.support.errors import raises
 

@@ -9,7 +9,6 @@ import pytest
 from fogactors import Service, chain, gather
 from fogactors.bus.base import Message
 from fogactors.errors import ResultTimeout, TaskCancelled, TaskFailed
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import local_store
 from fogactors.store.connect import create_store
 from fogactors.store.flows import END, FlowHead, FlowNode
@@ -23,6 +22,7 @@ from fogactors.tasks.schedules.rules import RunSubmitted
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode, encode
+from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, RETRY_STEPS_S
 from tests.support.backup import backup
 from tests.support.errors import raises

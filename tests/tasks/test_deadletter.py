@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.bus.base import Death
-from fogactors.calls import brief, error_info
 from fogactors.errors import BusUnavailable, MessageTooLarge
-from fogactors.messages import DeadLetter, ErrorInfo, TaskMessage
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, from_delivery, publish_dead_letter, result_of
 from fogactors.wire import decode, encode
+from fogactors.wire.calls import brief, error_info
+from fogactors.wire.messages import DeadLetter, ErrorInfo, TaskMessage
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 from tests.support.errors import Mentions
 

@@ -9,12 +9,12 @@ from fogactors.bus import Message
 from fogactors.config.settings import Settings
 from fogactors.errors import ChildCrashed, StoreUnavailable
 from fogactors.journal import Journal
-from fogactors.messages import TaskMessage
 from fogactors.runtime.program import Program
 from fogactors.store import Keyspace, local_store
 from fogactors.store.connect import embedded_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
+from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import DLX
 from tests.store.test_contract_history import chunks_in
 from tests.support.polling import eventually

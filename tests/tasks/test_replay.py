@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from fogactors.errors import FogError
-from fogactors.messages import DeadLetter, ErrorInfo, Reason, TaskMessage
 from fogactors.tasks.deadletter import ERROR_LIMIT, DlqConfig, DlqPolicy, entry_of, replay_of
 from fogactors.wire import JSON, MSGPACK, decode, encode
+from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

@@ -7,7 +7,6 @@ import pytest
 from fogactors import Context, Retry, Service, chain, gather
 from fogactors.bus.base import Message
 from fogactors.errors import ResultExpired, ResultTimeout, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
-from fogactors.messages import TaskResult
 from fogactors.roles.dlq.budget_keeper import HeldResultsAtLimit
 from fogactors.store import local_store
 from fogactors.store.budget import LIVE_SHARE
@@ -22,6 +21,7 @@ from fogactors.tasks.events import (
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING
 from tests.support.timings import fast
 

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from fogactors.bus.base import Death
-from fogactors.messages import TaskMessage
 from fogactors.store import Clock
 from fogactors.tasks.executor.admission import early_by, expired_outcome
+from fogactors.wire.messages import TaskMessage
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)

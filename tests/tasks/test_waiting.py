@@ -10,7 +10,6 @@ import pytest
 
 from fogactors import QueueTask, TaskQueue
 from fogactors.errors import ResultTimeout
-from fogactors.messages import TaskResult
 from fogactors.store import local_store
 from fogactors.tasks.events import TaskIsolated, TaskStarted
 from fogactors.tasks.executor.crashes import SUSPECT_AFTER
@@ -18,6 +17,7 @@ from fogactors.tasks.slot import TaskSlot
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import Fog
 from fogactors.testing.kit import fog as any_fog
+from fogactors.wire.messages import TaskResult
 from tests.tasks.harness import message, publish
 
 pytestmark = pytest.mark.asyncio

@@ -8,12 +8,12 @@ import anyio
 import pytest
 
 from fogactors.errors import ChildCrashed, TaskExpired, TaskFailed, UnknownTask, WorkerLost
-from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.tasks.deadletter import publish_dead_letter, publish_update
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried, TaskStarted
 from fogactors.tasks.retry import Retry, RetryPolicy
 from fogactors.tasks.task import Registry, task
 from fogactors.testing import eventually, fog
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM, retry_exchange
 from tests.support.errors import raises
 

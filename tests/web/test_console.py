@@ -20,14 +20,14 @@ from fogactors import chain, gather
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.clock import utc_now
-from fogactors.listener import MAX_PENDING
-from fogactors.messages import ClusterChange, Heartbeat, TaskMessage
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.runtime.instance import Instance
 from fogactors.store.results import duplicate_result
 from fogactors.tasks.history import HistoryWriter
+from fogactors.util.listener import MAX_PENDING
 from fogactors.web.actions import ACTIONS
 from fogactors.wire import encode
+from fogactors.wire.messages import ClusterChange, Heartbeat, TaskMessage
 from fogactors.wire.topology import TASK_QUEUES, Queue, Topology
 from tests.integration.fog import Fog, Services, open_store
 from tests.integration.page import free_port

@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from fogactors.messages import ErrorInfo
 from fogactors.ops.formats import indented
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record
 from fogactors.web.index import Index, TaskFilter
 from fogactors.web.redaction import Redactor
+from fogactors.wire.messages import ErrorInfo
 from tests.support.errors import raises
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC).timestamp()

@@ -9,8 +9,8 @@ import pytest
 from msgspec import Raw
 
 from fogactors.errors import WireError
-from fogactors.messages import EventMessage, TaskMessage, TaskResult
 from fogactors.wire import JSON, MSGPACK, decode, encode
+from fogactors.wire.messages import EventMessage, TaskMessage, TaskResult
 from tests.support.errors import Mentions, raises
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)

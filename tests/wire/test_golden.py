@@ -11,7 +11,8 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from fogactors.messages import (
+from fogactors.wire import JSON, MSGPACK, decode, encode
+from fogactors.wire.messages import (
     ActorBatch,
     ActorCounts,
     ActorMessage,
@@ -38,7 +39,6 @@ from fogactors.messages import (
     TierLoad,
     UplinkReport,
 )
-from fogactors.wire import JSON, MSGPACK, decode, encode
 
 AT = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 LATER = datetime(2026, 1, 2, 3, 4, 6, 250_000, tzinfo=UTC)
@@ -710,7 +710,7 @@ def as_data(message):
 
 
 def test_every_message_type_has_golden_bytes():
-    from fogactors import messages
+    from fogactors.wire import messages
 
     found = [each for each in vars(messages).values() if isinstance(each, type) and issubclass(each, msgspec.Struct)]
     structs = {each for each in found if each.__module__ == messages.__name__}

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from fogactors.errors import ConfigError, SpecError
-from fogactors.messages import PRIORITIES
 from fogactors.wire import (
     Binding,
     Exchange,
@@ -19,6 +18,7 @@ from fogactors.wire import (
     task_key,
     task_queue,
 )
+from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import RETRY_STEPS_S, due_queue, is_delay_queue
 from fogactors.wire.work import declared_work, priority_of, work_delay_queue, work_queue, work_topology
 from tests.support.errors import raises

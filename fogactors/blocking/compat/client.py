@@ -15,7 +15,6 @@ from typing import Any, Final, Self, TypeVar
 
 from msgspec import Raw
 
-from fogactors import messages
 from fogactors.blocking.facade import POLL_S, Facade
 from fogactors.blocking.loop import check_can_consume
 from fogactors.blocking.program import broker_url, program_name
@@ -30,6 +29,7 @@ from fogactors.messaging.event import check_event_type
 from fogactors.messaging.session import Session
 from fogactors.messaging.taskqueue import TASK_RETRY, check_task_type
 from fogactors.tasks.interception import sending
+from fogactors.wire import messages
 from fogactors.wire.codec import encode
 from fogactors.wire.definitions import policy_from_arguments
 from fogactors.wire.topology import EVENTS, TASK_QUEUES, Binding, Exchange, ExchangeType, Queue, Topology

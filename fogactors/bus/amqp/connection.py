@@ -32,7 +32,7 @@ from fogactors.bus.amqp.frames import (
     read_method,
 )
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, TopologyMismatch
-from fogactors.latency import RoundTrip
+from fogactors.util.latency import RoundTrip
 
 REPLY_TIMEOUT_S: Final = 10.0
 """The timeout for the broker's reply to a method."""

@@ -25,20 +25,21 @@ from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 from msgspec import Raw, Struct
 
-from fogactors import Context, RetryPolicy, Service, messages, use
+from fogactors import Context, RetryPolicy, Service, use
 from fogactors.blocking.facade import Facade
-from fogactors.calls import brief, error_info, from_json, read_signature, to_json
 from fogactors.clock import utc_now
 from fogactors.config.settings import Settings
 from fogactors.contrib.django.startup import discover, install, setup
 from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
-from fogactors.messages import Priority
-from fogactors.roundtrip import check_unchanged
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
 from fogactors.store.results import DJANGO_STATE
 from fogactors.tasks.client.tracker import has_expired
 from fogactors.tasks.task import TaskDef
+from fogactors.wire import messages
+from fogactors.wire.calls import brief, error_info, from_json, read_signature, to_json
+from fogactors.wire.messages import Priority
+from fogactors.wire.roundtrip import check_unchanged
 
 QUEUED_TTL_S: Final = 7 * 24 * 3600.0
 """The time in seconds to keep a queued task's state, measured from when the task is due to run."""

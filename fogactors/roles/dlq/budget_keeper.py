@@ -15,9 +15,9 @@ from msgspec import Struct
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import StoreError
-from fogactors.messages import ActorCounts, LimitBacklog, NodeState, StoreMemory
 from fogactors.roles.base import RoleContext
 from fogactors.store.nodes import MAX_LOST
+from fogactors.wire.messages import ActorCounts, LimitBacklog, NodeState, StoreMemory
 
 MAX_ACTOR_TYPES: Final = 500
 """The maximum number of actor types in a metrics report. Each type adds four time series."""

@@ -15,7 +15,6 @@ from fogactors.bus.base import Bus
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import BusError, StoreError, WireError
-from fogactors.messages import DeadLetterUpdate
 from fogactors.roles.base import RoleContext
 from fogactors.store.breaker import is_corrupt, within
 from fogactors.store.loss import DataLoss, mark_of, time_of
@@ -23,6 +22,7 @@ from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.deadletter import publish_update
 from fogactors.tasks.flows.advance import PUBLISH_S, Advancer
 from fogactors.tasks.history import HistoryWriter
+from fogactors.wire.messages import DeadLetterUpdate
 
 CONCURRENCY: Final = 8
 """The maximum number of flows to advance concurrently.

@@ -25,12 +25,12 @@ from msgspec import Struct
 from fogactors.bus.base import Bus, Consumer, Delivery
 from fogactors.core import Actor, Exit
 from fogactors.errors import ActorError, BusError, StoreError, StoreFull, WireError
-from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles.base import RoleContext
 from fogactors.store.breaker import within
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.deadletter import UPDATE_TYPE, entry_of, mark_purged, publish_update, stream_offset
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM
 
 PREFETCH: Final = 64

@@ -41,7 +41,6 @@ from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
 from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
-from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskResult
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.budget_keeper import BudgetKeeper
 from fogactors.roles.dlq.flow_repairer import FlowRepairer
@@ -67,6 +66,7 @@ from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, Duplica
 from fogactors.tasks.executor.settle import announce, dead_lettered
 from fogactors.tasks.history import HistoryConfig, HistoryWriter
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskResult
 from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING
 
 PREFETCH: Final = 32

@@ -19,15 +19,15 @@ from fogactors.bus.base import Bus, Message
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import BusError, BusUnavailable, QueueMissing
-from fogactors.messages import NodeMetrics, TierLoad
-from fogactors.role_config import MetricsConfig
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.roles.metrics.reports import ALL_ROLES, REPORTING
 from fogactors.roles.metrics.totals import Totals
 from fogactors.store.clock import Clock
 from fogactors.tasks.executor.inspection import Load
+from fogactors.util.role_config import MetricsConfig
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import NodeMetrics, TierLoad
 from fogactors.wire.topology import DLQ, METRICS, RESULTS_PENDING
 
 FIRST_S: Final = 1.0

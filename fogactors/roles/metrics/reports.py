@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, Protocol, get_args
 
 from fogactors.clock import monotonic
-from fogactors.messages import NodeMetrics, ProcessTotals
+from fogactors.wire.messages import NodeMetrics, ProcessTotals
 
 REPORTING: Final = ("tier-executor", "dlq-reaper", "node-sentinel")
 """The roles that send reports."""

@@ -19,10 +19,10 @@ from fogactors.bus.base import Bus, Delivery
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.clock import utc_now
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
-from fogactors.messages import NodeMetrics
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import NodeMetrics
 from fogactors.wire.topology import DLQ, RESULTS_PENDING
 
 NAME: Final = "metrics-sink"

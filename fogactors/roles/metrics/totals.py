@@ -15,19 +15,6 @@ from typing import Final
 from fogactors.actors.events import TurnDeadLettered, TurnRetried, TurnsCommitted
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.entropy import random_hex
-from fogactors.messages import (
-    PRIORITIES,
-    ActorCounts,
-    ClusterCondition,
-    Histogram,
-    LimitBacklog,
-    NodeState,
-    Priority,
-    ProcessTotals,
-    QueueTotals,
-    Reason,
-    StoreMemory,
-)
 from fogactors.roles.dlq.budget_keeper import ActorsMeasured, LimitsMeasured, NodesMeasured, StoreMemoryMeasured
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
@@ -45,6 +32,19 @@ from fogactors.tasks.events import (
     WorkerCrashed,
 )
 from fogactors.tasks.schedules.rules import RunsMissed, RunsSkipped
+from fogactors.wire.messages import (
+    PRIORITIES,
+    ActorCounts,
+    ClusterCondition,
+    Histogram,
+    LimitBacklog,
+    NodeState,
+    Priority,
+    ProcessTotals,
+    QueueTotals,
+    Reason,
+    StoreMemory,
+)
 
 BOUNDS_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
 """The histogram bucket bounds in seconds, ranging from typical queue latency to the default task time limit."""

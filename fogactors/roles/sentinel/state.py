@@ -22,9 +22,9 @@ from fogactors.cluster.plan import majority
 from fogactors.cluster.queries import NodeQueries
 from fogactors.cluster.server import ServerProcess
 from fogactors.core import Actor, StopRequested
-from fogactors.messages import ClusterChange, ClusterCondition
 from fogactors.store import Lease, Store
 from fogactors.timings import Timings
+from fogactors.wire.messages import ClusterChange, ClusterCondition
 
 
 class _NodeEvent(Struct, frozen=True, kw_only=True):

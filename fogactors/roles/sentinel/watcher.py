@@ -19,9 +19,9 @@ from fogactors.cluster.ctl import CtlFailed, Status
 from fogactors.cluster.peers import probe_peers
 from fogactors.cluster.plan import Reachability, majority
 from fogactors.errors import BusError, QueueFull, StoreError
-from fogactors.messages import ClusterChange, ClusterCondition
 from fogactors.roles.sentinel.state import ClusterChanged, SentinelActor, SentinelState
 from fogactors.wire.codec import encode
+from fogactors.wire.messages import ClusterChange, ClusterCondition
 from fogactors.wire.topology import CLUSTER
 
 CHANGE_TYPE: Final = "cluster.changed"

@@ -16,7 +16,6 @@ from msgspec import DecodeError
 from fogactors.bus.hosts import Hosts, parse_hosts
 from fogactors.clock import loop_time
 from fogactors.errors import MessageTooLarge, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable
-from fogactors.latency import RoundTrip
 from fogactors.store.clock import clock_of
 from fogactors.store.embedded.inbox import Inbox
 from fogactors.store.embedded.protocol import (
@@ -33,6 +32,7 @@ from fogactors.store.embedded.protocol import (
 from fogactors.store.outage import OutageMonitor, monitor_of
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
+from fogactors.util.latency import RoundTrip
 
 REPLY_TIMEOUT_S: Final = 5.0
 RESTART_INTERVAL_S: Final = 0.1

@@ -12,9 +12,9 @@ from msgspec import Struct
 
 from fogactors import errors
 from fogactors.bus.base import Message
-from fogactors.messages import Command
 from fogactors.store import Store
 from fogactors.store.embedded.protocol import UPLINK
+from fogactors.wire.messages import Command
 
 
 class IsForwarded(Struct, tag=True):

@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 from msgspec import Raw, Struct
 
-from fogactors.messages import UTC, TaskResult, TaskState
+from fogactors.wire.messages import UTC, TaskResult, TaskState
 
 FLOW: Final = ".flow"
 """The suffix of a flow's ID. The ID of a step is `<flow id>.<number>`."""

@@ -9,7 +9,6 @@ import msgspec
 from msgspec import Raw
 
 from fogactors.errors import TaskResultError, WireError
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store.flows.model import (
     PAGE,
     START,
@@ -30,6 +29,7 @@ from fogactors.store.flows.model import (
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import TaskMessage, TaskResult
 
 RESTORE_GAP: Final = 1_000_000
 """The number of step IDs that a restored flow skips before it adds the steps of a returned flow.

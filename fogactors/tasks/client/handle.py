@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, 
 
 from msgspec import Raw
 
-from fogactors.calls import BAD_VALUE, from_json, reason
 from fogactors.clock import loop_time
 from fogactors.errors import (
     ResultTimeout,
@@ -19,14 +18,15 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.tasks import slot
+from fogactors.wire.calls import BAD_VALUE, from_json, reason
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from fogactors.messages import TaskResult
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
     from fogactors.tasks.flows.define import Flow
     from fogactors.tasks.task import TaskCall, TaskDef
+    from fogactors.wire.messages import TaskResult
 
 
 POLL_S: Final = 1.0

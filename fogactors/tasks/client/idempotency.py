@@ -20,11 +20,11 @@ from msgspec.structs import replace
 
 from fogactors.clock import loop_time
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
-from fogactors.messages import TaskMessage
 from fogactors.store import Claim, Store
 from fogactors.store.idempotency import KeyRequest
 from fogactors.tasks.unique import deadline_of, lock_s, scoped_key, window_s
 from fogactors.timings import Timings
+from fogactors.wire.messages import TaskMessage
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0
 """The default number of seconds for which a key is remembered (one day)."""

@@ -22,7 +22,6 @@ from fogactors.errors import (
     StoreUnavailable,
     StoreUnreachable,
 )
-from fogactors.messages import Command, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.clock import Clock
 from fogactors.store.embedded.protocol import to_bytes
@@ -46,6 +45,7 @@ from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
+from fogactors.wire.messages import Command, TaskMessage, TaskResult
 
 R = TypeVar("R")
 

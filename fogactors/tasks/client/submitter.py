@@ -18,7 +18,6 @@ from msgspec import Raw
 
 from fogactors.bus import MemoryBus
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message
-from fogactors.calls import from_json
 from fogactors.clock import loop_time
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
@@ -34,7 +33,6 @@ from fogactors.errors import (
     TaskDefinitionError,
     WireError,
 )
-from fogactors.messages import Priority, TaskMessage, TaskResult
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW, FlowStore
@@ -62,8 +60,10 @@ from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
 from fogactors.tasks.tracing import causation_id, correlation_id
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import CUSTOM_CHANNEL, TaskIds, is_custom, is_generated
+from fogactors.wire.messages import Priority, TaskMessage, TaskResult
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 
 P = ParamSpec("P")

@@ -23,7 +23,6 @@ from msgspec import Struct
 from fogactors.bus.base import Bus
 from fogactors.clock import loop_time, utc_now
 from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, TaskResultError, WireError
-from fogactors.messages import UTC, Command, ControlReply, TaskResult, TaskState
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import FLOW, node_of
@@ -33,6 +32,7 @@ from fogactors.tasks.data_loss import finish_if_lost
 from fogactors.tasks.event_log import log_event
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import UTC, Command, ControlReply, TaskResult, TaskState
 
 REREAD_S: Final = 0.2
 """How often to read the store while waiting for a task's status to appear, in seconds."""

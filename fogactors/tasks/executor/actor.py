@@ -17,9 +17,7 @@ import anyio
 from anyio.abc import TaskGroup
 
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery
-from fogactors.calls import error_info
 from fogactors.core import Actor, Exit, StopRequested
-from fogactors.messages import TaskMessage
 from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.store.flows import FLOW
 from fogactors.tasks.capacity import Budget
@@ -87,6 +85,8 @@ from fogactors.tasks.task import Registry
 from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import longest_s
+from fogactors.wire.calls import error_info
+from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import Topology
 
 KILL_S = 3.0

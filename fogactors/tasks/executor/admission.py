@@ -8,9 +8,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fogactors.bus.base import Delivery
-from fogactors.calls import brief, error_info
 from fogactors.errors import MessageTooLarge, TaskDefinitionError, TaskExpired, UnknownTask, WireError, WorkerLost
-from fogactors.messages import DeadLetter, Reason, TaskMessage
 from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
 from fogactors.store.flows import FLOW
 from fogactors.tasks.deadletter import DIED, from_delivery, from_task
@@ -26,7 +24,9 @@ from fogactors.tasks.task import task as define
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import delay_error, longest_s, time_limit_error
 from fogactors.tasks.unknown import duration
+from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import DeadLetter, Reason, TaskMessage
 from fogactors.wire.topology import delayed_s
 
 GROWTH_BYTES: Final = 1024

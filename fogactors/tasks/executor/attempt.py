@@ -15,7 +15,6 @@ from typing import Any, Final, cast
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.calls import error_info
 from fogactors.errors import (
     ChildCrashed,
     MemoryLimitExceeded,
@@ -25,7 +24,6 @@ from fogactors.errors import (
     TaskResultError,
     TimeLimitExceeded,
 )
-from fogactors.messages import ErrorInfo, Reason, TaskMessage
 from fogactors.store.flows import node_of
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.outcomes import (
@@ -45,6 +43,8 @@ from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, unwrap_s
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.tasks.tracing import join
+from fogactors.wire.calls import error_info
+from fogactors.wire.messages import ErrorInfo, Reason, TaskMessage
 
 _NULL: Final = Raw(b"null")
 _FLOWS: Final = (Work, Outline)

@@ -26,7 +26,6 @@ from fogactors.clock import loop_time, utc_now
 from fogactors.core.scopes import move_on_when
 from fogactors.entropy import random_hex
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, StoreError, WireError
-from fogactors.messages import Control, TaskMessage
 from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW
@@ -37,6 +36,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import flow_of, is_replay
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import Control, TaskMessage
 from fogactors.wire.topology import CANCELLATIONS
 
 MAX_NOTIFIED: Final = 100_000

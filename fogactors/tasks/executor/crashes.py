@@ -18,10 +18,10 @@ from typing import Final
 import anyio
 
 from fogactors.entropy import random_hex
-from fogactors.messages import TaskMessage
 from fogactors.store import UNCOUNTED, AttemptStart
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.store import GuardedStore
+from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 
 CRASHES_ALLOWED: Final = 3

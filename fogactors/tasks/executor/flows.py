@@ -17,11 +17,8 @@ import anyio
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.clock import loop_time
 from fogactors.errors import FogError, StoreError, StoreUnavailable, TaskResultError, WireError
-from fogactors.latency import REMOTE_S
-from fogactors.messages import TaskMessage
 from fogactors.store.flows import ResultPage, WindowTurn, node_of
 from fogactors.tasks import slot
 from fogactors.tasks.executor.held import HeldTask
@@ -42,7 +39,10 @@ from fogactors.tasks.flows.results import paged_type, read_items, read_value
 from fogactors.tasks.flows.returned import Replacer
 from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import Outline
+from fogactors.util.latency import REMOTE_S
+from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.wire.codec import amend, encode
+from fogactors.wire.messages import TaskMessage
 
 COLLECT_S: Final = 0.1
 """The delay in seconds before advancing a flow that has a full window in flight. Larger batches are cheaper."""

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Self
 from msgspec.structs import replace
 
 from fogactors.bus.base import Delivery
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.tasks.executor.jobs import Job
 from fogactors.tasks.executor.state import Entry
+from fogactors.wire.messages import TaskMessage, TaskResult
 
 if TYPE_CHECKING:
     from collections import deque

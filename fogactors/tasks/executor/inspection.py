@@ -14,7 +14,6 @@ from typing import Any, Final, Literal
 import msgspec.inspect as types
 from msgspec import Struct, field
 
-from fogactors.messages import AttemptCount, Count, Number, Priority, Seconds, Text
 from fogactors.tasks.context import progress_of
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
@@ -24,6 +23,7 @@ from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tiers import Amount, Tiers
+from fogactors.wire.messages import AttemptCount, Count, Number, Priority, Seconds, Text
 
 _LIMITED: Final = "waiting for a limit permit"
 MAX_REPORTED_RUNNING: Final = 100

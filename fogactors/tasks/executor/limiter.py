@@ -30,7 +30,6 @@ import anyio
 
 from fogactors.entropy import random_hex
 from fogactors.errors import StoreError, TaskArgumentError
-from fogactors.messages import PRIORITIES
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.limits import FRONT, RENEW_WITHIN_S, SKIP_NEXT_S, SMOOTHING, Permit, PermitWait
@@ -41,6 +40,7 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.process.lifetime import PermitDeadline
 from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import Limit, Registry
+from fogactors.wire.messages import PRIORITIES
 
 AHEAD_S: Final = 4.0
 """The time in seconds by which a task's return from a delay queue should precede its turn to get a permit.

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Raw, Struct
 
-from fogactors.messages import ErrorInfo, Reason
+from fogactors.wire.messages import ErrorInfo, Reason
 
 
 class Succeeded(Struct, frozen=True):

@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, TypeVar
 
-from fogactors.messages import GUARANTEE_EVERY, PRIORITIES
 from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.tiers import Amount
+from fogactors.wire.messages import GUARANTEE_EVERY, PRIORITIES
 
 T = TypeVar("T")
 

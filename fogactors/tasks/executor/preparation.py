@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from fogactors.calls import error_info, is_json
 from fogactors.errors import TaskArgumentError, WorkerLost
-from fogactors.messages import TaskMessage
 from fogactors.tasks.deadletter import DIED
 from fogactors.tasks.executor.admission import expired_outcome
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -23,6 +21,8 @@ from fogactors.tasks.executor.state import Verdict
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import Limit
+from fogactors.wire.calls import error_info, is_json
+from fogactors.wire.messages import TaskMessage
 
 
 class Preparer:

@@ -26,10 +26,8 @@ from typing import Any, Final, assert_never
 
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import retry_publish
-from fogactors.calls import brief, error_info
 from fogactors.clock import loop_time
 from fogactors.errors import BusError, ChildCrashed, QueueFull, TaskArgumentError
-from fogactors.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.store import Recorded as RecordReply
 from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
@@ -71,7 +69,9 @@ from fogactors.tasks.interception import reason_of, report_unreadable
 from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.unknown import next_delay_s, unmatched
+from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import amend, encode
+from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
 from fogactors.wire.topology import DLX, REPLIES, RESULTS, RESULTS_PENDING, RETRY_STEPS_S, retry_exchange
 
 STEP_ARGS_BYTES: Final = 128 * 1024

@@ -19,8 +19,8 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
-from fogactors.messages import PRIORITIES, Priority
 from fogactors.tasks.tiers import Amount
+from fogactors.wire.messages import PRIORITIES, Priority
 
 T = TypeVar("T")
 

@@ -17,7 +17,6 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar
 
 from msgspec import Struct
 
-from fogactors.latency import REMOTE_S
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.outcomes import (
     CONCLUSIVE,
@@ -37,6 +36,7 @@ from fogactors.tasks.executor.policy import (
 )
 from fogactors.tasks.executor.sources import ConsumerInstruction, QueueConsumer, Source
 from fogactors.tasks.tiers import MAX_SLOTS, Amount
+from fogactors.util.latency import REMOTE_S
 
 Stage = Literal[
     "received",

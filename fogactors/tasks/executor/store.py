@@ -12,7 +12,6 @@ import anyio
 
 from fogactors.clock import loop_time
 from fogactors.errors import StoreError
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import AttemptStart, Recorded, Store
 from fogactors.store.attempts import Starts
 from fogactors.store.breaker import CircuitBreaker
@@ -23,6 +22,7 @@ from fogactors.tasks.events import ResultsDelayed, ResultStoreRecovered, ResultS
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
 from fogactors.tasks.unique import deadline_of, lock_s, scoped_key, window_s
+from fogactors.wire.messages import TaskMessage, TaskResult
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A dummy attempt that is written to test whether the store accepts writes."""

@@ -24,9 +24,7 @@ from msgspec import Raw
 from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Message, Publishes
-from fogactors.calls import error_info, from_json, to_json
 from fogactors.errors import BusError, FlowNotResumable, FogError, MessageTooLarge, StoreError, WireError
-from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import START, FlowHead, FlowWork, HandlerRun, ReadyStep, Resumption, WindowTurn
@@ -35,7 +33,9 @@ from fogactors.tasks.events import FlowDelayed, FlowLost
 from fogactors.tasks.flows.results import FlowFailure, error_of
 from fogactors.tasks.history import HistoryWriter
 from fogactors.timings import Timings
+from fogactors.wire.calls import error_info, from_json, to_json
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ_RETENTION_S, TASK_QUEUES, TASKS, WORK_PREFIX
 
 PUBLISH_S: Final = 5.0

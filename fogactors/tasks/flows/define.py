@@ -10,7 +10,6 @@ import itertools
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
 
-from fogactors.calls import from_json, to_json
 from fogactors.errors import FlowDefinitionError
 from fogactors.store.flows import END, START, FlowNode
 from fogactors.tasks.context import step_decoder
@@ -18,6 +17,7 @@ from fogactors.tasks.flows.handle import FlowClient, FlowHandle, empty_flow_id
 from fogactors.tasks.flows.results import FlowFailure, Outcome, paged_type
 from fogactors.tasks.flows.typecheck import fits, type_name
 from fogactors.tasks.task import PartialCall, TaskCall, TaskDef, Work
+from fogactors.wire.calls import from_json, to_json
 
 R = TypeVar("R")
 

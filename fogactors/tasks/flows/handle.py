@@ -11,11 +11,11 @@ from msgspec import Raw
 
 from fogactors.clock import utc_now
 from fogactors.errors import TaskResultError
-from fogactors.messages import TaskResult
 from fogactors.store.flows import FLOW, START, FlowStore, ResultPage, StepStatus
 from fogactors.tasks.client.handle import Handle, TaskClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.flows.results import read_value
+from fogactors.wire.messages import TaskResult
 
 R = TypeVar("R")
 T = TypeVar("T")

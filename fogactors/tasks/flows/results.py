@@ -8,10 +8,10 @@ from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 from msgspec import Raw, Struct
 
-from fogactors.calls import from_json, to_json
 from fogactors.errors import TaskResultError
-from fogactors.messages import ErrorInfo, TaskResult, TaskState
 from fogactors.store.flows import ResultPage
+from fogactors.wire.calls import from_json, to_json
+from fogactors.wire.messages import ErrorInfo, TaskResult, TaskState
 
 T = TypeVar("T")
 

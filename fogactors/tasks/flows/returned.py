@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from fogactors.clock import loop_time, utc_now
 from fogactors.entropy import random_hex
 from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailable
-from fogactors.messages import TaskMessage
 from fogactors.store.flows import END, PAGE, PAGE_BYTES, START, FlowHead, FlowNode, FlowStore, Replacement, Reservation
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks import slot
@@ -36,6 +35,7 @@ from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import TaskIds
+from fogactors.wire.messages import TaskMessage
 
 
 def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:

@@ -11,17 +11,17 @@ import anyio
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.calls import error_info
 from fogactors.clock import loop_time, monotonic
 from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
-from fogactors.messages import TaskMessage
 from fogactors.store.flows import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
 from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
 from fogactors.tasks.interception import sending
 from fogactors.tasks.tracing import causation_id, correlation_id
+from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import TaskMessage
 
 R = TypeVar("R")
 

@@ -17,7 +17,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
-from fogactors.calls import error_info, release_locals
 from fogactors.clock import utc_now
 from fogactors.errors import StartFailed, TaskArgumentError, TaskResultError, UnknownTask
 from fogactors.tasks.context import Context
@@ -45,6 +44,7 @@ from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
 from fogactors.tasks.task import Outline, TaskDef
 from fogactors.tasks.tracing import join
+from fogactors.wire.calls import error_info, release_locals
 
 if TYPE_CHECKING:
     import io

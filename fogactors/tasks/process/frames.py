@@ -15,11 +15,11 @@ import msgspec
 from msgspec import Struct
 
 from fogactors import errors
-from fogactors.calls import error_info
-from fogactors.messages import ErrorInfo
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.interception import Stamp
 from fogactors.tasks.logs import LogStyle
+from fogactors.wire.calls import error_info
+from fogactors.wire.messages import ErrorInfo
 
 HEADER: Final = struct.Struct("!I")
 MAX_FRAME: Final = 64 * 1024 * 1024

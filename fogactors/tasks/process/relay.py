@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Protocol
 from weakref import WeakValueDictionary
 
-from fogactors.calls import to_json
 from fogactors.errors import ConfigError, TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo, ProgressReporter, keep
 from fogactors.tasks.process.frames import (
@@ -19,6 +18,7 @@ from fogactors.tasks.process.frames import (
     ServiceOperation,
 )
 from fogactors.tasks.tracing import correlated, traced
+from fogactors.wire.calls import to_json
 
 if TYPE_CHECKING:
     from fogactors.tasks.steps import StepClient

@@ -20,9 +20,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fogactors.entropy import random_hex
-from fogactors.messages import TaskState
 from fogactors.store.schedules import Definition, Schedule, ScheduleRun
 from fogactors.tasks.schedules.timing import describe, due_since, is_fixed, next_due
+from fogactors.wire.messages import TaskState
 
 ON_TIME_S: Final = 60
 """The maximum delay in seconds before a late run counts as missed. This allows enough time for a worker to restart."""

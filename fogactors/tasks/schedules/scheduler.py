@@ -34,7 +34,6 @@ from fogactors.core import Actor, StopRequested
 from fogactors.core.scopes import move_on_when
 from fogactors.entropy import new_rng
 from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, StoreUnavailable, UnknownTask, WireError
-from fogactors.messages import ErrorInfo, TaskResult
 from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.store.loss import DataLoss
 from fogactors.store.schedules import Definition, Schedule, ScheduleMismatch, ScheduleRun, Template
@@ -59,6 +58,7 @@ from fogactors.tasks.schedules.timing import describe
 from fogactors.tasks.task import Registry
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import ErrorInfo, TaskResult
 
 POLL_S: Final = 1.0
 """How often to poll the store while notifications are unavailable or a schedule is overdue, in seconds."""

@@ -7,7 +7,6 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.messages import DeadLetter, DeadLetterUpdate
 from fogactors.roles.dlq.indexer import (
     PREFETCH,
     DeadLetterIndexRecovered,
@@ -26,6 +25,7 @@ from fogactors.tasks.deadletter import (
 )
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM, DLX
 from tests.tasks.harness import Hanging, fog
 

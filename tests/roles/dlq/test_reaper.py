@@ -11,7 +11,6 @@ from fogactors.bus import MemoryBus, Message
 from fogactors.bus.embedded.channel import MemoryDelivery
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import TaskFailed, WorkerLost
-from fogactors.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
 from fogactors.store import Keyspace, Store, local_store
@@ -19,6 +18,7 @@ from fogactors.tasks.deadletter import UPDATE_TYPE, DlqConfig, DlqPolicy, publis
 from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode, encode
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, TASK_DELIVERY_LIMIT
 from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks

@@ -14,8 +14,6 @@ import pytest
 from fogactors.bus import MemoryBus, Message
 from fogactors.core import ActorExited, ActorStarted, StopChild
 from fogactors.errors import StartFailed
-from fogactors.messages import PRIORITIES, NodeMetrics
-from fogactors.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
 from fogactors.roles.metrics.reporter import MetricsLost, MetricsRecovered
 from fogactors.roles.metrics.sink import ReportRejected
@@ -23,7 +21,9 @@ from fogactors.tasks.events import DeadLetterStored, ResultStoreRecovered, Resul
 from fogactors.tasks.task import Registry, task
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
+from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.wire.codec import decode
+from fogactors.wire.messages import PRIORITIES, NodeMetrics
 from fogactors.wire.topology import METRICS
 from tests.support.errors import raises
 

@@ -4,9 +4,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.messages import Histogram, NodeMetrics, ProcessTotals, QueueTotals, TierLoad
 from fogactors.roles.metrics import reports
 from fogactors.roles.metrics.reports import Reports
+from fogactors.wire.messages import Histogram, NodeMetrics, ProcessTotals, QueueTotals, TierLoad
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
 

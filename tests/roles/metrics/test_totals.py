@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 import pytest
 
 from fogactors.core import ActorExited, ActorStarted, Exit
-from fogactors.messages import PRIORITIES, TaskResult
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.roles.metrics.totals import BOUNDS_S, Totals
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
@@ -22,6 +21,7 @@ from fogactors.tasks.events import (
     TaskStarted,
     WorkerCrashed,
 )
+from fogactors.wire.messages import PRIORITIES, TaskResult
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
 

@@ -10,9 +10,9 @@ import pytest
 
 from fogactors.errors import StoreUnavailable
 from fogactors.journal import NAME, Journal
-from fogactors.messages import Heartbeat, TaskResult
 from fogactors.store import Keyspace, done_channel, local_store
 from fogactors.store.limits import Permit
+from fogactors.wire.messages import Heartbeat, TaskResult
 from tests.support.notifications import token
 
 pytestmark = pytest.mark.asyncio

@@ -9,11 +9,11 @@ import anyio
 import pytest
 
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from fogactors.store import Claim, DeadLetterEntry, Keyspace, Lease, Store, done_channel, local_store
 from fogactors.store.embedded.inbox import MAX_UNREAD
 from fogactors.store.limits import Permit
 from fogactors.testing.store import KitKeyspace
+from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 
 pytestmark = pytest.mark.asyncio
 

@@ -5,7 +5,6 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
-from fogactors.messages import TaskMessage
 from fogactors.store import Keyspace, done_channel, local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskFinished
@@ -15,6 +14,7 @@ from fogactors.tasks.tiers import Tiers
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode, fog_topology
+from fogactors.wire.messages import TaskMessage
 from tests.support.errors import raises
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, Refusing, fog, settled, virtual

@@ -21,7 +21,6 @@ from fogactors.errors import (
     TaskFailed,
     WorkerLost,
 )
-from fogactors.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.store import Clock, Keyspace, done_channel, local_store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
@@ -32,6 +31,7 @@ from fogactors.tasks.tiers import Tiers
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode, encode, fog_topology
+from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
 from tests.support.errors import Mentions, raises
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks

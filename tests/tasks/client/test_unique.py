@@ -8,9 +8,7 @@ from msgspec import Struct
 from pydantic import BaseModel
 
 from fogactors import Retry, Service
-from fogactors.calls import fingerprint
 from fogactors.errors import QueueFull, TaskDefinitionError
-from fogactors.messages import TaskResult
 from fogactors.store import AttemptStart
 from fogactors.store.results import attempt_key
 from fogactors.tasks.deadletter import replay_of
@@ -18,6 +16,8 @@ from fogactors.tasks.events import ResultStoreUnavailable, TaskRetried
 from fogactors.tasks.unique import QUEUED_S
 from fogactors.testing import eventually
 from fogactors.timings import Timings
+from fogactors.wire.calls import fingerprint
+from fogactors.wire.messages import TaskResult
 from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from fogactors.messages import TaskResult
 from fogactors.store import Store, local_store
 from fogactors.tasks.client import submitter
 from fogactors.timings import Timings
 from fogactors.wire.ids import TaskIds
+from fogactors.wire.messages import TaskResult
 from tests.tasks.harness import fog
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]

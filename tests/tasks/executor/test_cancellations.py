@@ -8,7 +8,6 @@ import pytest
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import ActorStarted
 from fogactors.errors import StoreUnavailable
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import Keyspace, local_store
 from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import CancellationsUnknown, DuplicateResult, TaskFinished
@@ -17,6 +16,7 @@ from fogactors.tasks.executor.cancellations import Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.requests import Cancel, GetStatus, Pause, Resume
 from fogactors.testing.kit import eventually
+from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import CANCELLATIONS
 from tests.support.timings import FAST
 from tests.tasks import fog_tasks as tasks

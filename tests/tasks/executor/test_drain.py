@@ -7,12 +7,12 @@ import pytest
 
 from fogactors.core import ActorExited, StopChild
 from fogactors.errors import ActorDead
-from fogactors.messages import TaskMessage
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.requests import Cancel, GetLoad, GetStatus
 from fogactors.testing import run_virtual
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
+from fogactors.wire.messages import TaskMessage
 from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from fogactors.errors import TaskFailed, TaskResultError, WorkerLost
-from fogactors.messages import TaskMessage
 from fogactors.tasks.events import (
     TaskDeadLettered,
     TaskFinished,
@@ -20,6 +19,7 @@ from fogactors.tasks.events import (
 from fogactors.tasks.threads import ThreadCall
 from fogactors.testing.kit import eventually
 from fogactors.wire import encode
+from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import retry_exchange
 from tests.support.errors import Mentions, raises
 from tests.tasks import fog_tasks as tasks

@@ -6,7 +6,6 @@ import anyio
 import pytest
 
 from fogactors.errors import WorkerLost
-from fogactors.messages import DeadLetter, TaskMessage, TaskResult
 from fogactors.store import AttemptStart, Store, local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import DuplicateResult, ResultStoreRecovered, TaskIsolated, TaskRequeued, TaskStarted
@@ -15,6 +14,7 @@ from fogactors.tasks.requests import Pause, Resume
 from fogactors.tasks.tiers import Tier
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
+from fogactors.wire.messages import DeadLetter, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ_STREAM
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks

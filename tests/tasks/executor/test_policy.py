@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fogactors.messages import PRIORITIES
 from fogactors.tasks.executor.policy import GUARANTEE_EVERY, PASSES, SchedulingPolicy, lookahead_for
 from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.tiers import Amount
+from fogactors.wire.messages import PRIORITIES
 
 TIERS = ("light", "medium", "heavy")
 QUEUES = [f"{priority} {tier}" for priority in PRIORITIES for tier in TIERS]

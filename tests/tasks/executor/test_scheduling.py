@@ -3,13 +3,13 @@
 import anyio
 import pytest
 
-from fogactors.messages import PRIORITIES, TaskMessage
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.events import TaskFinished, TaskIsolated, TaskRequeued, TaskStarted
 from fogactors.tasks.requests import GetStatus, Pause, Resume
 from fogactors.tasks.tiers import Amount
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode
+from fogactors.wire.messages import PRIORITIES, TaskMessage
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks

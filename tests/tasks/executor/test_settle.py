@@ -7,7 +7,6 @@ import pytest
 
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.store import AttemptStart, Keyspace, local_store
 from fogactors.tasks.events import (
     DuplicateResult,
@@ -20,6 +19,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.testing.kit import eventually
+from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import RESULTS
 from tests.support.errors import Mentions, raises
 from tests.support.timings import FAST, fast

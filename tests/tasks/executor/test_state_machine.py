@@ -7,12 +7,12 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from fogactors.messages import PRIORITIES
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.outcomes import Cancelled, Crashed, NotRun
 from fogactors.tasks.executor.sources import MAX_RETRY_S
 from fogactors.tasks.executor.state import MAX_HOLD_S, ORPHAN_S, STARTED, TRANSITIONS
 from fogactors.tasks.tiers import Amount
+from fogactors.wire.messages import PRIORITIES
 from tests.tasks.executor.model import AT_ONCE, SIZE, SLOT, SUCCESS, Cluster, Message
 
 AMOUNTS = (SLOT, Amount(0.3, 100), Amount(3, 512), Amount(0.1, 3000), SIZE)

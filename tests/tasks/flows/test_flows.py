@@ -11,7 +11,6 @@ import pytest
 
 from fogactors import Outcome, Results, chain, gather, traced
 from fogactors.errors import MessageTooLarge, ResultTimeout, StoreFull, StoreUnavailable, TaskCancelled, TaskFailed
-from fogactors.messages import TaskMessage, TaskResult
 from fogactors.ops.dlq import edited
 from fogactors.store import local_store
 from fogactors.store.flows import PAGE, FlowStore
@@ -23,6 +22,7 @@ from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode
+from fogactors.wire.messages import TaskMessage, TaskResult
 from tests.support.errors import Mentions, raises
 from tests.tasks.flows.shop import (
     Size,

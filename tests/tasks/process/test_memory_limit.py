@@ -13,7 +13,6 @@ import msgspec
 import pytest
 
 from fogactors.errors import MemoryLimitExceeded, StartFailed
-from fogactors.messages import TaskMessage
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.attempt import Attempt
 from fogactors.tasks.executor.outcomes import FailedPermanently, Outcome, RetryLater
@@ -25,6 +24,7 @@ from fogactors.tasks.task import TaskDef
 from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Amount
 from fogactors.timings import Timings
+from fogactors.wire.messages import TaskMessage
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 from tests.tasks import memory_tasks as tasks

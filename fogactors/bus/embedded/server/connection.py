@@ -29,7 +29,7 @@ from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryConnection as BrokerConnection
 from fogactors.bus.embedded.server.channel import ProtocolError, ServerChannel
 from fogactors.errors import BusError
-from fogactors.listener import Alternatives, Listener, bind
+from fogactors.util.listener import Alternatives, Listener, bind
 from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072

@@ -1,7 +1,7 @@
 -- The common part of the scripts for one permit. It loads the state of the permit's key.
 
 --- @include limits/_list
---- @import fogactors.messages: GUARANTEE_EVERY, PRIORITIES
+--- @import fogactors.wire.messages: GUARANTEE_EVERY, PRIORITIES
 --- @import fogactors.store.flows.model: END
 --- @import fogactors.store.limits: KEEP_S, KEYED, KEY_INDEX, PRUNE
 --- @import fogactors.store.results: CANCELLED

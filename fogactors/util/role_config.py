@@ -5,7 +5,7 @@ They are defined outside the `roles` package because importing that package woul
 
 from dataclasses import dataclass
 
-from fogactors.ranges import Delay, Port, Seconds
+from fogactors.util.ranges import Delay, Port, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fogactors.latency import SAMPLES, RoundTrip
+from fogactors.util.latency import SAMPLES, RoundTrip
 
 
 def measured(*durations: float) -> RoundTrip:

@@ -23,8 +23,8 @@ import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType, defstruct
 
 from fogactors.errors import ConfigError, FogError, StrayCancellation
-from fogactors.messages import ErrorInfo
-from fogactors.roundtrip import check_unchanged
+from fogactors.wire.messages import ErrorInfo
+from fogactors.wire.roundtrip import check_unchanged
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -10,7 +10,6 @@ from functools import partial
 import anyio
 import pytest
 
-from fogactors import listener
 from fogactors.bus import MemoryBroker
 from fogactors.bus.embedded.server import serve
 from fogactors.observe.metrics import serve_metrics
@@ -19,6 +18,7 @@ from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import Reports
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
+from fogactors.util import listener
 
 LIMIT = 4
 NEVER_S = 3600
