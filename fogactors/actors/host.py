@@ -343,14 +343,12 @@ class Host(Actor[Any]):
     # -- notifications and the lease
 
     async def _listen(self) -> None:
-        while True:
-            with suppress(StoreError):
-                async with self.config.store.listen(wake_channel(self.config.service)) as notifications:
-                    self._wake.set()
-                    async for offers in notifications:
-                        if not offers or self.handoff.receive(offers):
-                            self._wake.set()
-            await anyio.sleep(self.config.timings.retry_s)
+        def receive(offers: str) -> None:
+            if not offers or self.handoff.receive(offers):
+                self._wake.set()
+
+        channel, retry_s = wake_channel(self.config.service), self.config.timings.retry_s
+        await self.config.store.subscribe(channel, receive, retry_s=retry_s, on_subscribed=self._wake.set)
 
     async def _watch_loss(self) -> None:
         await self._loss.wait_touched()  # A host that has committed nothing has nothing to lose.

@@ -309,13 +309,9 @@ class Sender:
 
     async def _listen(self) -> None:
         await self._has_asked.wait()
-        while True:
-            with suppress(StoreError, *BAD_VALUE):  # `_poll` still finds the replies.
-                async with self._store.listen(reply_channel(self._id)) as notifications:
-                    self._poll_now.set()  # Replies may have been sent before the subscription started.
-                    async for payload in notifications:
-                        self._receive(payload)
-            await anyio.sleep(self._timings.retry_s)
+        await self._store.subscribe(
+            reply_channel(self._id), self._receive, retry_s=self._timings.retry_s, on_subscribed=self._poll_now.set
+        )
 
     async def _poll(self) -> None:
         """Read the replies whose notifications were lost, or were sent to another sender."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import NoReturn
 
 import anyio
 
-from fogactors.errors import StoreUnavailable
+from fogactors.errors import StoreError, StoreUnavailable, WireError
 from fogactors.store.actor_inspection import ActorInspection
 from fogactors.store.actors import ActorStore
 from fogactors.store.attempts import AttemptOperations
@@ -32,6 +34,7 @@ from fogactors.store.statuses import StatusStore
 from fogactors.store.steps import StepStore
 from fogactors.store.transport import Notifications, Transport
 from fogactors.store.unique import UniqueStore
+from fogactors.wire.calls import BAD_VALUE
 
 
 class Store(
@@ -113,3 +116,32 @@ class Store(
     def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
         """Subscribe to a channel. The subscription is active once the context is entered."""
         return self.transport.listen(channel)
+
+    async def subscribe(
+        self,
+        channel: str,
+        receive: Callable[[str], None],
+        *,
+        retry_s: float,
+        on_subscribed: Callable[[], None] = lambda: None,
+        on_lost: Callable[[], None] = lambda: None,
+    ) -> NoReturn:
+        """Pass each notification on a channel to `receive` until cancelled, and resubscribe after a failure.
+
+        Args:
+            receive: Called with each payload. A payload that it cannot decode is skipped.
+            retry_s: The delay in seconds before resubscribing, if the store is unavailable or denies permission.
+            on_subscribed: Called when a subscription starts. Earlier notifications were missed, so poll at this point.
+            on_lost: Called when a subscription fails or cannot be started.
+        """
+        while True:
+            with suppress(StoreError):
+                async with self.listen(channel) as notifications:
+                    on_subscribed()
+                    async for payload in notifications:
+                        try:
+                            receive(payload)
+                        except (WireError, *BAD_VALUE):
+                            pass
+            on_lost()
+            await anyio.sleep(retry_s)

@@ -17,13 +17,12 @@ Workers sleep until the earliest wake time. A client that sets an earlier wake t
 
 from __future__ import annotations
 
-from contextlib import AbstractAsyncContextManager
 from typing import Final, Literal
 
 from msgspec import Raw, Struct
 
 from fogactors.store.scripts import LuaScript
-from fogactors.store.transport import Notifications, Operations, ttl_ms
+from fogactors.store.transport import Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import UTC, Priority, TaskState
 
@@ -170,6 +169,11 @@ _SWAP: Final = LuaScript("schedules/swap")
 _KEEP_THREAD: Final = LuaScript("schedules/keep_thread")
 
 
+def schedule_channel(service: str) -> str:
+    """Return the channel that notifies a service's workers when a schedule is added or gets an earlier wake time."""
+    return _WAKE + service
+
+
 class ScheduleStore(Operations):
     """The store operations for schedules, shared by all services."""
 
@@ -203,10 +207,6 @@ class ScheduleStore(Operations):
             notifies=new is not None and notify,
         )
         return bool(is_written)
-
-    def listen(self, service: str) -> AbstractAsyncContextManager[Notifications]:
-        """Subscribe to the notifications sent when a service's schedule is added or gets an earlier wake time."""
-        return self.transport.listen(_WAKE + service)
 
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
         """Return `(wake, id)` for each schedule in a service that is due by the Unix time `until`, earliest first."""

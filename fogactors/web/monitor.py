@@ -19,7 +19,7 @@ import msgspec
 from fogactors.bus.base import Bus
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
-from fogactors.errors import FogError, StoreError, WireError, leaves
+from fogactors.errors import FogError, StoreError, leaves
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.formats import moment
 from fogactors.ops.queues import QueueState
@@ -191,15 +191,12 @@ class Monitor:
         self._states |= states
 
     async def _follow_cluster(self) -> None:
-        while True:
-            with suppress(StoreError):  # Store errors are already reported in the status snapshot.
-                async with self.store.listen(EVENTS_CHANNEL) as notifications:
-                    async for notification in notifications:
-                        with suppress(WireError):
-                            it = decode(notification.encode(), ClusterChange)
-                            what = f"{it.what.replace('_', ' ')} {it.detail} {'began' if it.on else 'ended'}"
-                            self.changes.appendleft((self.now(), f"{it.node}: {what}, seen by {it.seen_by}"))
-            await anyio.sleep(WATCHED_S)
+        def record(notification: str) -> None:
+            it = decode(notification.encode(), ClusterChange)
+            what = f"{it.what.replace('_', ' ')} {it.detail} {'began' if it.on else 'ended'}"
+            self.changes.appendleft((self.now(), f"{it.node}: {what}, seen by {it.seen_by}"))
+
+        await self.store.subscribe(EVENTS_CHANNEL, record, retry_s=WATCHED_S)
 
     async def _ask(self, command: Command, reply_type: Any, enough: Enough | None = None) -> list[tuple[str, str, Any]]:
         """Return the node, role and reply of each executor, skipping replies that cannot be decoded."""

@@ -3,6 +3,7 @@
 import sys
 import threading
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import anyio
 import msgspec
@@ -15,6 +16,7 @@ from fogactors.wire.ids import TaskIds
 from fogactors.wire.messages import ErrorInfo, Heartbeat, TaskResult
 from tests.store.heartbeats import write_beat
 from tests.support.notifications import token
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -185,6 +187,18 @@ async def test_invalid_utf8_does_not_end_a_subscription(store):
     async with store.listen("a") as notifications:
         await store.transport.command("notify", "PUBLISH", "a", b"\xff")
         assert await take(notifications, 1) == ["\ufffd"]
+
+
+async def test_subscriber_skips_payloads_that_it_cannot_decode(store, other):
+    subscribed, numbers = anyio.Event(), []
+    subscribe = partial(other.subscribe, retry_s=60, on_subscribed=subscribed.set)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(subscribe, "a", lambda payload: numbers.append(int(payload)))
+        await subscribed.wait()
+        for payload in ("1", "not a number", "2"):
+            await store.notify("a", payload)
+        await eventually(lambda: numbers == [1, 2], "both numbers")
+        tasks.cancel_scope.cancel()
 
 
 async def test_notifications_stop_when_client_closes(store, other):

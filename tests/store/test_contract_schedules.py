@@ -7,7 +7,7 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.store.schedules import Definition, Schedule, Template, Timing
+from fogactors.store.schedules import Definition, Schedule, Template, Timing, schedule_channel
 
 pytestmark = pytest.mark.asyncio
 
@@ -70,7 +70,7 @@ async def test_schedule_ids_are_paginated(store):
 
 
 async def test_swap_can_notify_workers(store, other):
-    async with other.schedules.listen("shop") as notifications:
+    async with other.listen(schedule_channel("shop")) as notifications:
         await store.schedules.swap(ID, "", stored(ID, "a"), notify=True)
         with anyio.fail_after(30):
             await anext(notifications)

@@ -412,7 +412,7 @@ def test_every_operation_has_hypothesis_strategy(mirror):
         if not name.startswith("_")
     }
     covered = {method for feature in FEATURES for method, _ in feature}
-    assert methods - covered == {"open", "check", "close", "listen", "schedules.listen", "heartbeat_writer"}
+    assert methods - covered == {"open", "check", "close", "listen", "subscribe", "heartbeat_writer"}
 
 
 # -- Commands. In a template, each lowercase word stands for one of the values in `WORDS`.

@@ -55,7 +55,7 @@ async def serve(
 class StoreServerProtocol(asyncio.Protocol):
     """The server side of a store connection.
 
-    Until the client logs in, `fogactors.util.listener` limits how much data it may send and how long it may stay connected.
+    Until the client logs in, `util.listener` limits how much data it may send and how long it may stay connected.
     """
 
     def __init__(

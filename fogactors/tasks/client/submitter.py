@@ -681,14 +681,9 @@ class Submitter:
     async def _listen(self, channel: str) -> None:
         if channel == CUSTOM_CHANNEL:  # All submitters share this channel, so subscribe only if necessary.
             await self._has_custom_ids.wait()
-        while True:
-            try:
-                async with self._outcomes.listen(DONE + channel) as notifications:
-                    async for tokens in notifications:
-                        self._waiters.notify(tokens.split(" "))
-            except StoreError:
-                pass  # The store is unavailable or denied permission. `_poll` still finds the results.
-            await anyio.sleep(self._timings.retry_s)
+        await self._outcomes.subscribe(
+            DONE + channel, lambda tokens: self._waiters.notify(tokens.split(" ")), retry_s=self._timings.retry_s
+        )
 
     async def _poll(self) -> None:
         """Poll for awaited results, in case a notification was lost or went to another submitter.

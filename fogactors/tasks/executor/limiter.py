@@ -299,13 +299,12 @@ class Limiter:
 
     async def _listen(self) -> None:
         """Wake tasks when the store sends notifications."""
-        while True:
-            with suppress(StoreError):
-                async with self._store.listen(self._channel) as notifications:
-                    self._call_first(self._waiting.values())  # Notifications may have been missed before subscribing.
-                    async for notification in notifications:
-                        self._on_notification(notification)
-            await anyio.sleep(self._config.timings.limit_poll_s)
+        await self._store.subscribe(
+            self._channel,
+            self._on_notification,
+            retry_s=self._config.timings.limit_poll_s,
+            on_subscribed=lambda: self._call_first(self._waiting.values()),
+        )
 
     def _on_notification(self, notification: str) -> None:
         subject, _, turn = notification.partition("\n")

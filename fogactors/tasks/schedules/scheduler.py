@@ -36,7 +36,7 @@ from fogactors.entropy import new_rng
 from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, StoreUnavailable, UnknownTask, WireError
 from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.store.loss import DataLoss
-from fogactors.store.schedules import Definition, Schedule, ScheduleMismatch, ScheduleRun, Template
+from fogactors.store.schedules import Definition, Schedule, ScheduleMismatch, ScheduleRun, Template, schedule_channel
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.commands import broadcast
 from fogactors.tasks.events import TaskFinished
@@ -546,15 +546,20 @@ class SchedulerActor(Actor[Any]):
                 await self._woken.wait()
 
     async def _listen(self) -> None:
-        while True:
-            with suppress(StoreError):  # The store is unavailable, or this user may not subscribe.
-                async with self._scheduler.store.schedules.listen(self._scheduler.service) as notifications:
-                    self._is_listening = True
-                    async for _ in notifications:
-                        self._woken.set()
+        def start_listening() -> None:
+            self._is_listening = True
+
+        def fall_back_to_polling() -> None:
             self._is_listening = False
-            self._woken.set()  # Fall back to polling.
-            await anyio.sleep(CONFIRM.total_seconds())
+            self._woken.set()
+
+        await self._scheduler.store.subscribe(
+            schedule_channel(self._scheduler.service),
+            lambda _: self._woken.set(),
+            retry_s=CONFIRM.total_seconds(),
+            on_subscribed=start_listening,
+            on_lost=fall_back_to_polling,
+        )
 
     def _on_task_finished(self, event: Any) -> None:
         if event.task_id.startswith(self._prefix):
