@@ -3,7 +3,7 @@
 | Role | Main actor | Module | Purpose |
 |---|---|---|---|
 | `node-sentinel` | `NodeSentinel` | `sentinel.actor` | Runs one RabbitMQ node, and forms and repairs the cluster |
-| `heartbeat` | `HeartbeatActor` | `heartbeat` | Reports that a process is alive, and its load |
+| `heartbeat` | `HeartbeatActor` | `heartbeat` | Reports the liveness and load of a process |
 | `tier-executor` | `TierExecutor` | `fogactors.tasks.executor.actor` | Runs tasks by priority within its capacity |
 | `dlq-reaper` | `DLQReaper` | `dlq.reaper` | Keeps dead letters, and records results after a store outage |
 | `metrics-sink` | `MetricsSink` | `metrics.sink` | Serves every process's metrics to Prometheus |

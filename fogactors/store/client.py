@@ -131,7 +131,7 @@ class Store(
         Args:
             receive: Called with each payload. A payload that it cannot decode is skipped.
             retry_s: The delay in seconds before resubscribing, if the store is unavailable or denies permission.
-            on_subscribed: Called when a subscription starts. Earlier notifications were missed, so poll at this point.
+            on_subscribed: Called when a subscription starts. Use it to poll for changes that were missed.
             on_lost: Called when a subscription fails or cannot be started.
         """
         while True:

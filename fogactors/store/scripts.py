@@ -1,7 +1,7 @@
 """Load the Lua scripts in the `lua` directory, and run them with named arguments.
 
-Redis has no `require`, so each script is assembled from several files, as in BullMQ. Files that are only included have
-names that start with an underscore. A file declares what it needs in comments that start with `--- @`:
+Redis has no `require`, so each script is assembled from several files, as in BullMQ. The names of include-only files
+start with an underscore. A file declares its dependencies and parameters in comments that start with `--- @`:
 
     --- @include budget/_core
     --- @import fogactors.store.steps: TASK_SHARE
@@ -9,9 +9,9 @@ names that start with an underscore. A file declares what it needs in comments t
     --- @args name, value, ttl_ms:number
 
 `@include` inserts a file unless the script already contains it. If the line is indented, the file is local to the
-enclosing block, so a script that never reaches that block does not pay for defining its functions.
+enclosing block, so a script that never reaches that block avoids the cost of defining the file's functions.
 
-`@import` replaces each use of these Python constants in the file with a Lua literal.
+`@import` replaces each use of the listed Python constants in the file with a Lua literal.
 
 `@keys` and `@args` define a local variable for each keyword argument of `LuaScript.run`. A Redis user must be allowed
 to both read and write every key in `@keys`, so a script that needs fewer permissions builds the key names itself.
@@ -125,7 +125,7 @@ class LuaScript:
                 keys.append(values[name])
             else:
                 args.append(_encode(kind, values[name]))
-        for slot, table, items in lists:  # The items follow all other values, and the list's slot has their positions.
+        for slot, table, items in lists:  # List items come last, and each list's slot holds their index range.
             first = len(table) + 1
             table += items
             args[slot] = f"{first} {len(table)}"

@@ -32,7 +32,7 @@ async def invoke(
     """Call a user's function in the current asyncio task, and return its result.
 
     Afterward, the asyncio task has no pending cancellation, even if the function has cancelled it. A cancellation that
-    interrupts the function is still raised, so the caller must decide whether it was the one that requested it.
+    interrupts the function is still raised, so the caller must check whether it requested that cancellation.
 
     Args:
         call: The function, bound to its arguments.
@@ -43,8 +43,8 @@ async def invoke(
         in_thread: A function that calls a synchronous function in a thread.
 
     Raises:
-        TimeLimitExceeded: The function has exceeded its time limit. The traceback shows where it was interrupted.
-        BaseException: The function has raised this exception.
+        TimeLimitExceeded: The function exceeded its time limit. The traceback shows where it was interrupted.
+        BaseException: Any exception that the function raises is propagated.
     """
     job = cast("asyncio.Task[Any]", asyncio.current_task())
     if interceptor is not None:
@@ -79,7 +79,7 @@ async def invoke(
 class TimeLimits:
     """A timer that cancels jobs when they exceed their time limits.
 
-    When the earliest deadline passes, the timer checks all running jobs. There are few of them, so this is cheaper than
+    When the earliest deadline passes, the timer checks all running jobs. Few jobs run at once, so this is cheaper than
     one timer per job, and finished jobs leave no cancelled timers in the event loop.
     """
 

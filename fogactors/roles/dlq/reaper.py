@@ -114,7 +114,7 @@ class RecordResults(Struct, frozen=True):
 
 
 class MoveResults(Struct, frozen=True):
-    """A request to move results that must wait to the back of `results.pending`."""
+    """A request to move deferred results to the back of `results.pending`."""
 
     deliveries: list[Delivery]
 
@@ -313,7 +313,7 @@ class DLQReaper(ConsumerActor):
 
     def _take_result(self, delivery: Delivery) -> None:
         self._results.append(delivery)
-        # Send a request only for the first buffered result, because one request records all of them.
+        # Send a request only for the first buffered result, because the handler records all of them.
         if len(self._results) == 1:
             self.put(RecordResults())
 
