@@ -58,7 +58,8 @@ async def invoke(
         # A synchronous callable, such as a lambda or a decorator, may return an awaitable.
         return await value if inspect.isawaitable(value) else value
     except BaseException as error:
-        release_locals(error)
+        if interceptor is None or interceptor.execution.kind != "actor":  # The hooks of a failed turn run later.
+            release_locals(error)
         is_closing = isinstance(error, GeneratorExit)
         if not (isinstance(error, asyncio.CancelledError) and limits.is_expired(job)):
             raise

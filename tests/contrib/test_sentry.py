@@ -18,7 +18,7 @@ import sentry_sdk
 from msgspec import Raw
 from sentry_sdk.integrations.logging import LoggingIntegration
 
-from fogactors import Context, Event, Service, Skip, chain
+from fogactors import Context, Durable, Event, Service, Skip, chain
 from fogactors.bus.base import Message
 from fogactors.contrib.sentry import FogactorsIntegration
 from fogactors.errors import RemoteError
@@ -188,6 +188,20 @@ async def test_failed_task_sends_one_event_with_traceback_and_context(sent, task
         "fogactors.attempt": "2",
         "fogactors.reason": "failed",
     }
+
+
+async def test_failed_turn_sends_its_local_variables(sent):
+    bank = Service("bank")
+
+    @bank.actor
+    class Account(Durable):
+        async def pay(self) -> None:
+            decline("visa")
+
+    async with bank.testing():
+        with pytest.raises(RemoteError):
+            await Account.ref("a").ask(Account.pay)
+    assert frames(sent()[0])["decline"]["vars"] == {"card": "'visa'"}
 
 
 async def test_failed_step_names_its_flow(sent):
