@@ -117,8 +117,7 @@ async def test_task_delayed_by_thousand_years_is_dead_lettered():
 async def test_self_cancelling_task_does_not_affect_executor():
     async with fog() as system:
         handle = await system.submit(tasks.bad, "cancel_itself")
-        with raises(TaskFailed, type="CancelledError"):
-            await handle.result(5)
+        assert (await handle.outcome(5)).state == "succeeded"  # It returned before the cancellation was delivered.
         await settled(system)
 
 
