@@ -120,7 +120,8 @@ def test_link_targets_exist():
 
 
 def test_architecture_lists_every_package():
-    listed = re.findall(r"^\| `(\w+)` \|", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE)
+    section = (ROOT / "ARCHITECTURE.md").read_text().split("\n## Packages\n")[1].split("\n## ")[0]
+    listed = re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)
     assert set(listed) == {path.parent.name for path in ROOT.glob("fogactors/*/__init__.py")}
 
 

@@ -6,7 +6,7 @@
 | `heartbeat` | `HeartbeatActor` | `heartbeat` | Reports the liveness and load of a process |
 | `tier-executor` | `TierExecutor` | `fogactors.tasks.executor.actor` | Runs tasks by priority within its capacity |
 | `dlq-reaper` | `DLQReaper` | `dlq.reaper` | Keeps dead letters, and records results after a store outage |
-| `metrics-sink` | `MetricsSink` | `metrics.sink` | Serves every process's metrics to Prometheus |
+| `metrics-sink` | `MetricsSink` | `metrics.sink` | Serves the metrics of the other roles to Prometheus |
 """
 
 from __future__ import annotations
