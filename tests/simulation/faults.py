@@ -157,7 +157,7 @@ class Nemesis:
         self._log(f"reboot the machine of up, with a clock error of {error_s:g} s" if is_reboot else "kill up")
         up.process.kill()
         if error_s:
-            self._history.add_outage(UP, "clock", seconds)
+            self._history.add_outage(UP, "clock", seconds, earlier_s=up.unsaved_s())
             up.set_clock(error_s)
         links = [link for server in SERVERS for link in self._links_to(server)]
         for server in SERVERS:

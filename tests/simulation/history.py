@@ -119,9 +119,9 @@ class History(logging.Handler):
     def runs_of(self, job: str, name: str = "") -> list[Run]:
         return [each for each in self._runs_by_job[job] if name in ("", each.name)]
 
-    def add_outage(self, node: str, resource: str, seconds: float) -> None:
-        """Record that a node cannot use the `broker`, the `store` or its `cpu` for some time."""
-        self._outages[node, resource].append((self.world.elapsed_s, self.world.elapsed_s + seconds))
+    def add_outage(self, node: str, resource: str, seconds: float, earlier_s: float = 0.0) -> None:
+        """Record that a node cannot use the `broker`, the `store` or its `cpu`, from `earlier_s` ago for some time."""
+        self._outages[node, resource].append((self.world.elapsed_s - earlier_s, self.world.elapsed_s + seconds))
 
     def outages(self, node: str, resources: Iterable[str], since: float, until: float) -> int:
         """Count a node's outages of the given resources that overlap a period."""

@@ -25,11 +25,25 @@ COMMIT_S = 0.003
 
 
 class _Journal(Journal):
-    """A journal that commits on the event loop, because the simulation has no threads."""
+    """A journal that commits on the event loop, because the simulation has no threads.
+
+    Attributes:
+        saved_at: The event loop time of the last committed save of the timeline.
+    """
+
+    saved_at = _saving_at = 0.0
+
+    def save_time(self) -> None:
+        super().save_time()
+        self._saving_at = asyncio.get_running_loop().time()
 
     def hand_over(self, request: Any) -> None:
         super().hand_over(request)
-        asyncio.get_running_loop().call_later(COMMIT_S, self.process, 0)
+        asyncio.get_running_loop().call_later(COMMIT_S, self._commit_and_record, self._saving_at)
+
+    def _commit_and_record(self, saved_at: float) -> None:
+        self.process(0)
+        self.saved_at = saved_at
 
 
 class Up:
@@ -41,6 +55,7 @@ class Up:
     """
 
     process: Process
+    _journal: _Journal
 
     def __init__(self, system: System, serve: Callable[..., None]) -> None:
         self.directory = TemporaryDirectory(prefix="fogactors-simulation-")
@@ -52,13 +67,17 @@ class Up:
         self.process.skew_s, self.process.boot = self.error_s, self.boots
         self.process.start(self._main())
 
+    def unsaved_s(self) -> float:
+        """Return the time since the timeline was last saved. After a power failure, it is part of the downtime."""
+        return asyncio.get_running_loop().time() - self._journal.saved_at
+
     def set_clock(self, error_s: float) -> None:
         self.error_s = self.process.skew_s = error_s
 
     async def _main(self) -> None:
         try:
             path = Path(self.directory.name, NAME)
-            journal = _Journal(open_database(path, "off"), path)
+            journal = self._journal = _Journal(open_database(path, "off"), path)
             journal.load()
             journal.save_time()
             async with embedded_servers(load(None, {}, default_ok=True), journal) as (broker, keyspace):
