@@ -18,7 +18,7 @@ from fogactors.tasks.interception import Interceptor
 from fogactors.wire.calls import release_locals
 
 CANCEL_RETRY_S: Final = 1.0
-"""How long to wait before cancelling a job again if it has suppressed a cancellation, in seconds."""
+"""The delay in seconds before a job that has suppressed a cancellation is cancelled again."""
 
 
 async def invoke(

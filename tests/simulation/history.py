@@ -120,7 +120,10 @@ class History(logging.Handler):
         return [each for each in self._runs_by_job[job] if name in ("", each.name)]
 
     def add_outage(self, node: str, resource: str, seconds: float, earlier_s: float = 0.0) -> None:
-        """Record that a node cannot use the `broker`, the `store` or its `cpu`, from `earlier_s` ago for some time."""
+        """Record that a node cannot use the `broker`, the `store` or its `cpu`.
+
+        The outage starts `earlier_s` seconds in the past and lasts until `seconds` from now.
+        """
         self._outages[node, resource].append((self.world.elapsed_s - earlier_s, self.world.elapsed_s + seconds))
 
     def outages(self, node: str, resources: Iterable[str], since: float, until: float) -> int:

@@ -68,7 +68,7 @@ class Up:
         self.process.start(self._main())
 
     def unsaved_s(self) -> float:
-        """Return the time since the timeline was last saved. After a power failure, it is part of the downtime."""
+        """Return the seconds since the timeline was last saved, which count as downtime after a power failure."""
         return asyncio.get_running_loop().time() - self._journal.saved_at
 
     def set_clock(self, error_s: float) -> None:
