@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
     from fogactors.tasks.task import TaskCall, task
-    from fogactors.tasks.tracing import traced, traceparent
+    from fogactors.util.tracing import traced, traceparent
 
 __all__ = [
     # actors
@@ -179,8 +179,8 @@ _HOME = {
     "preload": "tasks.process.setup",
     "remove_middleware": "tasks.middleware",
     "task": "tasks.task",
-    "traced": "tasks.tracing",
-    "traceparent": "tasks.tracing",
+    "traced": "util.tracing",
+    "traceparent": "util.tracing",
     "use": "tasks.resources",
 }
 """The module that defines each exported name, other than the errors."""

@@ -11,7 +11,8 @@ from fogactors.actors.events import (
     TurnRetried,
     TurnsCommitted,
 )
-from fogactors.tasks.event_log import Log
+from fogactors.logs.events import Log
+from fogactors.logs.records import JsonFormatter, TextFormatter, add_ids
 from fogactors.tasks.events import (
     CancellationsUnknown,
     ConsumerStalled,
@@ -44,7 +45,6 @@ from fogactors.tasks.events import (
     WorkerQuarantined,
     WorkerStuck,
 )
-from fogactors.tasks.logs import JsonFormatter, TextFormatter, add_ids
 
 __all__ = [
     # logging

@@ -54,8 +54,8 @@ from fogactors.tasks.invoke import invoke
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.resources import current_values
 from fogactors.tasks.retry import Skip, delay_after, retry_traceback
-from fogactors.tasks.tracing import join
 from fogactors.tasks.unknown import next_delay_s, unmatched
+from fogactors.util.tracing import join
 from fogactors.wire.calls import BAD_VALUE, brief, error_info, from_json, reason, to_json
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason

@@ -37,6 +37,7 @@ from fogactors.core import Actor, Exit, StopRequested
 from fogactors.core.scopes import background
 from fogactors.entropy import random_hex
 from fogactors.errors import LeaseLost, StoreError
+from fogactors.logs.events import REPEAT_S
 from fogactors.store import Store
 from fogactors.store.actors import (
     GAP_S,
@@ -53,7 +54,6 @@ from fogactors.store.actors import (
 )
 from fogactors.store.transport import ttl_ms
 from fogactors.tasks.data_loss import LossWatcher
-from fogactors.tasks.event_log import REPEAT_S
 from fogactors.tasks.invoke import TimeLimits
 from fogactors.timings import Timings
 from fogactors.wire.messages import ActorMessage, ErrorInfo

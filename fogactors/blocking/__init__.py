@@ -16,7 +16,7 @@ from fogactors.messaging.compat import TaskStatus
 from fogactors.messaging.event import Event
 from fogactors.messaging.taskqueue import QueueTask
 from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
-from fogactors.tasks.tracing import correlated, correlation_id
+from fogactors.util.tracing import correlated, correlation_id
 
 __all__ = [
     "Event",

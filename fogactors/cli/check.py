@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
+from fogactors.bus.commands import COMMAND_WAIT_S
 from fogactors.cli.application import find_service
 from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line
 from fogactors.cli.control import NodeOption, WaitOption, ask_roles, print_replies
@@ -22,7 +23,6 @@ from fogactors.roles import ROLES, UP, up_tree
 from fogactors.runtime.connect import connect, tiers_of
 from fogactors.runtime.program import role_context
 from fogactors.service.loading import unrunnable
-from fogactors.tasks.commands import COMMAND_WAIT_S
 from fogactors.util.text import printable
 
 EXIT_CONFIG = 2

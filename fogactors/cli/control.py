@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import anyio
 import typer
 
+from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
 from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError
 from fogactors.observe.terminal import PlainTable, create_console
@@ -18,7 +19,6 @@ from fogactors.runtime.connect import connect
 from fogactors.store.flows import FLOW
 from fogactors.tasks.client.site import SiteTracker
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
-from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.wire.messages import Command, ControlReply
 
 EXIT_NO_PROCESSES: Final = 1

@@ -42,9 +42,9 @@ from fogactors.runtime.boot import Stopping, run_loop
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
 from fogactors.store.dlq import DeadLetterEntry
-from fogactors.tasks.binary import split_json
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.util.text import printable, printable_json
+from fogactors.wire.binary import split_json
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import DeadLetter, DeadLetterState, Reason, TaskMessage
 from fogactors.wire.topology import WORK_PREFIX

@@ -13,7 +13,7 @@ from contextvars import Token
 from typing import Final
 
 from fogactors import Execution, Failure, Middleware, Outgoing, Skip, add_middleware, remove_middleware, traceparent
-from fogactors.tasks.tracing import parse, store_trace_in
+from fogactors.util.tracing import parse, store_trace_in
 from fogactors.wire.calls import brief, error_info
 
 try:

@@ -17,7 +17,7 @@ from fogactors.messaging.subscriber import EventStats, Subscription
 from fogactors.messaging.taskqueue import TASK_RETRY, QueueTask, TaskQueue
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.retry import PermanentError, RetryableError
-from fogactors.tasks.tracing import correlated, correlation_id
+from fogactors.util.tracing import correlated, correlation_id
 
 __all__ = [
     "EVENT_RETRY",

@@ -38,9 +38,9 @@ from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.interception import sending
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
-from fogactors.tasks.tracing import causation_id
-from fogactors.tasks.tracing import correlation_id as current_correlation
 from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.util.tracing import causation_id
+from fogactors.util.tracing import correlation_id as current_correlation
 from fogactors.wire.calls import BAD_VALUE, reason, to_json
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import EventMessage

@@ -1,6 +1,6 @@
 """The immutable telemetry events that subscriptions and RPC servers emit.
 
-See `fogactors.tasks.event_log` for the `level` and `logger` class attributes.
+See `fogactors.logs.events` for the `level` and `logger` class attributes.
 """
 
 from __future__ import annotations

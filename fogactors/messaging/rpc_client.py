@@ -41,7 +41,7 @@ from fogactors.errors import (
 from fogactors.messaging.rpc_server import check_service, service_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.interception import sending
-from fogactors.tasks.tracing import causation_id, correlation_id
+from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import RpcReply, RpcRequest

@@ -43,7 +43,7 @@ from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.interception import intercept
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
-from fogactors.tasks.tracing import join
+from fogactors.util.tracing import join
 from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import ErrorInfo, RpcReply, RpcRequest

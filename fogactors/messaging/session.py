@@ -51,7 +51,7 @@ from fogactors.errors import (
     StartFailed,
     TopologyMismatch,
 )
-from fogactors.tasks.event_log import Log
+from fogactors.logs.events import Log
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import Exchange, Queue, Topology

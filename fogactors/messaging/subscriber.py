@@ -46,10 +46,10 @@ from fogactors.tasks.interception import Interceptor, intercept, reason_of, repo
 from fogactors.tasks.retry import RetryPolicy, Skip, delay_after, retry_traceback, step_for
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.times import longest_s
-from fogactors.tasks.tracing import join
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.util.latency import RoundTrip
+from fogactors.util.tracing import join
 from fogactors.wire.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.wire.codec import amend, decode
 from fogactors.wire.messages import DeadLetter, ErrorInfo, EventMessage, Reason

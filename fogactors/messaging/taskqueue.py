@@ -41,7 +41,6 @@ from fogactors.messaging import compat
 from fogactors.messaging.session import Connected, Session
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.connect import NO_STORE, Storeless, close_store, create_store
-from fogactors.tasks.binary import binary_paths
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.client.site import SiteSubmitter, is_forwarded
@@ -55,6 +54,7 @@ from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.tasks.times import DRAIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, longest_s
 from fogactors.tasks.worker import EXECUTOR, build_worker
+from fogactors.wire.binary import binary_paths
 from fogactors.wire.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S, TASK_QUEUES

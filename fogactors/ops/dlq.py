@@ -43,6 +43,7 @@ from fogactors.errors import (
     Unroutable,
     WireError,
 )
+from fogactors.logs.events import log_event
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.flows import node_of
@@ -58,7 +59,6 @@ from fogactors.tasks.deadletter import (
     stream_offset,
     try_decode_task,
 )
-from fogactors.tasks.event_log import log_event
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.task import TaskDef

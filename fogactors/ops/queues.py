@@ -18,6 +18,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Message
+from fogactors.bus.commands import CommandClient
 from fogactors.bus.embedded import MemoryBroker, QueueDepth
 from fogactors.bus.management import Management
 from fogactors.clock import loop_time, utc_now
@@ -31,7 +32,6 @@ from fogactors.ops.fleet import WORKER, Fleet
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.store import PAUSED_QUEUES, Store, placements_key
-from fogactors.tasks.commands import CommandClient
 from fogactors.wire.access import control_queue
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import PRIORITIES, UTC, Heartbeat, LimitBacklog

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from fogactors.bus.base import Bus
+from fogactors.bus.commands import ControlActor, control_child
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.clock import utc_now
 from fogactors.cluster.config import ClusterConfig
@@ -19,7 +20,6 @@ from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store import Store
 from fogactors.tasks.capacity import Budget
-from fogactors.tasks.commands import ControlActor, control_child
 from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig

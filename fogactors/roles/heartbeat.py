@@ -28,11 +28,11 @@ from msgspec.structs import replace
 
 from fogactors.core import Actor, ActorStarted, ChildSpec, Exit, StopRequested, SupervisorPaused, SupervisorSpec
 from fogactors.errors import ActorError, StoreError
+from fogactors.logs.events import log_event
 from fogactors.roles.background import FailingJobs
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
-from fogactors.tasks.event_log import log_event
 from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined, WorkerStuck
 from fogactors.tasks.executor.inspection import Load
 from fogactors.wire.messages import Heartbeat, UplinkReport

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from fogactors.bus.commands import ControlActor
 from fogactors.core import SupervisorSpec
 from fogactors.roles.base import RoleContext, with_link
-from fogactors.tasks.commands import ControlActor
 from fogactors.tasks.executor.inspection import Signature, signature_of
 from fogactors.tasks.worker import build_worker
 from fogactors.wire.messages import Control

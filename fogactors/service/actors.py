@@ -24,7 +24,7 @@ from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.interception import relayed, sending
 from fogactors.tasks.process import relay
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
-from fogactors.tasks.tracing import correlation_id
+from fogactors.util.tracing import correlation_id
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import ActorMessage, ActorReply, DeadLetter, EventMessage, TaskMessage
 from fogactors.wire.topology import DLX, EVENTS

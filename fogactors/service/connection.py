@@ -19,10 +19,10 @@ from anyio.lowlevel import RunVar
 from fogactors.actors.turn import current_turn, outside_turn
 from fogactors.errors import BusUnavailable, ConfigError, StartFailed, StoreUnavailable
 from fogactors.tasks.process import is_worker_process
-from fogactors.tasks.tracing import correlation_id, traced
 from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import Process, current_process
+from fogactors.util.tracing import correlation_id, traced
 
 if TYPE_CHECKING:
     from fogactors.config.settings import Settings

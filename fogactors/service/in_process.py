@@ -17,7 +17,7 @@ from fogactors.runtime.discovery import find
 from fogactors.store import placements_key
 from fogactors.store.actors import PREFIX as ACTORS
 from fogactors.store.connect import embedded_store
-from fogactors.tasks.tracing import causation_id
+from fogactors.util.tracing import causation_id
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import delayed_s

@@ -25,6 +25,7 @@ from fogactors.errors import (
     StoreUnavailable,
     TopologyMismatch,
 )
+from fogactors.logs.events import Log
 from fogactors.messaging.events import EventBus
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.session import Connected, Session
@@ -42,7 +43,6 @@ from fogactors.store import Store, placements_key
 from fogactors.store.embedded.uplink import RelayCalls, ask_relay
 from fogactors.tasks.client.site import CentralStore, SiteSubmitter, is_forwarded
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.event_log import Log
 from fogactors.tasks.resources import opened
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.schedules.manage import ScheduleClient

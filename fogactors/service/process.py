@@ -32,7 +32,7 @@ from fogactors.tasks.process.frames import (
 )
 from fogactors.tasks.slot import cannot_wait
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
-from fogactors.tasks.tracing import correlation_id, traceparent
+from fogactors.util.tracing import correlation_id, traceparent
 from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage
 

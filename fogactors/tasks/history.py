@@ -19,9 +19,9 @@ from msgspec import Raw, Struct
 from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
-from fogactors.tasks.binary import with_sizes
 from fogactors.util.ranges import Count as Positive
 from fogactors.util.ranges import Delay
+from fogactors.wire.binary import with_sizes
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import UTC, Count, ErrorInfo, TaskMessage, TaskState, Text
 

@@ -21,7 +21,7 @@ from fogactors import errors
 from fogactors.clock import utc_now
 from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, installed
 from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
-from fogactors.tasks.tracing import correlated, traced, traceparent
+from fogactors.util.tracing import correlated, traced, traceparent
 from fogactors.wire.messages import ActorMessage, DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
 
 MAX_HEADERS: Final = 16_384

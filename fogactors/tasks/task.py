@@ -51,12 +51,12 @@ from fogactors.errors import (
     UnknownTask,
     WireError,
 )
-from fogactors.tasks.binary import binary_paths
 from fogactors.tasks.context import AttemptInfo, Context, step_decoder
 from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.relay import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
+from fogactors.wire.binary import binary_paths
 from fogactors.wire.calls import (
     BAD_VALUE,
     Arguments,

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any, Final
 
 from fogactors.bus.base import Bus
+from fogactors.bus.commands import CommandHandler, ControlActor, control_child
 from fogactors.core import ChildSpec, Ref
 from fogactors.store import Store
 from fogactors.tasks.capacity import Budget
-from fogactors.tasks.commands import CommandHandler, ControlActor, control_child
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S, ExecutorConfig
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool

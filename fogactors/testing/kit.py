@@ -46,6 +46,7 @@ from fogactors.config.topology import queue_limit, topology_of
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import ActorDead, ActorError
+from fogactors.logs.events import Log
 from fogactors.roles import ROLES, RoleContext, background, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.runtime.connect import connect, create_submitter
@@ -55,7 +56,6 @@ from fogactors.store.connect import register_keyspace
 from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.deadletter import DlqConfig
-from fogactors.tasks.event_log import Log
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.inspection import Load
 from fogactors.tasks.executor.limiter import AHEAD_S

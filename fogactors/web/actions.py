@@ -20,12 +20,12 @@ from fogactors.ops.nodes import forget_nodes, lost_nodes
 from fogactors.ops.queues import set_paused
 from fogactors.runtime.connect import create_submitter
 from fogactors.store.flows import FLOW
-from fogactors.tasks.binary import with_values
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.index import FAILURES, FINAL_STATES, STATES, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.pages import Query, parsed
+from fogactors.wire.binary import with_values
 from fogactors.wire.calls import BAD_VALUE, reason
 from fogactors.wire.messages import PRIORITIES, Command
 

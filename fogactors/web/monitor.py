@@ -17,6 +17,7 @@ import anyio
 import msgspec
 
 from fogactors.bus.base import Bus
+from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient, Enough
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.errors import FogError, StoreError, leaves
@@ -28,7 +29,6 @@ from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MASTER, Store
 from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.client.tracker import Tracker
-from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient, Enough
 from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
 from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged

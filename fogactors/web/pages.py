@@ -24,12 +24,12 @@ from fogactors.store.actors import is_outbox
 from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW, FlowState, StepStatus
 from fogactors.store.results import holder_of
-from fogactors.tasks.binary import with_sizes
 from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.charts import charts_of
 from fogactors.web.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.timeline import Axis, Lane, group_bars_of, lane_of
+from fogactors.wire.binary import with_sizes
 from fogactors.wire.calls import brief
 from fogactors.wire.messages import ControlReply, Reason, TaskResult
 from fogactors.wire.topology import EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX

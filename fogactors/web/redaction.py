@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from fogactors.ops.formats import MAX_DEPTH
-from fogactors.tasks.binary import join_json, split_json
+from fogactors.wire.binary import join_json, split_json
 from fogactors.wire.calls import BAD_VALUE
 
 HIDDEN: Final = b'"(hidden)"'

@@ -150,7 +150,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         after: The preceding node, if the task is a step in a flow.
         parameter: The parameter that receives the preceding node's result.
         sequence: The position of a flow step among the steps that were published to its queue.
-        binary: The paths of the `bytes` values in the arguments and the result (see `fogactors.tasks.binary`).
+        binary: The paths of the `bytes` values in the arguments and the result (see `fogactors.wire.binary`).
         flow_generation: The generation in which the flow last started this step. If `generation` is higher, the
             message is the replay of a dead letter.
         is_optional: Whether the step's flow continues if the step fails.

@@ -18,8 +18,8 @@ from fogactors import Context, Event, Service, Skip, chain, traced, traceparent
 from fogactors.contrib.otel import instrument, uninstrument
 from fogactors.errors import MessageTooLarge, RemoteError
 from fogactors.tasks.events import TaskStarted
-from fogactors.tasks.tracing import parse
 from fogactors.testing import eventually
+from fogactors.util.tracing import parse
 from tests.support.errors import Mentions
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from fogactors import RetryPolicy
 from fogactors.bus import Message
+from fogactors.bus.commands import CommandClient
 from fogactors.core import Events
 from fogactors.errors import (
     ConfigError,
@@ -27,7 +28,6 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.messaging import EventBus, Handle, QueueTask, TaskQueue, correlated, correlation_id
-from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import TaskRetried
 from fogactors.testing import EventRecorder
 from fogactors.wire import Exchange, Topology

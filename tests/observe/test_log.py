@@ -13,14 +13,14 @@ import pytest
 from fogactors import EventBus, RPCClient, RPCServer, Service
 from fogactors.core import ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import AccessRefused, BusUnavailable
+from fogactors.logs.events import log_event
+from fogactors.logs.records import add_ids
 from fogactors.messaging.log_events import EventDeadLettered
 from fogactors.observe.log import Log, log_to_stderr
 from fogactors.roles.heartbeat import LoopBlocked
-from fogactors.tasks.event_log import log_event
 from fogactors.tasks.events import TaskFinished
-from fogactors.tasks.logs import add_ids
-from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
+from fogactors.util.tracing import correlated
 
 
 def lines(stream: io.StringIO) -> list[dict]:
@@ -108,7 +108,7 @@ from fogactors.cli import serve
 
 logging.config.dictConfig({
     "version": 1,
-    "formatters": {"json": {"()": "fogactors.tasks.logs.JsonFormatter"}},
+    "formatters": {"json": {"()": "fogactors.logs.records.JsonFormatter"}},
     "handlers": {"out": {"class": "logging.StreamHandler", "formatter": "json", "stream": "ext://sys.stdout"}},
     "root": {"handlers": ["out"], "level": "ERROR"},
 })

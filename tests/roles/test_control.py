@@ -11,13 +11,13 @@ import msgspec
 import pytest
 
 from fogactors.bus import MemoryBus, Message
+from fogactors.bus.commands import CommandClient
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
 from fogactors.errors import TaskCancelled
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.task import Registry, task
 from fogactors.testing import EventRecorder, eventually, fog

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from fogactors.bus import Bus, Delivery, Message
 from fogactors.bus.amqp import AmqpBus
+from fogactors.bus.commands import CommandClient
 from fogactors.core import ActorExited
 from fogactors.errors import QueueFull, WireError
 from fogactors.store import Store, local_store
 from fogactors.store.connect import create_store
-from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE
 from fogactors.testing.kit import Fog, fog
 from fogactors.util.role_config import MetricsConfig

@@ -11,13 +11,13 @@ import anyio
 import pytest
 
 from fogactors import Context, RetryPolicy, Service
+from fogactors.bus.commands import CommandClient
 from fogactors.config.settings import load
 from fogactors.errors import ConfigError, ScheduleError
 from fogactors.ops.queues import set_paused
 from fogactors.roles.metrics.totals import Totals
 from fogactors.store.connect import create_store
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import DuplicateResult
 from fogactors.tasks.schedules import scheduler
 from fogactors.tasks.schedules.manage import ScheduleClient

@@ -18,13 +18,13 @@ from fogactors.config.settings import Settings, load
 from fogactors.config.topology import topology_of
 from fogactors.core import ActorExited, ChildStuck, Events, RestartFailed, SubscriberFailed
 from fogactors.errors import FogError, StartFailed, leaves
+from fogactors.logs.events import Log
 from fogactors.runtime.boot import retry_start
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.server import StoreServerProtocol
-from fogactors.tasks.event_log import Log
 from tests.simulation.app import build
 from tests.simulation.history import History
 from tests.simulation.invariants import Guarantee

@@ -13,12 +13,12 @@ import pytest
 
 from fogactors.core import Events
 from fogactors.errors import StoreError, StoreRejected, StoreUnavailable, StoreUnreachable
+from fogactors.logs.events import Log
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
 from fogactors.store.breaker import within
 from fogactors.store.connect import close_store, create_store
 from fogactors.store.embedded.uplink import IsForwarded, ask_relay
 from fogactors.store.outage import OutageMonitor, monitor_of
-from fogactors.tasks.event_log import Log
 from tests.store.embedded.test_server import client, serving
 
 LOST = HeartbeatLost(at=datetime.now(UTC), node="n", error="failed")

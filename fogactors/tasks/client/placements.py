@@ -10,10 +10,10 @@ from typing import Final
 import anyio
 
 from fogactors.bus.base import Bus
+from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient, broadcast
 from fogactors.clock import loop_time
 from fogactors.errors import AccessRefused, BusUnavailable, QueueMissing, StoreError, TopologyMismatch
 from fogactors.store import Store, placements_key
-from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient, broadcast
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.timings import Timings
 from fogactors.wire.messages import ControlReply

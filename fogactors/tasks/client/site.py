@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from fogactors.bus.base import Bus, Message
+from fogactors.bus.commands import COMMAND_WAIT_S
 from fogactors.errors import (
     BusError,
     BusUnavailable,
@@ -39,7 +40,6 @@ from fogactors.store.transport import Argument, BlockingTransport, Notifications
 from fogactors.tasks.client.idempotency import check_key
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
-from fogactors.tasks.commands import COMMAND_WAIT_S
 from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.requests import HeldTaskStatus

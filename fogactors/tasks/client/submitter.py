@@ -33,6 +33,7 @@ from fogactors.errors import (
     TaskDefinitionError,
     WireError,
 )
+from fogactors.logs.events import log_event
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW, FlowStore
@@ -44,7 +45,6 @@ from fogactors.tasks.client.placements import PlacementClient
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker, has_expired
 from fogactors.tasks.client.waiters import Waiter, Waiters
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.event_log import log_event
 from fogactors.tasks.flows.advance import Advancer
 from fogactors.tasks.flows.define import Flow
 from fogactors.tasks.flows.returned import Replacer
@@ -58,8 +58,8 @@ from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
-from fogactors.tasks.tracing import causation_id, correlation_id
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import CUSTOM_CHANNEL, TaskIds, is_custom, is_generated

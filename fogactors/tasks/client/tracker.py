@@ -21,15 +21,15 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.bus.base import Bus
+from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.clock import loop_time, utc_now
 from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, TaskResultError, WireError
+from fogactors.logs.events import log_event
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.breaker import is_corrupt
 from fogactors.store.flows import FLOW, node_of
 from fogactors.store.results import RESULT_PREFIX, holder_of
-from fogactors.tasks.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.tasks.data_loss import finish_if_lost
-from fogactors.tasks.event_log import log_event
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import UTC, Command, ControlReply, TaskResult, TaskState

@@ -42,7 +42,7 @@ from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
-from fogactors.tasks.tracing import join
+from fogactors.util.tracing import join
 from fogactors.wire.calls import error_info
 from fogactors.wire.messages import ErrorInfo, Reason, TaskMessage
 

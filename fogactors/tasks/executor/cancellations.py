@@ -21,6 +21,7 @@ from typing import Final
 import anyio
 
 from fogactors.bus.base import Bus, Delivery, Message
+from fogactors.bus.commands import BUS_TIMEOUT_S
 from fogactors.bus.consuming import CLOSE_S
 from fogactors.clock import loop_time, utc_now
 from fogactors.core.scopes import move_on_when
@@ -30,7 +31,6 @@ from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.flows import FLOW
 from fogactors.store.loss import DataLoss
-from fogactors.tasks.commands import BUS_TIMEOUT_S
 from fogactors.tasks.events import CancellationsUnknown
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.flows import flow_of, is_replay

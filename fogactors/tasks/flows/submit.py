@@ -18,7 +18,7 @@ from fogactors.tasks.flows.advance import Advancer, as_task, failure_of
 from fogactors.tasks.flows.define import Flow, Plan, Planned
 from fogactors.tasks.flows.handle import FlowClient, FlowHandle
 from fogactors.tasks.interception import sending
-from fogactors.tasks.tracing import causation_id, correlation_id
+from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import TaskMessage

@@ -25,7 +25,7 @@ from fogactors.tasks.process.frames import (
     decode_command,
     encode,
 )
-from fogactors.tasks.tracing import traceparent
+from fogactors.util.tracing import traceparent
 
 PROGRESS_S: Final = 0.1
 """The minimum interval between progress frames, in seconds."""

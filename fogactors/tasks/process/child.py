@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 
 from fogactors.clock import utc_now
 from fogactors.errors import StartFailed, TaskArgumentError, TaskResultError, UnknownTask
+from fogactors.logs.records import configure_logging
 from fogactors.tasks.context import Context
 from fogactors.tasks.interception import Interceptor
-from fogactors.tasks.logs import configure_logging
 from fogactors.tasks.middleware import Execution, installed
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
@@ -43,7 +43,7 @@ from fogactors.tasks.process.frames import (
 from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
 from fogactors.tasks.task import Outline, TaskDef
-from fogactors.tasks.tracing import join
+from fogactors.util.tracing import join
 from fogactors.wire.calls import error_info, release_locals
 
 if TYPE_CHECKING:

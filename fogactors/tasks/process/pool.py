@@ -22,9 +22,9 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 
 from fogactors.clock import loop_time
 from fogactors.errors import ChildCrashed, MemoryLimitExceeded, StartFailed, TaskError, TimeLimitExceeded
+from fogactors.logs.records import log_style
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import AttemptInfo
-from fogactors.tasks.logs import log_style
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_worker_process
 from fogactors.tasks.process.frames import (
     HEADER,
@@ -51,8 +51,8 @@ from fogactors.tasks.process.relay import RelayTarget, RequestRelay
 from fogactors.tasks.process.setup import preloaded
 from fogactors.tasks.resources import CLOSE_S
 from fogactors.tasks.steps import current_store
-from fogactors.tasks.tracing import traceparent
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.tracing import traceparent
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Sequence

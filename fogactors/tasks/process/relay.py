@@ -17,7 +17,7 @@ from fogactors.tasks.process.frames import (
     Response,
     ServiceOperation,
 )
-from fogactors.tasks.tracing import correlated, traced
+from fogactors.util.tracing import correlated, traced
 from fogactors.wire.calls import to_json
 
 if TYPE_CHECKING:

@@ -39,7 +39,7 @@ QUEUED_S: Final = 3600
 """How long a run may spend in queues before it is presumed lost, in seconds."""
 
 
-# -- Log events. See `fogactors.tasks.event_log` for `level` and `logger`.
+# -- Log events. See `fogactors.logs.events` for `level` and `logger`.
 
 
 class ScheduleEvent(Struct, frozen=True, kw_only=True):

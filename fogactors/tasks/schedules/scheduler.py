@@ -29,6 +29,7 @@ import anyio
 from msgspec.structs import asdict, replace
 
 from fogactors.bus.base import Bus
+from fogactors.bus.commands import broadcast
 from fogactors.clock import loop_time
 from fogactors.core import Actor, StopRequested
 from fogactors.core.scopes import move_on_when
@@ -38,7 +39,6 @@ from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.store.loss import DataLoss
 from fogactors.store.schedules import Definition, Schedule, ScheduleMismatch, ScheduleRun, Template, schedule_channel
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.commands import broadcast
 from fogactors.tasks.events import TaskFinished
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.schedules import rules

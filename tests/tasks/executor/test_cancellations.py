@@ -6,10 +6,10 @@ import anyio
 import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
+from fogactors.bus.commands import CommandClient
 from fogactors.core import ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.store import Keyspace, local_store
-from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import CancellationsUnknown, DuplicateResult, TaskFinished
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations

@@ -9,11 +9,11 @@ import anyio
 import pytest
 
 from fogactors import Service
+from fogactors.bus.commands import CommandClient
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
 from fogactors.ops.queues import set_paused
 from fogactors.store import local_store
 from fogactors.store.limits import Permit, PermitWait
-from fogactors.tasks.commands import CommandClient
 from fogactors.tasks.events import (
     DuplicateResult,
     LimitsUnavailable,

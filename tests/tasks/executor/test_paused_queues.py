@@ -2,10 +2,10 @@
 
 import pytest
 
+from fogactors.bus.commands import CommandClient
 from fogactors.journal import Journal
 from fogactors.ops.queues import set_paused
 from fogactors.store import PAUSED_QUEUES, Keyspace, local_store
-from fogactors.tasks.commands import CommandClient
 from fogactors.testing.kit import eventually
 from tests.tasks.fog_tasks import add
 from tests.tasks.harness import fog

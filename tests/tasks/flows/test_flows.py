@@ -18,9 +18,9 @@ from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import FlowDelayed, TaskFinished, TaskRequeued
 from fogactors.tasks.requests import Refresh
 from fogactors.tasks.tiers import DEFAULT_TIERS
-from fogactors.tasks.tracing import correlated
 from fogactors.testing import eventually
 from fogactors.timings import Timings
+from fogactors.util.tracing import correlated
 from fogactors.wire import decode
 from fogactors.wire.messages import TaskMessage, TaskResult
 from tests.support.errors import Mentions, raises

@@ -23,10 +23,10 @@ from msgspec import Struct
 
 from fogactors.core import ActorEvent, ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import RemoteError
+from fogactors.logs.records import format_fields
 from fogactors.store.outage import OutageMonitor
-from fogactors.tasks.logs import format_fields
-from fogactors.tasks.tracing import trace_id, traced
 from fogactors.util.text import printable
+from fogactors.util.tracing import trace_id, traced
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.messages import ErrorInfo
 

@@ -6,8 +6,8 @@ import anyio
 import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus, Message
+from fogactors.bus.commands import CommandClient
 from fogactors.errors import BusUnavailable
-from fogactors.tasks.commands import CommandClient
 from fogactors.testing import eventually
 from fogactors.wire import decode, encode, fog_topology
 from fogactors.wire.messages import Control, ControlReply

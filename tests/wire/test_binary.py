@@ -11,9 +11,9 @@ import pytest
 from msgspec import Meta, Struct
 
 from fogactors import Service, chain
-from fogactors.tasks.binary import with_sizes, with_values
 from fogactors.tasks.task import Registry, task
 from fogactors.wire import decode
+from fogactors.wire.binary import with_sizes, with_values
 from fogactors.wire.calls import to_json
 from fogactors.wire.messages import TaskMessage
 from tests.support.errors import raises

@@ -14,8 +14,8 @@ from typing import Any, Final, TextIO
 import msgspec
 from msgspec import Struct
 
-from fogactors.tasks.tracing import causation_id, correlation_id, trace_id, traceparent
 from fogactors.util.text import printable, printable_json
+from fogactors.util.tracing import causation_id, correlation_id, trace_id, traceparent
 
 _CHATTY: Final = ("asyncio", "httpx2", "redis")
 """The libraries whose log messages are too noisy to be useful below the WARNING level."""

@@ -1,0 +1,4 @@
+"""Logging with the standard `logging` module.
+
+`events` converts telemetry events to log records, and `records` adds IDs to the records and formats them.
+"""
