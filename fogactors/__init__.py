@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from fogactors.actors.define import ActorRef, Durable
+    from fogactors.compat.taskqueue import QueueTask, TaskQueue
     from fogactors.config.settings import Settings
     from fogactors.config.settings import load as load_settings
     from fogactors.core import Actor, ActorSystem, ChildSpec, Ref, Stop, SupervisorSpec
@@ -39,7 +40,6 @@ if TYPE_CHECKING:
     from fogactors.messaging.events import EventBus
     from fogactors.messaging.rpc_client import RPCClient
     from fogactors.messaging.rpc_server import RPCServer
-    from fogactors.messaging.taskqueue import QueueTask, TaskQueue
     from fogactors.ops.topology import apply_topology
     from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle
@@ -154,7 +154,7 @@ _HOME = {
     "Outcome": "tasks.flows.results",
     "Outgoing": "tasks.middleware",
     "PermanentError": "tasks.retry",
-    "QueueTask": "messaging.taskqueue",
+    "QueueTask": "compat.taskqueue",
     "RPCClient": "messaging.rpc_client",
     "RPCServer": "messaging.rpc_server",
     "Ref": "core",
@@ -169,7 +169,7 @@ _HOME = {
     "Submitter": "tasks.client.submitter",
     "SupervisorSpec": "core",
     "TaskCall": "tasks.task",
-    "TaskQueue": "messaging.taskqueue",
+    "TaskQueue": "compat.taskqueue",
     "TaskStatus": "tasks.client.tracker",
     "add_middleware": "tasks.middleware",
     "apply_topology": "ops.topology",

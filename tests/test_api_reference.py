@@ -17,7 +17,10 @@ REFERENCE = "".join(page.read_text() for page in (ROOT / "docs/api").glob("*.rst
 # Django is not installed in this environment, so the tests read this package without importing it.
 DJANGO = "fogactors.contrib.django"
 CONTRIB = [f"fogactors.contrib.{path.stem}" for path in sorted(ROOT.glob("fogactors/contrib/[!_]*.py"))]
-MODULES = [f"fogactors{name}" for name in ("", ".core", ".errors", ".testing", ".blocking", ".messaging", ".telemetry")]
+MODULES = [
+    "fogactors",
+    *(f"fogactors.{name}" for name in ["core", "errors", "testing", "compat.blocking", "messaging", "telemetry"]),
+]
 MODULES += [module for module in CONTRIB if module != DJANGO]
 # Dotted names in the docs that are not imports: loggers, span attributes, Sentry tags and the demo's FOG_TASKS_MODULES.
 NOT_IMPORTS = {f"fogactors.{name}" for name in ("actors", "calls", "connection", "events", "schedules", "tasks")}

@@ -1,42 +1,4 @@
-"""Synchronous versions of the event bus, task queue and RPC classes, for code that does not use `await`.
+"""The background event loop on which the synchronous APIs run their asynchronous counterparts.
 
-Methods block, and handlers are synchronous functions that run in threads. Each class wraps the asynchronous class of
-the same name, which runs on an event loop in a background thread. See docs/messaging.md.
+`loop` owns the thread, `facade` is the base class of the synchronous clients, and `handle` wraps task handles.
 """
-
-from fogactors.blocking.compat.client import MessageQueueClient
-from fogactors.blocking.events import BlockingSubscription as Subscription
-from fogactors.blocking.events import EventBus
-from fogactors.blocking.handle import BlockingHandle as Handle
-from fogactors.blocking.program import run
-from fogactors.blocking.rpc import RPCClient, RPCServer
-from fogactors.blocking.taskqueue import TaskQueue
-from fogactors.messaging.compat import CompatTask as Task
-from fogactors.messaging.compat import TaskStatus
-from fogactors.messaging.event import Event
-from fogactors.messaging.taskqueue import QueueTask
-from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
-from fogactors.util.tracing import correlated, correlation_id
-
-__all__ = [
-    "Event",
-    "EventBus",
-    "Handle",
-    "PermanentError",
-    "QueueTask",
-    "RPCClient",
-    "RPCServer",
-    "Retry",
-    "RetryPolicy",
-    "RetryableError",
-    "Skip",
-    "Subscription",
-    "TaskQueue",
-    "correlated",
-    "correlation_id",
-    "run",
-    # The following names support programs written for the older messaging library.
-    "MessageQueueClient",
-    "Task",
-    "TaskStatus",
-]

@@ -1,4 +1,4 @@
-"""The event bus, task queues and remote procedure calls (RPC). Each connects to the broker through a `Session`."""
+"""The event bus and remote procedure calls (RPC). Each connects to the broker through a `Session`."""
 
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.messaging.event import Event
@@ -14,8 +14,6 @@ from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.messaging.subscriber import EventStats, Subscription
-from fogactors.messaging.taskqueue import TASK_RETRY, QueueTask, TaskQueue
-from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.retry import PermanentError, RetryableError
 from fogactors.util.tracing import correlated, correlation_id
 
@@ -27,9 +25,7 @@ __all__ = [
     "EventGroupFull",
     "EventRetried",
     "EventStats",
-    "Handle",
     "PermanentError",
-    "QueueTask",
     "RPCClient",
     "RPCServer",
     "RequestDropped",
@@ -37,8 +33,6 @@ __all__ = [
     "RetryableError",
     "Session",
     "Subscription",
-    "TASK_RETRY",
-    "TaskQueue",
     "correlated",
     "correlation_id",
     "embedded_broker",

@@ -5,9 +5,8 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from fogactors import chain, gather
+from fogactors import TaskQueue, chain, gather
 from fogactors.errors import BusUnavailable, NoSuchService, RemoteError, ResultTimeout, StoreUnavailable, TaskCancelled
-from fogactors.messaging import TaskQueue
 from fogactors.tasks.client.site import SiteTracker
 from fogactors.wire.topology import TASK_QUEUES
 from tests.edge.network import Network

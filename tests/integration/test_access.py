@@ -23,10 +23,10 @@ import httpx2
 import pytest
 from pamqp.commands import Basic
 
-from fogactors import Service, chain, gather
+from fogactors import QueueTask, Service, TaskQueue, chain, gather
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import AccessRefused, NoSuchService, TopologyMismatch
-from fogactors.messaging import Event, EventBus, QueueTask, RPCClient, RPCServer, TaskQueue
+from fogactors.messaging import Event, EventBus, RPCClient, RPCServer
 from fogactors.messaging.rpc_server import service_queue
 from fogactors.wire import Queue, Topology, fog_topology
 from fogactors.wire.access import ACCESS_ROLES, AccessRole, User, user_definitions

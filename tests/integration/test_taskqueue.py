@@ -8,10 +8,9 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors import QueueTask, TaskQueue
+from fogactors import Handle, QueueTask, TaskQueue
 from fogactors.core import Events
 from fogactors.errors import BusUnavailable
-from fogactors.messaging import Handle
 from fogactors.tasks.events import TaskStarted
 from fogactors.testing import EventRecorder
 from tests.integration.own import Own

@@ -262,7 +262,7 @@ def test_gevent_can_patch_after_first_use(site: Site):
 def test_handler_can_use_blocking_api_if_gevent_patches_after_import(site: Site):
     site.run(
         """
-        from fogactors.blocking import EventBus
+        from fogactors.compat.blocking import EventBus
         import gevent.monkey
         gevent.monkey.patch_all()
 

@@ -6,7 +6,8 @@ import os
 from contextlib import contextmanager
 from pathlib import Path
 
-from fogactors import Middleware, Service, add_middleware, blocking
+from fogactors import Middleware, Service, add_middleware
+from fogactors.compat import blocking
 from fogactors.errors import ConfigError
 
 shop = Service("shop")

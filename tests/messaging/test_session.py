@@ -11,6 +11,7 @@ import anyio
 import pytest
 from anyio.abc import TaskStatus
 
+from fogactors import TaskQueue
 from fogactors.bus import Bus, Delivery, MemoryBus, Message
 from fogactors.core import Actor, ActorExited, ActorStarted, ChildSpec, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import (
@@ -22,7 +23,7 @@ from fogactors.errors import (
     QueueMissing,
     SpecError,
 )
-from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
+from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, embedded_broker
 from fogactors.testing import EventRecorder, run_virtual
 from fogactors.timings import Timings
 from fogactors.wire import Binding, Queue, Topology

@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from tests.blocking.conftest import programs
-from tests.blocking.programs import Programs
+from tests.compat.blocking.conftest import programs
+from tests.compat.blocking.programs import Programs
 
 __all__ = ["programs"]  # a fixture
 

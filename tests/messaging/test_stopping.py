@@ -11,9 +11,10 @@ import anyio
 import anyio.from_thread
 import pytest
 
+from fogactors import QueueTask, TaskQueue
 from fogactors.core import ActorExited, Events
 from fogactors.errors import AskTimeout, BusUnavailable, CallLost, CallTimeout, NoSuchService, QueueMissing
-from fogactors.messaging import EventBus, QueueTask, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
+from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, embedded_broker
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.testing import EventRecorder
 from fogactors.timings import DEFAULT_TIMINGS, Timings

@@ -14,11 +14,12 @@ import anyio.lowlevel
 import anyio.to_thread
 import pytest
 
-from fogactors import Context, RetryPolicy, Service, blocking
+from fogactors import Context, RetryPolicy, Service, TaskQueue
+from fogactors.compat import blocking
 from fogactors.core import Events
 from fogactors.core.scopes import background
 from fogactors.errors import CallLost, CallTimeout, RemoteError
-from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, TaskQueue, embedded_broker
+from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, embedded_broker
 from fogactors.messaging.log_events import EventDeadLettered, RequestDropped, RequestFailed
 from fogactors.tasks.events import TaskDeadLettered
 from fogactors.testing import EventRecorder, eventually

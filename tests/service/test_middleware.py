@@ -29,10 +29,10 @@ from fogactors import (
     Skip,
     TaskQueue,
     add_middleware,
-    blocking,
     chain,
     remove_middleware,
 )
+from fogactors.compat import blocking
 from fogactors.errors import (
     CallTimeout,
     ConfigError,

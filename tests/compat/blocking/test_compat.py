@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 from pika import BasicProperties
 
-from fogactors.blocking import (
+from fogactors.compat.blocking import (
     Event,
     EventBus,
     MessageQueueClient,
@@ -19,7 +19,7 @@ from fogactors.blocking import (
     TaskStatus,
 )
 from fogactors.errors import CallTimeout, ConfigError, NoSuchService, QueueMissing, Unroutable
-from tests.blocking.support import DEADLINE_S, Heard, Worker, word
+from tests.compat.blocking.support import DEADLINE_S, Heard, Worker, word
 from tests.support.errors import raises
 from tests.support.polling import eventually_sync
 

@@ -18,14 +18,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, Unpack
 
-from fogactors.blocking.compat.arguments import also_accepts
-from fogactors.blocking.compat.client import ClientMixin, check_durable
-from fogactors.blocking.events import check_plain
 from fogactors.blocking.facade import like, options_of
 from fogactors.blocking.handle import BlockingHandle
-from fogactors.blocking.program import broker_url
-from fogactors.messaging.taskqueue import HandlerOptions, QueueTask, TaskQueueOptions, check_task_type
-from fogactors.messaging.taskqueue import TaskQueue as AsyncTaskQueue
+from fogactors.compat.blocking.arguments import also_accepts
+from fogactors.compat.blocking.client import ClientMixin, check_durable
+from fogactors.compat.blocking.events import check_plain
+from fogactors.compat.blocking.program import broker_url
+from fogactors.compat.taskqueue import HandlerOptions, QueueTask, TaskQueueOptions, check_task_type
+from fogactors.compat.taskqueue import TaskQueue as AsyncTaskQueue
 from fogactors.tasks.times import DRAIN_S
 from fogactors.wire.work import work_topology
 

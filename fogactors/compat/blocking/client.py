@@ -17,17 +17,17 @@ from msgspec import Raw
 
 from fogactors.blocking.facade import POLL_S, Facade
 from fogactors.blocking.loop import check_can_consume
-from fogactors.blocking.program import broker_url, program_name
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.clock import utc_now
+from fogactors.compat.blocking.program import broker_url, program_name
+from fogactors.compat.taskqueue import TASK_RETRY, check_task_type
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stopped_by_signals
 from fogactors.entropy import random_hex, random_uuid
 from fogactors.errors import ConfigError, FogError, QueueMissing, Unroutable
 from fogactors.messaging.event import check_event_type
 from fogactors.messaging.session import Session
-from fogactors.messaging.taskqueue import TASK_RETRY, check_task_type
 from fogactors.tasks.interception import sending
 from fogactors.wire import messages
 from fogactors.wire.codec import encode

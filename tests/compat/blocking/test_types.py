@@ -23,7 +23,7 @@ from fogactors import EventBus as AsyncEventBus
 from fogactors import RPCClient as AsyncRPCClient
 from fogactors import TaskQueue as AsyncTaskQueue
 from fogactors.errors import BusUnavailable, RemoteError
-from fogactors.blocking import (
+from fogactors.compat.blocking import (
     Event,
     EventBus,
     PermanentError,

@@ -1,4 +1,4 @@
-"""The task class from the legacy messaging library. The rest of that library's API is in `fogactors.blocking`."""
+"""The task class from the legacy messaging library."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from fogactors import RetryPolicy
-from fogactors.blocking import Event, EventBus, correlated, correlation_id
+from fogactors.compat.blocking import Event, EventBus, correlated, correlation_id
 from fogactors.errors import BusUnavailable, ConfigError, MessageTooLarge, TopologyMismatch, WireError
 from fogactors.timings import Timings
 from fogactors.wire import Policy, Queue

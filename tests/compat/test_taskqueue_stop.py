@@ -9,13 +9,12 @@ from typing import Any
 import anyio
 import pytest
 
+from fogactors import QueueTask, TaskQueue
 from fogactors.core import ChildSpec
 from fogactors.errors import BusUnavailable
-from fogactors.messaging import QueueTask, TaskQueue
+from tests.messaging.support import DEADLINE_S, Got, word
 from tests.support.backend import Backend, OpenBackend
 from tests.support.polling import eventually
-
-from .support import DEADLINE_S, Got, word
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 

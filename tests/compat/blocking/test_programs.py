@@ -17,7 +17,7 @@ pytestmark = pytest.mark.system
 
 CONSUMER = """
     import time
-    from fogactors.blocking import EventBus
+    from fogactors.compat.blocking import EventBus
 
     def handle(event):
         print("begun", flush=True)
@@ -35,7 +35,7 @@ CONSUMER = """
 SERVER = """
     import threading, time
     from fogactors.errors import NoSuchService
-    from fogactors.blocking import RPCClient, RPCServer
+    from fogactors.compat.blocking import RPCClient, RPCServer
 
     def handle(request):
         print("begun", flush=True)
@@ -101,7 +101,7 @@ def test_second_signal_exits_immediately(programs: Programs, number: signal.Sign
 
 DEDENTED_LONG = """
 import time
-from fogactors.blocking import EventBus
+from fogactors.compat.blocking import EventBus
 
 def handle(event):
     print("begun", flush=True)
@@ -127,7 +127,7 @@ def test_program_without_disconnect_exits_after_handlers_finish(programs: Progra
     started = programs.start(
         """
         import threading, time
-        from fogactors.blocking import EventBus, RPCClient
+        from fogactors.compat.blocking import EventBus, RPCClient
 
         entered = threading.Event()
 
@@ -153,7 +153,7 @@ def test_wait_in_background_thread_returns_when_main_thread_exits(programs: Prog
     started = programs.start(
         """
         import threading
-        from fogactors.blocking import EventBus
+        from fogactors.compat.blocking import EventBus
 
         bus = EventBus("memory://", source="audit-service")
         bus.connect()
@@ -169,7 +169,7 @@ def test_forked_process_uses_separate_connection(programs: Programs):
     started = programs.start(
         """
         import gc, os, sys, threading
-        from fogactors.blocking import EventBus
+        from fogactors.compat.blocking import EventBus
 
         heard = threading.Event()
         bus = EventBus("memory://", source="shop")
@@ -205,7 +205,7 @@ def test_process_forked_by_handler_can_be_stopped_by_signals(programs: Programs)
     started = programs.start(
         """
         import os, signal, time
-        from fogactors.blocking import EventBus
+        from fogactors.compat.blocking import EventBus
 
         def handle(event):
             reads, writes = os.pipe()
@@ -235,7 +235,7 @@ def test_calls_fail_after_loop_thread_dies_until_connect_is_called(programs: Pro
         import asyncio, threading, time
         import anyio
         from fogactors.errors import BusUnavailable
-        from fogactors.blocking import EventBus, RPCServer
+        from fogactors.compat.blocking import EventBus, RPCServer
         from fogactors.blocking.loop import current
 
         def die():
@@ -290,7 +290,7 @@ def test_calls_fail_after_loop_thread_dies_until_connect_is_called(programs: Pro
 RUN = """
     import sys
     from fogactors.errors import *
-    from fogactors.blocking import EventBus, run
+    from fogactors.compat.blocking import EventBus, run
 
     def main():
         {body}

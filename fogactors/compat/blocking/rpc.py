@@ -21,12 +21,12 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, TypeVar, overload
 
 from fogactors import errors
-from fogactors.blocking.compat.arguments import also_accepts
-from fogactors.blocking.compat.client import ClientMixin
-from fogactors.blocking.events import check_plain
 from fogactors.blocking.facade import options_of
-from fogactors.blocking.program import broker_url, program_name
 from fogactors.bus.base import CONNECT_TIMEOUT_S
+from fogactors.compat.blocking.arguments import also_accepts
+from fogactors.compat.blocking.client import ClientMixin
+from fogactors.compat.blocking.events import check_plain
+from fogactors.compat.blocking.program import broker_url, program_name
 from fogactors.messaging.rpc_client import RPCClient as AsyncRPCClient
 from fogactors.messaging.rpc_server import RPCServer as AsyncRPCServer
 from fogactors.messaging.rpc_server import RPCServerOptions

@@ -14,10 +14,10 @@ from typing import Any
 import anyio
 import pytest
 
+from fogactors import QueueTask, TaskQueue
 from fogactors.bus import Delivery, Message
 from fogactors.core import Events
 from fogactors.errors import BusUnavailable, QueueFull
-from fogactors.messaging import QueueTask, TaskQueue
 from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
 from fogactors.testing import EventRecorder, run_virtual
@@ -26,10 +26,9 @@ from fogactors.wire import Queue
 from fogactors.wire.messages import DeadLetter
 from fogactors.wire.topology import DLQ, work_policy
 from fogactors.wire.work import work_queue
+from tests.messaging.support import DEADLINE_S, Got, word
 from tests.support.backend import Backend, MemoryBackend, OpenBackend
 from tests.support.polling import eventually
-
-from .support import DEADLINE_S, Got, word
 
 RECENTLY = datetime(2026, 1, 2, tzinfo=UTC)
 

@@ -16,7 +16,7 @@ import anyio
 import pytest
 
 import fogactors.bus.amqp
-from fogactors.blocking import Event, EventBus, RPCClient, RPCServer
+from fogactors.compat.blocking import Event, EventBus, RPCClient, RPCServer
 from fogactors.errors import AccessRefused, BusUnavailable, FogError
 from tests.integration.fog import Services
 from tests.integration.own import Own
@@ -192,7 +192,7 @@ def _answers(client: RPCClient, service: str) -> bool:
 
 CONSUMER = """
     import sys, time
-    from fogactors.blocking import EventBus, run
+    from fogactors.compat.blocking import EventBus, run
 
     def handle(event):
         print("begun", event.data, flush=True)
@@ -270,7 +270,7 @@ def test_broker_url_is_read_from_environment(services: Services, programs: Progr
     name, _, password = user.partition(":")
     program = programs.start(
         """
-        from fogactors.blocking import EventBus
+        from fogactors.compat.blocking import EventBus
         with EventBus() as bus:
             print(bus.publish("a.b", {"x": 1}).source)
         """,

@@ -10,14 +10,14 @@ import signal
 import pytest
 from pika import BasicProperties
 
-from fogactors.blocking import EventBus, TaskQueue
-from tests.blocking.programs import Program, Programs
+from fogactors.compat.blocking import EventBus, TaskQueue
+from tests.compat.blocking.programs import Program, Programs
 from tests.integration.fog import Services
 
 pytestmark = pytest.mark.services
 
 AUDIT = """
-    from fogactors.blocking import EventBus
+    from fogactors.compat.blocking import EventBus
 
     def log_fabrication_event(event):
         print(f"Audit: {event.event_type} at {event.timestamp}", flush=True)
@@ -30,7 +30,7 @@ AUDIT = """
 """
 
 NOTIFY = """
-    from fogactors.blocking import EventBus
+    from fogactors.compat.blocking import EventBus
 
     def notify_user(event):
         if event.event_type == "fabrication.print.completed":
@@ -45,7 +45,7 @@ NOTIFY = """
 
 PUBLISH = """
     from datetime import datetime
-    from fogactors.blocking import EventBus
+    from fogactors.compat.blocking import EventBus
 
     bus = EventBus({url!r}, source="fabrication-service")
     bus.connect()
@@ -59,7 +59,7 @@ PUBLISH = """
 """
 
 SUBMIT = """
-    from fogactors.blocking import TaskQueue
+    from fogactors.compat.blocking import TaskQueue
 
     queue = TaskQueue({url!r}, "research.tasks")
     queue.connect()
@@ -73,7 +73,7 @@ SUBMIT = """
 
 WORK = """
     import time
-    from fogactors.blocking import TaskQueue
+    from fogactors.compat.blocking import TaskQueue
 
     def process_research(task):
         print(f"Processing research task: {task.task_id}", flush=True)
@@ -87,7 +87,7 @@ WORK = """
 """
 
 SERVE = """
-    from fogactors.blocking import RPCServer
+    from fogactors.compat.blocking import RPCServer
 
     def estimate_print_cost(request):
         grams = request["volume_cm3"] * {"pla_black_esun": 1.24}[request["material_id"]]
@@ -101,7 +101,7 @@ SERVE = """
 """
 
 CALL = """
-    from fogactors.blocking import RPCClient
+    from fogactors.compat.blocking import RPCClient
 
     client = RPCClient({url!r})
     client.connect()

@@ -15,9 +15,9 @@ from typing import Any
 import anyio.to_thread
 import pytest
 
-from fogactors.blocking import EventBus, RPCClient, RPCServer, TaskQueue
 from fogactors.blocking.loop import LoopThread, current
-from fogactors.blocking.program import broker_url
+from fogactors.compat.blocking import EventBus, RPCClient, RPCServer, TaskQueue
+from fogactors.compat.blocking.program import broker_url
 from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch
 from tests.support.errors import raises
 from tests.support.polling import eventually, eventually_sync

@@ -15,7 +15,7 @@ import anyio.from_thread
 import pytest
 from msgspec import Struct
 
-from fogactors import RetryPolicy
+from fogactors import Handle, QueueTask, RetryPolicy, TaskQueue
 from fogactors.bus import Message
 from fogactors.bus.commands import CommandClient
 from fogactors.core import Events
@@ -27,17 +27,16 @@ from fogactors.errors import (
     TopologyMismatch,
     WireError,
 )
-from fogactors.messaging import EventBus, Handle, QueueTask, TaskQueue, correlated, correlation_id
+from fogactors.messaging import EventBus, correlated, correlation_id
 from fogactors.tasks.events import TaskRetried
 from fogactors.testing import EventRecorder
 from fogactors.wire import Exchange, Topology
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import declared_work, work_queue
+from tests.messaging.support import DEADLINE_S, Got, word
 from tests.support.backend import Backend, OpenBackend
 from tests.support.errors import raises
 from tests.support.polling import eventually
-
-from .support import DEADLINE_S, Got, word
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 

@@ -34,10 +34,10 @@ import anyio
 from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
+from fogactors.compat import task as legacy
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.errors import ConfigError, NoSuchChild, SpecError, TaskArgumentError, UnknownTask, WireError
-from fogactors.messaging import compat
 from fogactors.messaging.session import Connected, Session
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.connect import NO_STORE, Storeless, close_store, create_store
@@ -82,7 +82,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,99}", re.ASCII)
 
 
 @dataclass(eq=False, repr=False)
-class QueueTask(compat.CompatTask, ProgressReporter, Generic[T]):
+class QueueTask(legacy.CompatTask, ProgressReporter, Generic[T]):
     """A running task, as passed to a `TaskQueue` handler.
 
     Attributes:
@@ -631,7 +631,7 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
             max_retries=max(1, task.max_attempts) - 1,
             timeout_seconds=task.time_limit,
             created_at=task.created.timestamp(),
-            status=compat.TaskStatus.PROCESSING,
+            status=legacy.TaskStatus.PROCESSING,
             submitted=task.created,
             correlation_id=task.correlation_id,
         )

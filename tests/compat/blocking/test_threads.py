@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from fogactors import RetryPolicy
-from fogactors.blocking import Event, EventBus, RPCClient, RPCServer
+from fogactors.compat.blocking import Event, EventBus, RPCClient, RPCServer
 from fogactors.errors import BusUnavailable, CallLost, CallTimeout, NoSuchService
 from fogactors.messaging import subscriber
 from tests.support.polling import eventually_sync

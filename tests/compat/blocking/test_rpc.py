@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from fogactors.blocking import RPCClient, RPCServer, correlated, correlation_id
+from fogactors.compat.blocking import RPCClient, RPCServer, correlated, correlation_id
 from fogactors.errors import (
     BusUnavailable,
     CallLost,

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from fogactors.blocking import (
+from fogactors import TaskQueue as AsyncTaskQueue
+from fogactors.compat.blocking import (
     EventBus,
     Handle,
     PermanentError,
@@ -33,7 +34,6 @@ from fogactors.errors import (
     TopologyMismatch,
     WireError,
 )
-from fogactors.messaging import TaskQueue as AsyncTaskQueue
 from fogactors.wire import Policy, Queue
 from tests.support.errors import raises
 from tests.support.polling import eventually_sync

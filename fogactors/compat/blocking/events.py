@@ -17,11 +17,11 @@ from functools import cached_property
 from itertools import count
 from typing import Any, Final, Protocol, TypeVar, Unpack
 
-from fogactors.blocking.compat.arguments import also_accepts
-from fogactors.blocking.compat.client import MessageQueueClient, check_durable
 from fogactors.blocking.facade import Facade, options_of
 from fogactors.blocking.loop import check_can_consume
-from fogactors.blocking.program import broker_url, program_name
+from fogactors.compat.blocking.arguments import also_accepts
+from fogactors.compat.blocking.client import MessageQueueClient, check_durable
+from fogactors.compat.blocking.program import broker_url, program_name
 from fogactors.errors import ConfigError
 from fogactors.messaging.event import GROUP_LIMIT, Event, check_pattern, group_queue
 from fogactors.messaging.events import EventBus as AsyncEventBus
