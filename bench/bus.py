@@ -38,9 +38,12 @@ from typing import Any
 import aio_pika
 import anyio
 
+from fogactors import task
 from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorSystem, ChildSpec
+from fogactors.features.client import CLIENT_HOOKS
+from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.runtime.boot import GC_AFTER
 from fogactors.store import Keyspace, Store, local_store
 from fogactors.store.connect import create_store
@@ -48,7 +51,7 @@ from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import PRIORITIES, TaskMessage
@@ -150,7 +153,7 @@ async def publish_round(rivals: Rivals, who: str, count: int, at_a_time: int) ->
             for _ in range(at_a_time):
                 group.create_task({PLAIN: plain, "submit": submit}.get(who, ours)())
 
-    async with Submitter(rivals.bus, rivals.stores["executor, Redis"], TIERS) as submitter:
+    async with Submitter(rivals.bus, rivals.stores["executor, Redis"], TIERS, CLIENT_HOOKS) as submitter:
         figure = await measure(work, count)
     assert await rivals.bus.purge(QUEUE) == count
     return figure
@@ -242,7 +245,9 @@ async def drain_executor(bus: AmqpBus, store: Store, count: int, *, feed: bool, 
             await system.start(
                 ChildSpec(
                     id="executor",
-                    factory=lambda: TierExecutor(config, bus, store, registry, TIERS, lambda: ProcessPool(1)),
+                    factory=lambda: TierExecutor(
+                        config, bus, store, registry, TIERS, lambda: ProcessPool(1), EXECUTOR_HOOKS
+                    ),
                     shutdown_s=10,
                 )
             )

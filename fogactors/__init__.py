@@ -36,24 +36,26 @@ if TYPE_CHECKING:
         TaskExpired,
         TaskFailed,
     )
+    from fogactors.flows.define import Flow, chain, gather
+    from fogactors.flows.handle import FlowHandle
+    from fogactors.flows.results import FlowFailure, Outcome, Results
     from fogactors.messaging.event import Event
     from fogactors.messaging.events import EventBus
     from fogactors.messaging.rpc_client import RPCClient
     from fogactors.messaging.rpc_server import RPCServer
     from fogactors.ops.topology import apply_topology
+    from fogactors.service import task
+    from fogactors.service.default import default_service
     from fogactors.service.service import Service
+    from fogactors.steps.context import Context
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.client.submitter import Submitter
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-    from fogactors.tasks.context import Context
-    from fogactors.tasks.flows.define import Flow, chain, gather
-    from fogactors.tasks.flows.handle import FlowHandle
-    from fogactors.tasks.flows.results import FlowFailure, Outcome, Results
     from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, add_middleware, remove_middleware
     from fogactors.tasks.process.setup import preload
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
-    from fogactors.tasks.task import TaskCall, task
+    from fogactors.tasks.task import TaskCall
     from fogactors.util.tracing import traced, traceparent
 
 __all__ = [
@@ -80,6 +82,7 @@ __all__ = [
     "Submitter",
     "TaskCall",
     "TaskStatus",
+    "default_service",
     "task",
     "use",
     # flows
@@ -140,25 +143,25 @@ _HOME = {
     "ActorSystem": "core",
     "Cancellation": "tasks.client.tracker",
     "ChildSpec": "core",
-    "Context": "tasks.context",
+    "Context": "steps.context",
     "Durable": "actors.define",
     "Event": "messaging.event",
     "EventBus": "messaging.events",
     "Execution": "tasks.middleware",
     "Failure": "tasks.middleware",
-    "Flow": "tasks.flows.define",
-    "FlowFailure": "tasks.flows.results",
-    "FlowHandle": "tasks.flows.handle",
+    "Flow": "flows.define",
+    "FlowFailure": "flows.results",
+    "FlowHandle": "flows.handle",
     "Handle": "tasks.client.handle",
     "Middleware": "tasks.middleware",
-    "Outcome": "tasks.flows.results",
+    "Outcome": "flows.results",
     "Outgoing": "tasks.middleware",
     "PermanentError": "tasks.retry",
     "QueueTask": "compat.taskqueue",
     "RPCClient": "messaging.rpc_client",
     "RPCServer": "messaging.rpc_server",
     "Ref": "core",
-    "Results": "tasks.flows.results",
+    "Results": "flows.results",
     "Retry": "tasks.retry",
     "RetryPolicy": "tasks.retry",
     "RetryableError": "tasks.retry",
@@ -173,12 +176,13 @@ _HOME = {
     "TaskStatus": "tasks.client.tracker",
     "add_middleware": "tasks.middleware",
     "apply_topology": "ops.topology",
-    "chain": "tasks.flows.define",
-    "gather": "tasks.flows.define",
+    "chain": "flows.define",
+    "default_service": "service.default",
+    "gather": "flows.define",
     "load_settings": "config.settings",
     "preload": "tasks.process.setup",
     "remove_middleware": "tasks.middleware",
-    "task": "tasks.task",
+    "task": "service",
     "traced": "util.tracing",
     "traceparent": "util.tracing",
     "use": "tasks.resources",

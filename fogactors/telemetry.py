@@ -11,6 +11,8 @@ from fogactors.actors.events import (
     TurnRetried,
     TurnsCommitted,
 )
+from fogactors.flows.events import FlowDelayed, FlowLost
+from fogactors.limits.limiter import LimitsUnavailable, PermitLost
 from fogactors.logs.events import Log
 from fogactors.logs.records import JsonFormatter, TextFormatter, add_ids
 from fogactors.tasks.events import (
@@ -19,10 +21,6 @@ from fogactors.tasks.events import (
     DeadLetterReplayed,
     DeadLetterStored,
     DuplicateResult,
-    FlowDelayed,
-    FlowLost,
-    LimitsUnavailable,
-    PermitLost,
     QuarantineEnded,
     QueueUnavailable,
     ResultsDelayed,

@@ -10,8 +10,8 @@ import pytest
 from fogactors import Durable, Service
 from fogactors.errors import TaskExpired
 from fogactors.runtime import timekeeping
-from fogactors.store.schedules import Definition, Template, Timing
-from fogactors.tasks.schedules import rules
+from fogactors.schedules import rules
+from fogactors.schedules.store import Definition, Template, Timing
 from fogactors.timeline import Timeline
 from tests.support.machine import Machine
 from tests.support.polling import eventually

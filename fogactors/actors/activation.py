@@ -13,6 +13,16 @@ from msgspec.structs import replace
 
 from fogactors.actors.events import AskFailed, TurnDeadLettered, TurnRetried
 from fogactors.actors.handoff import Offer
+from fogactors.actors.store import (
+    ALONE_CRASHES,
+    DELETE,
+    MAX_CRASHES,
+    MAYBE_LOST,
+    ActorClaim,
+    is_outbox,
+    record_bytes,
+    timer_name,
+)
 from fogactors.actors.turn import (
     MAX_MESSAGE_BYTES,
     MAX_STATE_BYTES,
@@ -38,16 +48,6 @@ from fogactors.errors import (
     UnknownMethod,
     WireError,
     WorkerLost,
-)
-from fogactors.store.actors import (
-    ALONE_CRASHES,
-    DELETE,
-    MAX_CRASHES,
-    MAYBE_LOST,
-    ActorClaim,
-    is_outbox,
-    record_bytes,
-    timer_name,
 )
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
 from fogactors.tasks.invoke import invoke

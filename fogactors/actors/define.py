@@ -16,10 +16,10 @@ import msgspec
 from msgspec import Raw, Struct, StructMeta
 from msgspec.structs import fields
 
+from fogactors.actors.store import OUTBOX
 from fogactors.actors.turn import ActorTimer, Turn, current_turn, running
 from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, RemoteError, TaskArgumentError, WireError
-from fogactors.store.actors import OUTBOX
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.placement import check_label
 from fogactors.tasks.resources import Use

@@ -10,12 +10,12 @@ from typing import Any, Final
 import anyio
 from msgspec import Raw, json
 
+from fogactors.actors.store import ActorStore, Batch
 from fogactors.actors.turn import reply_id
 from fogactors.bus.base import Bus
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.errors import StoreError, WireError
 from fogactors.store import Store
-from fogactors.store.actors import Batch
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import ActorBatch, ActorMessage
@@ -51,7 +51,7 @@ class FallbackConsumer(ConsumerActor):
             return await message.reject()  # The broker dead-letters it.
         while not self.ctx.stop_requested:
             try:
-                await self._store.actors.post_queued(self._service, batch)
+                await ActorStore(self._store).post_queued(self._service, batch)
             except StoreError:  # The host reports the outage.
                 await anyio.sleep(RETRY_S)
             else:

@@ -32,18 +32,12 @@ from fogactors.actors.events import (
     TurnsCommitted,
 )
 from fogactors.actors.handoff import Handoff
-from fogactors.clock import loop_time, monotonic
-from fogactors.core import Actor, Exit, StopRequested
-from fogactors.core.scopes import background
-from fogactors.entropy import random_hex
-from fogactors.errors import LeaseLost, StoreError
-from fogactors.logs.events import REPEAT_S
-from fogactors.store import Store
-from fogactors.store.actors import (
+from fogactors.actors.store import (
     GAP_S,
     OUTBOX,
     STEP_BYTES,
     ActorClaim,
+    ActorStore,
     HostStep,
     Replies,
     Stepped,
@@ -52,6 +46,13 @@ from fogactors.store.actors import (
     reply_channel,
     wake_channel,
 )
+from fogactors.clock import loop_time, monotonic
+from fogactors.core import Actor, Exit, StopRequested
+from fogactors.core.scopes import background
+from fogactors.entropy import random_hex
+from fogactors.errors import LeaseLost, StoreError
+from fogactors.logs.events import REPEAT_S
+from fogactors.store import Store
 from fogactors.store.transport import ttl_ms
 from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.invoke import TimeLimits
@@ -284,7 +285,7 @@ class Host(Actor[Any]):
         store, service, has_failed = self.config.store, self.config.service, False
         while True:
             try:
-                stepped = await store.actors.step(step, replies, publishes=store.transport.publishes_after_commit)
+                stepped = await ActorStore(store).step(step, replies, publishes=store.transport.publishes_after_commit)
             except LeaseLost:
                 if has_failed:  # Another worker has counted a crash, but only the connection was lost.
                     held = {each.address for each in (*self._running.values(), *step.reports, *self._reports.values())}

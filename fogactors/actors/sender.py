@@ -21,6 +21,7 @@ import anyio
 from msgspec import Raw, Struct, json
 
 from fogactors.actors.fallback import BATCH_TYPE, batch_item
+from fogactors.actors.store import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, ActorStore, Batch, reply_channel
 from fogactors.actors.turn import MAX_MESSAGE_BYTES, ActorProblem, check_size, reply_id
 from fogactors.bus.base import Bus, Message
 from fogactors.clock import loop_time, unix_time
@@ -37,7 +38,6 @@ from fogactors.errors import (
     StoreUnavailable,
 )
 from fogactors.store import Store
-from fogactors.store.actors import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, Batch, reply_channel
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import encode
@@ -187,7 +187,7 @@ class Sender:
     async def _explain(self, address: str) -> str:
         with anyio.move_on_after(self._timings.store_timeout_s):
             try:
-                if problem := await self._store.actors.problem(address):
+                if problem := await ActorStore(self._store).problem(address):
                     return f"the actor is waiting: {json.decode(problem, type=ActorProblem).error}"
             except (StoreError, *BAD_VALUE) as error:
                 return str(error)
@@ -224,7 +224,7 @@ class Sender:
             return
         self._number += 1
         with suppress(StoreError):
-            if (await self._store.actors.post(Batch(self._id, self._number, self._after, []))).status != "early":
+            if (await ActorStore(self._store).post(Batch(self._id, self._number, self._after, []))).status != "early":
                 self._after, self._outage = 0, None
 
     def _settle(self, count: int, error: FogError | None) -> None:
@@ -263,7 +263,7 @@ class Sender:
         """Store a batch, and reject the messages that do not fit. Return `False` if an earlier batch is missing."""
         while unsent:
             batch = Batch(self._id, self._number, self._after, [each.item for each in unsent])
-            status, full = await self._store.actors.post(batch, self._take_received())
+            status, full = await ActorStore(self._store).post(batch, self._take_received())
             if status == "duplicates":  # The reply to the original message may already be stored.
                 self._poll_now.set()
             if not full:
@@ -331,10 +331,10 @@ class Sender:
         """Deliver this sender's stored replies, and the replies that are kept for the given idempotency keys."""
         kept: dict[str, bytes] = {}
         for start in range(0, len(keyed), BATCH_MESSAGES):
-            kept |= await self._store.actors.kept_replies(keyed[start : start + BATCH_MESSAGES])
+            kept |= await ActorStore(self._store).kept_replies(keyed[start : start + BATCH_MESSAGES])
         # Read this sender's replies last and deliver them first, so that the original ask receives its reply even if
         # the store did not keep a copy for the idempotency key.
-        for body in await self._store.actors.replies(self._id, self._take_received()):
+        for body in await ActorStore(self._store).replies(self._id, self._take_received()):
             self._receive(body)
         for id_, body in kept.items():
             if body != NOT_KEPT.encode():

@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec import Raw, Struct, json
 
+from fogactors.actors.store import OUTBOX
 from fogactors.errors import ConfigError, MessageTooLarge
-from fogactors.store.actors import OUTBOX
 from fogactors.util.forks import at_fork
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import ActorMessage, DeadLetter, EventMessage, TaskMessage, schema_of

@@ -6,18 +6,17 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 
 from fogactors.blocking.facade import Facade
-from fogactors.store.flows import StepStatus
 from fogactors.tasks.client import handle as tasks
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.tasks.flows import handle as flows
 from fogactors.util.forks import Process, current_process
 from fogactors.wire.messages import TaskResult
 
 if TYPE_CHECKING:
-    from fogactors.tasks.flows.define import Flow
-    from fogactors.tasks.task import TaskCall
+    from fogactors.flows.handle import FlowHandle
+    from fogactors.flows.model import StepStatus
+    from fogactors.tasks.task import Work
 
-R = TypeVar("R")
+R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
 
@@ -50,9 +49,7 @@ class BlockingHandle(str, Generic[R]):
         return self._handle.id
 
     @overload
-    def result(self: BlockingHandle[Flow[T]], timeout: float) -> T: ...
-    @overload
-    def result(self: BlockingHandle[TaskCall[T]], timeout: float) -> T: ...
+    def result(self: BlockingHandle[Work[T]], timeout: float) -> T: ...
     @overload
     def result(self, timeout: float) -> R: ...
     @overload
@@ -121,7 +118,7 @@ class BlockingFlowHandle(BlockingHandle[R]):
         """Return the state of each step in the flow."""
 
         async def read(handle: tasks.Handle[R]) -> list[StepStatus]:
-            return [step async for step in cast("flows.FlowHandle[R]", handle).steps()]
+            return [step async for step in cast("FlowHandle[R]", handle).steps()]
 
         return self._ask(read)
 
@@ -136,4 +133,4 @@ class BlockingFlowHandle(BlockingHandle[R]):
             StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
             StoreUnavailable: The store is unreachable.
         """
-        return self._ask(lambda handle: cast("flows.FlowHandle[R]", handle).resume())
+        return self._ask(lambda handle: cast("FlowHandle[R]", handle).resume())

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from fogactors.actors.inspection import ActorInspection
 from fogactors.actors.turn import ActorProblem
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
 from fogactors.errors import ActorError, ConfigError
@@ -34,7 +35,7 @@ async def list_(
         raise ConfigError(f"expected an actor type, such as shop/Cart, not {actor_type!r}")
     async with _connected() as store:
         if actor_type:
-            keys = await store.actor_inspection.keys(actor_type, limit + 1)
+            keys = await ActorInspection(store).keys(actor_type, limit + 1)
             print_result(json, keys[:limit], *keys[:limit])
             if not keys:
                 print_stderr(f"no actor of type {actor_type} has a stored state")

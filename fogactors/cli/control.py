@@ -13,12 +13,13 @@ import typer
 
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
+from fogactors.edge.client import SiteTracker
 from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
-from fogactors.store.flows import FLOW
-from fogactors.tasks.client.site import SiteTracker
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
+from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import Command, ControlReply
 
 EXIT_NO_PROCESSES: Final = 1
@@ -150,7 +151,13 @@ async def _tracker() -> AsyncGenerator[Tracker]:
         # All requests share one connection attempt, so the command times out only once if the broker is unreachable.
         open_bus = cache(lambda: asyncio.create_task(clients.open_bus()))
         factory = SiteTracker if clients.settings.uses_up else Tracker
-        yield factory(clients.bus, clients.store, result_ttl_s=clients.settings.store.result_ttl_s, open_bus=open_bus)
+        yield factory(
+            clients.bus,
+            clients.store,
+            CLIENT_HOOKS,
+            result_ttl_s=clients.settings.store.result_ttl_s,
+            open_bus=open_bus,
+        )
 
 
 @in_loop

@@ -36,12 +36,12 @@ from fogactors.cli.common import run as run_main
 from fogactors.cli.dlq_output import as_json, print_dead_letter, print_json_array, print_table
 from fogactors.config.settings import Settings
 from fogactors.core.scopes import background
+from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError, UnknownTask
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
 from fogactors.runtime.boot import Stopping, run_loop
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
-from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.util.text import printable, printable_json
 from fogactors.wire.binary import split_json

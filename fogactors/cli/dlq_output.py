@@ -14,8 +14,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict
 
+from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.ops.dlq import HistoryEntry
-from fogactors.store.dlq import DeadLetterEntry
 from fogactors.util.text import printable, printable_json
 from fogactors.wire.calls import brief
 from fogactors.wire.messages import DeadLetter

@@ -8,13 +8,13 @@ from typing import Annotated, Final
 import typer
 
 from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
+from fogactors.flows.reports import FlowReport, UnfinishedFlow, report, unfinished
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.dlq import Operator
-from fogactors.ops.flows import FlowReport, UnfinishedFlow, report, unfinished
 from fogactors.ops.formats import clock, number, span
 from fogactors.runtime.connect import connect
-from fogactors.store.flows import FLOW, node_of
 from fogactors.wire.calls import brief
+from fogactors.wire.ids import FLOW, node_of
 
 EXIT_NOT_RESUMED: Final = 1
 

@@ -12,9 +12,9 @@ import typer
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
-from fogactors.store.schedules import service_of
-from fogactors.tasks.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
-from fogactors.tasks.schedules.rules import ON_TIME_S
+from fogactors.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
+from fogactors.schedules.rules import ON_TIME_S
+from fogactors.schedules.store import service_of
 
 schedule = typer.Typer(help="List, run, pause, resume and remove schedules.", no_args_is_help=True)
 

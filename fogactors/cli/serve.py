@@ -55,11 +55,11 @@ from fogactors.runtime.instance import INSTANCE_FILE, running_instance
 from fogactors.runtime.program import Program, runs_scripts
 from fogactors.runtime.recovery import describe
 from fogactors.runtime.workers import stop_with
+from fogactors.schedules.store import service_of
 from fogactors.service.connection import hosting
 from fogactors.service.service import Service
 from fogactors.service.worker import serve
 from fogactors.store.connect import embedded_store
-from fogactors.store.schedules import service_of
 from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.placement import LABEL
 from fogactors.tasks.process.setup import preload

@@ -37,13 +37,15 @@ from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.compat import task as legacy
 from fogactors.core import Events
 from fogactors.core.signals import stop_signal
+from fogactors.edge.client import SiteSubmitter, is_forwarded
 from fogactors.errors import ConfigError, NoSuchChild, SpecError, TaskArgumentError, UnknownTask, WireError
+from fogactors.features.client import CLIENT_HOOKS
+from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.messaging.session import Connected, Session
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.connect import NO_STORE, Storeless, close_store, create_store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
-from fogactors.tasks.client.site import SiteSubmitter, is_forwarded
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.context import ProgressReporter, keep, step_decoder
@@ -240,6 +242,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             session.bus,
             self._store,
             _single_tier("light", 1),
+            CLIENT_HOOKS,
             publish_timeout_s=self.publish_timeout_s,
             max_time_limit_s=longest_s(self.consumer_timeout_s),
             idempotency_ttl_s=self.idempotency_ttl_s,
@@ -512,7 +515,14 @@ class TaskQueue(Connected, TaskQueueOptions):
         )
         role, tiers = f"task-queue-{self.name}", _single_tier(self.name, concurrency)
         executor, control = build_worker(
-            role, config, session.bus, self._store, self._handlers, tiers, ref=session.independent_ref(EXECUTOR)
+            role,
+            config,
+            session.bus,
+            self._store,
+            self._handlers,
+            tiers,
+            EXECUTOR_HOOKS,
+            ref=session.independent_ref(EXECUTOR),
         )
         self._is_running = True
         try:

@@ -13,11 +13,11 @@ from msgspec import Meta
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.cluster.config import ClusterConfig, host_name
+from fogactors.deadletters.policy import DlqConfig
 from fogactors.errors import ConfigError
+from fogactors.schedules.store import Missed, Overlap, Timing
 from fogactors.store.embedded.keyspace import MEMORY_MB
-from fogactors.store.schedules import Missed, Overlap, Timing
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
-from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.placement import LABEL
@@ -240,7 +240,7 @@ class ScheduleSettings:
 
     def timing(self) -> Timing:
         """Return the schedule's timing and policies. Raises `ConfigError`."""
-        from fogactors.tasks.schedules.timing import create_timing  # Most commands do not need the cron parser.
+        from fogactors.schedules.timing import create_timing  # Most commands do not need the cron parser.
 
         if bool(self.cron) == bool(self.every_s):
             raise ConfigError("specify exactly one of cron and every_s")

@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fogactors.tasks.task import task
+from fogactors.service import task
 
 CHUNK_BYTES: Final = 1024 * 1024
 """The number of bytes to read at a time."""

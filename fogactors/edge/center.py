@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fogactors.bus.base import Message
 from fogactors.errors import BusUnavailable, FogError
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.runtime.connect import Clients, routes_of, tiers_of
 from fogactors.tasks.client.idempotency import IdempotencyKeys
 from fogactors.tasks.client.placements import PlacementClient
@@ -47,4 +48,4 @@ class Center:
 
     def keys(self, scope: str) -> IdempotencyKeys:
         """Return the idempotency keys of a service or task queue."""
-        return IdempotencyKeys(self.store, self.settings.store.idempotency_ttl_s, scope, self.settings.timings)
+        return CLIENT_HOOKS.keys(self.store, self.settings.store.idempotency_ttl_s, scope, self.settings.timings)

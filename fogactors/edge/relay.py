@@ -15,6 +15,7 @@ from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.replies import ReplyQueue
 from fogactors.edge.center import Center
 from fogactors.errors import BusError, BusUnavailable, CallLost, FogError, NoSuchService, StoreRejected, WireError
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.messaging.rpc_server import service_queue
 from fogactors.store.embedded.uplink import (
     AskWorkers,
@@ -55,7 +56,7 @@ class Relay:
         self._bus = bus
         self._is_forwarded = is_forwarded
         self._jobs = asyncio.Queue[Callable[[], Coroutine[Any, Any, None]]]()
-        self._tracker = Tracker(center.bus, center.store)
+        self._tracker = Tracker(center.bus, center.store, CLIENT_HOOKS)
         self._store_slots = anyio.Semaphore(STORE_REQUESTS)
         self._functions: set[str] = set()
         self._replies = ReplyQueue[_Call](center.bus, "reply")

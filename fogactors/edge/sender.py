@@ -23,14 +23,13 @@ from fogactors.edge.center import Center
 from fogactors.errors import FogError, MessageTooLarge, StoreFull, StoreUnavailable, WireError
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
-from fogactors.store.flows import FLOW
 from fogactors.store.results import duplicate_result
-from fogactors.tasks.client.idempotency import IdempotencyKeys
+from fogactors.tasks.client.idempotency import IdempotencyKeys, scoped_key
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
-from fogactors.tasks.unique import scoped_key
 from fogactors.timeline import STEP_S
 from fogactors.wire.codec import amend
+from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import ErrorInfo, EventMessage, TaskMessage, TaskResult
 from fogactors.wire.topology import DLX, EVENTS, TASK_QUEUES, WORK_PREFIX
 

@@ -8,11 +8,12 @@ import anyio
 from msgspec import Struct, json
 from msgspec.structs import replace
 
+from fogactors.actors.inspection import ActorInspection
+from fogactors.actors.store import timer_name
 from fogactors.actors.turn import ActorProblem, ActorRecord
 from fogactors.clock import loop_time
 from fogactors.errors import ActorError, ConfigError
 from fogactors.store import Store
-from fogactors.store.actors import timer_name
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ActorCounts, ActorMessage
 
@@ -80,7 +81,7 @@ class ActorReport(Struct, frozen=True, kw_only=True):
 
 async def summarize(store: Store, limit: int) -> ActorSummary:
     """Return the actor types and up to `limit` problems. This takes `STALLED_S` longer if a type may be stalled."""
-    inspection = store.actor_inspection
+    inspection = ActorInspection(store)
     types, problems = await inspection.summary(limit)
     waiting = {name: first for name in types if types[name].ready and (first := await inspection.unclaimed(name))}
     services = sorted({name.partition("/")[0] for name in types})
@@ -97,12 +98,12 @@ async def summarize(store: Store, limit: int) -> ActorSummary:
 
 async def report(store: Store, address: str, limit: int) -> ActorReport | None:
     """Return an actor's report with up to `limit` messages, or `None` if it has no stored state and no messages."""
-    stored = await store.actor_inspection.read(_checked(address), limit)
+    stored = await ActorInspection(store).read(_checked(address), limit)
     if not (stored.record or stored.length):
         return None
     record, timers = _decode(stored.record, ActorRecord), list[ActorCall]()
     for method, timer in record.timers.items() if record else ():
-        due_ms = await store.actor_inspection.due_ms(timer_name(address, method, timer.id))
+        due_ms = await ActorInspection(store).due_ms(timer_name(address, method, timer.id))
         due = None if due_ms is None else due_ms / 1000 + (store.clock.offset or 0.0)
         timers.append(ActorCall(method=method, args=_text(bytes(timer.args)), due=due, period_s=timer.period_ms / 1000))
     return ActorReport(
@@ -124,7 +125,7 @@ async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> ActorCa
         ActorError: The actor is neither blocked nor retrying, its state cannot be read, or it was not paused within
             `timeout_s` seconds.
     """
-    inspection, deadline = store.actor_inspection, loop_time() + timeout_s
+    inspection, deadline = ActorInspection(store), loop_time() + timeout_s
     first = stored = await inspection.read(_checked(address), 1)
     # Compare the messages, so that a later message is not skipped if the first one succeeds in the meantime.
     while stored.problem and stored.bodies and stored.bodies == first.bodies:

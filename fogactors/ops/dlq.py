@@ -20,7 +20,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import anyio
 import msgspec
@@ -29,6 +29,9 @@ from msgspec.structs import replace
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Consumer, Delivery, Message
 from fogactors.clock import loop_time
 from fogactors.core import Backoff
+from fogactors.deadletters.replay import Replay, replay_of
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.deadletters.stream import UPDATE_TYPE, mark_purged, publish_update, stream_offset
 from fogactors.entropy import new_rng
 from fogactors.errors import (
     AccessRefused,
@@ -45,29 +48,19 @@ from fogactors.errors import (
 )
 from fogactors.logs.events import log_event
 from fogactors.store import RESULT_TTL_S, Store
-from fogactors.store.dlq import DeadLetterEntry
-from fogactors.store.flows import node_of
-from fogactors.store.flows.model import FLOW
-from fogactors.tasks.deadletter import (
-    DEAD_LETTER_KEY,
-    DEAD_LETTER_TYPE,
-    UPDATE_TYPE,
-    Replay,
-    mark_purged,
-    publish_update,
-    replay_of,
-    stream_offset,
-    try_decode_task,
-)
-from fogactors.tasks.flows.advance import Advancer
+from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, try_decode_task
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.task import TaskDef
 from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.calls import BAD_VALUE, brief, from_json, is_json, reason
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
+from fogactors.wire.ids import FLOW, node_of
 from fogactors.wire.messages import DeadLetter, DeadLetterState, DeadLetterUpdate, Reason, TaskMessage
 from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 from fogactors.wire.work import actor_service
+
+if TYPE_CHECKING:
+    from fogactors.flows.advance import Advancer
 
 # -- Selecting from the index
 
@@ -117,7 +110,7 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLe
 
     Entries added to the index during the scan are skipped. This excludes replayed messages that fail again.
     """
-    index, now = store.dlq, store.clock.now()
+    index, now = DeadLetterIndex(store), store.clock.now()
     if selection.ids:
         known = [await index.get(id_) for id_ in dict.fromkeys(selection.ids)]
         found = [dead_letter for dead_letter in known if dead_letter is not None]
@@ -140,7 +133,11 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLe
 
 async def missing(store: Store, selection: Selection) -> dict[str, str]:
     """Return an error message for each selected ID that is not in the index. Raises `StoreUnavailable`."""
-    return {id_: _missing_error(id_) for id_ in dict.fromkeys(selection.ids) if await store.dlq.get(id_) is None}
+    return {
+        id_: _missing_error(id_)
+        for id_ in dict.fromkeys(selection.ids)
+        if await DeadLetterIndex(store).get(id_) is None
+    }
 
 
 def _missing_error(id_: str) -> str:
@@ -455,11 +452,17 @@ class Operator:
         self._on_progress = on_progress
         self._backoff = Backoff(first_s=0.2, max_s=5.0)
         self._full: set[str] = set()
-        self._flows = Advancer(bus, store, store.clock.now, result_ttl_s, by, log_event, history, DEFAULT_TIMINGS)
+
+    @property
+    def _flows(self) -> Advancer:
+        from fogactors.flows.advance import Advancer  # Only the dead letters of flow steps need this.
+
+        store, ttl_s = self.store, self._result_ttl_s
+        return Advancer(self._bus, store, store.clock.now, ttl_s, self._by, log_event, self._history, DEFAULT_TIMINGS)
 
     async def get(self, id_: str) -> DeadLetterEntry:
         """Return a dead letter's index entry. Raises `DeadLetterMissing`."""
-        entry = await self.store.dlq.get(id_)
+        entry = await DeadLetterIndex(self.store).get(id_)
         if entry is None:
             raise DeadLetterMissing(_missing_error(id_))
         return entry
@@ -472,7 +475,7 @@ class Operator:
     async def history(self, entry: DeadLetterEntry) -> list[HistoryEntry]:
         """Return a dead letter's history, oldest first. This reads the stream up to the last indexed record."""
         async with aclosing(StreamReader(self._bus)) as reader:
-            return await reader.history(entry, max(entry.offset, await self.store.dlq.position() or 0))
+            return await reader.history(entry, max(entry.offset, await DeadLetterIndex(self.store).position() or 0))
 
     async def lag(self) -> str | None:
         """Return a warning if the index may be incomplete because no reaper is running. Otherwise, return `None`."""
@@ -547,7 +550,7 @@ class Operator:
             await self.replay_one(entry, new)
             return
         if (step := _step_of(new)) is not None:  # The flow may be resumed through its handle or another step.
-            await self.store.flows.edit(*step, new.generation, replay_of(new).message.body)
+            await self._flows.flows.edit(*step, new.generation, replay_of(new).message.body)
         with anyio.move_on_after(timeout):
             while (current.generation, current.revision) < (new.generation, new.revision):
                 await anyio.sleep(0.05)
@@ -628,7 +631,7 @@ class Operator:
     async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
         # Reload the entry, because it may have changed since the batch was fetched. A rate-limited replay can take a
         # long time, and the reaper may replay the same dead letter in the meantime.
-        now = await self.store.dlq.get(entry.id)
+        now = await DeadLetterIndex(self.store).get(entry.id)
         if now is None:
             raise _Skipped("was purged after it was selected")
         if now.generation != entry.generation:
@@ -660,7 +663,7 @@ class Operator:
         if state == "purged":
             await mark_purged(self.store, update, self._result_ttl_s)
         else:
-            await self.store.dlq.mark(update)
+            await DeadLetterIndex(self.store).mark(update)
 
     async def _publish(self, replay: Replay) -> None:
         if replay.exchange != TASKS:

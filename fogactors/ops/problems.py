@@ -14,13 +14,13 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from fogactors.actors.store import is_outbox
 from fogactors.ops.actors import ActorSummary
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of
 from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import UP, StoreStatus, SystemStatus
-from fogactors.store.actors import is_outbox
 from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
 from fogactors.store.clock import SKEW_WARNING_S
 from fogactors.store.damage import ALL_CLASSES

@@ -25,6 +25,7 @@ from fogactors.clock import loop_time, utc_now
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
+from fogactors.features.client import read_backlogs
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
@@ -171,7 +172,7 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         store = await clients.open_store(allow_unsafe=True)
         paused = await store.members(PAUSED_QUEUES)
         beats = await store.heartbeats(prune=False)
-        found = replace(found, limits=() if names else await store.limits.backlogs())
+        found = replace(found, limits=() if names else await read_backlogs(store))
     queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found.queues), system)
     queues = with_full_workers(queues, Fleet(tiers, tuple(beats)))
     if names:

@@ -18,6 +18,7 @@ from msgspec import Struct, field
 from fogactors.bus import Bus
 from fogactors.clock import utc_now
 from fogactors.config.settings import Settings
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreError, StoreUnavailable
 from fogactors.ops.actors import ActorSummary, summarize
 from fogactors.ops.dlq import Selection, find
@@ -25,12 +26,11 @@ from fogactors.ops.nodes import read_nodes
 from fogactors.ops.queues import Queues, read_queues, with_current_reaper
 from fogactors.ops.topology import open_management
 from fogactors.runtime.connect import Clients, connect
+from fogactors.schedules.manage import ScheduleClient
 from fogactors.store import Store
 from fogactors.store.damage import Damage
-from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Replication
-from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.wire.messages import Heartbeat, NodeState, StoreMemory
 
 CONNECT_S: Final = 3.0
@@ -272,7 +272,7 @@ def _mb(size: int | None) -> float | None:
 
 
 async def _read_dead_letters(store: Store, known: DeadLetterSummary | None) -> DeadLetterSummary:
-    position = await store.dlq.position()
+    position = await DeadLetterIndex(store).position()
     # Reuse the previous summary if the index is unchanged, because scanning all dead letters is slow.
     if known is not None and known.position == position:
         return known

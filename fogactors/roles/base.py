@@ -15,12 +15,12 @@ from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.clock import utc_now
 from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, StopRequested, SupervisorSpec
+from fogactors.deadletters.policy import DlqConfig
 from fogactors.errors import AccessRefused, QueueMissing, TopologyMismatch
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store import Store
 from fogactors.tasks.capacity import Budget
-from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from fogactors.bus.commands import ControlActor
 from fogactors.core import SupervisorSpec
+from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.roles.base import RoleContext, with_link
 from fogactors.tasks.executor.inspection import Signature, signature_of
 from fogactors.tasks.worker import build_worker
@@ -38,6 +39,7 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
         context.store,
         context.registry,
         context.tiers,
+        EXECUTOR_HOOKS,
         create_pool=context.create_pool,
         budget=context.budget,
         commands={"drain": context.on_drain, "describe": describe},

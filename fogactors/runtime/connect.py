@@ -38,6 +38,7 @@ from fogactors.errors import (
     StoreUnsupported,
     TopologyMismatch,
 )
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.journal import Journal
 from fogactors.runtime.timekeeping import following_clock
 from fogactors.store import Keyspace, Store
@@ -177,6 +178,7 @@ def create_submitter(
         bus,
         store,
         tiers_of(settings),
+        CLIENT_HOOKS,
         routes=routes or routes_of(settings, service),
         publish_timeout_s=settings.bus.publish_timeout_s,
         max_time_limit_s=settings.bus.max_time_limit_s,

@@ -41,14 +41,14 @@ from fogactors.runtime.connect import (
     tiers_of,
     wait_for_servers,
 )
+from fogactors.schedules.manage import ScheduleClient
+from fogactors.schedules.scheduler import Scheduler, SchedulerActor
+from fogactors.schedules.store import Definition
 from fogactors.store import Store
-from fogactors.store.schedules import Definition
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
-from fogactors.tasks.schedules.manage import ScheduleClient
-from fogactors.tasks.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.wire import Topology

@@ -1,1 +1,15 @@
-"""The `Service` class, which is the main API for applications."""
+"""The `Service` class, which is the main API for applications, and the `task` decorator of the default service."""
+
+from typing import Final
+
+from fogactors.tasks.task import SubmitsTasks, TaskDecorator, default_registry
+
+
+def _default_service() -> SubmitsTasks:
+    from fogactors.service.default import default_service  # Imported lazily so that worker processes start faster.
+
+    return default_service
+
+
+task: Final = TaskDecorator(default_registry, _default_service)
+"""The decorator that defines a task of `default_service`. See `TaskDecorator` for its options."""

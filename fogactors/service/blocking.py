@@ -12,20 +12,20 @@ from fogactors.errors import FogError
 from fogactors.messaging.event import Event
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.flows.define import Flow
-from fogactors.tasks.flows.handle import FlowHandle
 from fogactors.tasks.middleware import installed
+from fogactors.tasks.task import TaskCall, TaskDef, Work
 from fogactors.util.bridge import LoopCall
 from fogactors.wire.calls import from_json
+from fogactors.wire.ids import FLOW
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
     from functools import partial
 
+    from fogactors.flows.define import Flow
     from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.service import Service
-    from fogactors.tasks.task import TaskCall, TaskDef
 
 
 P = ParamSpec("P")
@@ -87,7 +87,7 @@ class BlockingService(Facade["Service"]):
         return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service))
 
     def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
-        return BlockingFlowHandle(self, handle) if isinstance(handle, FlowHandle) else BlockingHandle(self, handle)
+        return BlockingFlowHandle(self, handle) if handle.endswith(FLOW) else BlockingHandle(self, handle)
 
     @overload
     def submit(self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...
@@ -109,7 +109,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             A blocking handle for the task or flow.
         """
-        if not isinstance(task, Flow) or task.first is None:
+        if not isinstance(task, Work) or isinstance(task, TaskCall) or task.first is None:
             return self._wrap(self.ask(lambda service: service.submit(cast("TaskDef[P, R]", task), *args, **kwargs)))
         submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
         with submission.hooks:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from fogactors.actors.store import PREFIX as ACTORS
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.clock import monotonic
 from fogactors.errors import ConfigError
@@ -15,7 +16,6 @@ from fogactors.messaging.event import group_queue
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.runtime.discovery import find
 from fogactors.store import placements_key
-from fogactors.store.actors import PREFIX as ACTORS
 from fogactors.store.connect import embedded_store
 from fogactors.util.tracing import causation_id
 from fogactors.wire.codec import decode

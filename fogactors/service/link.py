@@ -7,7 +7,7 @@ import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import anyio
@@ -16,6 +16,7 @@ from fogactors.actors.sender import Sender
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
+from fogactors.edge.client import CentralStore, SiteSubmitter, is_forwarded
 from fogactors.errors import (
     BusError,
     BusUnavailable,
@@ -33,6 +34,7 @@ from fogactors.roles import WORK
 from fogactors.runtime.connect import connect, create_submitter, routes_of
 from fogactors.runtime.discovery import attach, find, remember, with_instance
 from fogactors.runtime.program import Program
+from fogactors.schedules.manage import ScheduleClient
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.in_process import Fallback, report_unfinished
@@ -41,13 +43,12 @@ from fogactors.service.nodes import Node, live_nodes
 from fogactors.service.worker import open_session, serve, serve_messages
 from fogactors.store import Store, placements_key
 from fogactors.store.embedded.uplink import RelayCalls, ask_relay
-from fogactors.tasks.client.site import CentralStore, SiteSubmitter, is_forwarded
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.resources import opened
 from fogactors.tasks.routes import TaskRoutes
-from fogactors.tasks.schedules.manage import ScheduleClient
 
 if TYPE_CHECKING:
+    from fogactors.flows.submit import FlowSubmitter
     from fogactors.messaging.event import Event
     from fogactors.service.service import Service
     from fogactors.testing import Fog
@@ -58,7 +59,7 @@ C = TypeVar("C", bound=Connected)
 _log: Final = logging.getLogger("fogactors.service")
 
 
-@dataclass(slots=True)
+@dataclass
 class Link:
     """The clients that a connected service uses to communicate with the broker and the store.
 
@@ -82,6 +83,13 @@ class Link:
     actors: Sender | None = None
     _clients: dict[object, Any] = field(default_factory=dict[object, Any])
     _lock: anyio.Lock = field(default_factory=anyio.Lock)
+
+    @cached_property
+    def flows(self) -> FlowSubmitter:
+        """The client for flows."""
+        from fogactors.flows.submit import FlowSubmitter
+
+        return FlowSubmitter(self.submitter)
 
     async def publish(self, source: str, event_type: str, data: Any, event_id: str | None = None) -> Event[Any]:
         """Publish an event. See `EventBus.publish`."""

@@ -82,7 +82,7 @@ def services_in(modules: Iterable[str]) -> Iterator[Service]:
         for value in list(vars(module).values()):
             # Avoid `isinstance`, because it would evaluate lazy proxies such as Django's settings.
             owner: Any = value.service if TaskDef in type(value).__mro__ else value
-            if Service in type(owner).__mro__:
+            if Service in type(owner).__mro__ and owner.name:
                 yield owner
 
 
@@ -90,7 +90,7 @@ def _unrunnable_tasks(key: str, registry: Registry, tiers: Tiers) -> Iterator[Fi
     for definition in registry.definitions():
         yield from _failure(key, definition.ready)
         needs = definition.settings.placement, definition.settings.cpu, definition.settings.memory_mb
-        select = partial(place, tiers, *needs, is_service=definition.service is not None)
+        select = partial(place, tiers, *needs, is_service=bool(definition.service.name))
         yield from _failure(key, select, f"task {definition.name}: ")
 
 

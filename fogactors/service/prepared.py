@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from fogactors.blocking.facade import Facade
 from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.errors import ConfigError, PartiallySubmitted, TaskDefinitionError
-from fogactors.tasks.flows.define import Flow, chain, empty_handle
-from fogactors.tasks.task import TaskCall, TaskDef
+from fogactors.service.service import Service
+from fogactors.tasks.task import TaskCall, Work
 
 if TYPE_CHECKING:
-    from fogactors.service.service import Service
+    from fogactors.flows.define import Flow
 
 R = TypeVar("R")
 
@@ -57,15 +57,13 @@ class Prepared(Generic[R]):
 
 def prepare(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
     """Validate a task or a flow and reserve its ID, without submitting it. This also connects its service."""
-    if isinstance(work, Flow):
-        return _prepare_flow(work)
-    if not isinstance(work, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
+    if not isinstance(work, Work):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise TaskDefinitionError(f"expected a flow or a call, such as task.call(...), not {work!r:.80}")
-    return _prepare_flow(chain(work)) if work.task.returns_flow else _prepare_task(work)
+    return _prepare_task(work) if isinstance(work, TaskCall) and not work.task.returns_flow else _prepare_flow(work)
 
 
 def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
-    service, has_key = _service_of(call.task), call.task.key_for(call.args) is not None
+    service, has_key = cast("Service", call.task.service), call.task.key_for(call.args) is not None
     task_id = service.blocking.ask(lambda _: service.connection.run(lambda link: link.submitter.reserve(call)))
 
     def send() -> BlockingHandle[R]:
@@ -78,11 +76,14 @@ def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
     return Prepared(None if has_key else task_id, send)
 
 
-def _prepare_flow(flow: Flow[R]) -> Prepared[R]:
+def _prepare_flow(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
+    from fogactors.flows.define import chain, empty_handle
+
+    flow = chain(work) if isinstance(work, TaskCall) else work
     if flow.first is None:
         handle = BlockingFlowHandle(_NoService(), empty_handle(flow))
         return Prepared(handle.id, lambda: handle)
-    service = _service_of(flow.first)
+    service = cast("Service", flow.first.service)
     submission = service.blocking.ask(lambda _: service.submission(flow))
     submission.load()  # Read the generators here, because they may depend on the calling thread and its transaction.
 
@@ -91,12 +92,6 @@ def _prepare_flow(flow: Flow[R]) -> Prepared[R]:
         return BlockingFlowHandle(service.blocking, submission.handle(service))
 
     return Prepared(submission.handle(service).id, send)
-
-
-def _service_of(task: TaskDef[..., Any]) -> Service:
-    if task.service is None:
-        raise TaskDefinitionError(f"task {task.name} is not registered with a service; use `@service.task`")
-    return cast("Service", task.service)
 
 
 class _NoService(Facade[None]):

@@ -8,18 +8,18 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fogactors.errors import ScheduleError, TaskError, WireError
-from fogactors.store.schedules import Definition, Template, Timing, service_of
-from fogactors.tasks.schedules.timing import TimingOptions, create_timing
+from fogactors.schedules.store import Definition, Template, Timing, service_of
+from fogactors.schedules.timing import TimingOptions, create_timing
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.wire.calls import to_json
 from fogactors.wire.codec import decode, encode
 
 if TYPE_CHECKING:
     from fogactors.config.tables import ScheduleSettings
+    from fogactors.schedules.manage import ScheduleStatus
     from fogactors.service.link import Link
     from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle
-    from fogactors.tasks.schedules.manage import ScheduleStatus
 
 ARGS_LIMIT: Final = 16_384
 """The maximum size of a schedule's arguments, in bytes.
@@ -165,6 +165,8 @@ class Schedules:
         return found
 
     def _id(self, name: str) -> str:
+        if not self._service.name:
+            raise ScheduleError("the default service cannot have schedules; create a `Service` for the task")
         if not _NAME.fullmatch(name):
             raise ScheduleError(
                 f"invalid schedule name {name!r:.120}: use 1 to 100 letters, digits and _ . : @ -",

@@ -33,7 +33,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from inspect import currentframe
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from msgspec.structs import replace
 
@@ -45,28 +45,28 @@ from fogactors.tasks.context import step_decoder
 from fogactors.tasks.process import is_worker_process, relay
 from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.slot import waiting
-from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, call_of
+from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, Work, call_of
 from fogactors.wire.calls import Function, from_json
 
 if TYPE_CHECKING:
     from fogactors.actors.define import ActorType, Durable
     from fogactors.config.settings import Settings
     from fogactors.core import ChildSpec, SupervisorSpec
+    from fogactors.flows.define import Flow
+    from fogactors.flows.handle import FlowHandle
+    from fogactors.flows.store import FlowStore
+    from fogactors.flows.submit import Submission
     from fogactors.messaging.event import Event
+    from fogactors.schedules.timing import TimingOptions
     from fogactors.service.background import BackgroundJob
     from fogactors.service.blocking import BlockingService
     from fogactors.service.link import Link
     from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.schedules import Schedules
-    from fogactors.store.flows import FlowStore
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-    from fogactors.tasks.flows.define import Flow
-    from fogactors.tasks.flows.handle import FlowHandle
-    from fogactors.tasks.flows.submit import Submission
     from fogactors.tasks.process.frames import ServiceOperation
     from fogactors.tasks.retry import RetryPolicy
-    from fogactors.tasks.schedules.timing import TimingOptions
     from fogactors.testing import Fog
     from fogactors.wire.messages import ActorMessage, ActorReply, TaskResult
 
@@ -78,8 +78,6 @@ A = TypeVar("A", bound="Durable")
 D = TypeVar("D", bound=TaskDef[..., Any])
 F = TypeVar("F", bound=Callable[..., Any])
 J = TypeVar("J", bound="Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec")
-
-_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,8 +168,10 @@ class Service:
         ConfigError: The name is invalid.
     """
 
+    _name_pattern = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
+
     def __init__(self, name: str, *, url: str | None = None, store: str | None = None) -> None:
-        if not _NAME.fullmatch(name):
+        if not self._name_pattern.fullmatch(name):
             raise ConfigError(
                 f"invalid service name {name!r:.80}: use 1-50 lowercase letters, digits, - and _ (no leading - or _)",
                 code="invalid_name",
@@ -180,7 +180,7 @@ class Service:
         self.url = url
         self.store = store
         self.registry = Registry()
-        self.task = TaskDecorator(self.registry, self)
+        self.task = TaskDecorator(self.registry, lambda: self)
         self.event_handlers: list[ServiceSubscription] = []
         self.functions: dict[str, RemoteFunction[..., Any, Any]] = {}
         self.background_jobs: dict[str, BackgroundJob] = {}
@@ -704,7 +704,7 @@ class Service:
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
             ConfigError: The service is not connected.
         """
-        if not isinstance(task, TaskDef | TaskCall) and _is_flow(task):
+        if isinstance(task, Work) and not isinstance(task, TaskCall):
             if task.first is None:
                 return await task.submit()
             submission = await self.submission(task, *args, **kwargs)
@@ -714,7 +714,7 @@ class Service:
         # Only a step can be replaced by a flow. A turn cannot start a flow, so it submits an ordinary task, and the
         # worker that runs the task starts the flow.
         if call.task.returns_flow and current_turn() is None:
-            from fogactors.tasks.flows.define import chain
+            from fogactors.flows.define import chain
 
             return await self.submit(chain(call))
         self._check(call.task)
@@ -780,7 +780,7 @@ class Service:
     def _check(self, task: TaskDef[..., Any]) -> bool:
         """Raise an error if the task belongs to another service, because it would be sent to the wrong workers."""
         owner = getattr(task, "service", None)
-        if isinstance(owner, Service) and owner is not self:
+        if isinstance(owner, Service) and owner is not self and owner.name:
             raise TaskDefinitionError(f"task {task.name} belongs to service {owner.name}; use that service instead")
         return True
 
@@ -862,9 +862,21 @@ class Service:
         Returns:
             A handle for retrieving the flow's result, inspecting its steps or cancelling it.
         """
-        from fogactors.tasks.flows.handle import FlowHandle
+        from fogactors.flows.handle import FlowHandle
 
         return FlowHandle(flow_id, self)
+
+    def restore_flow(self, task: TaskDef[..., R], flow_id: str) -> FlowHandle[R]:
+        """Rebuild the handle of a submitted task that returns a flow. `TaskDef` uses this method internally."""
+        from fogactors.flows.handle import FlowHandle
+
+        return FlowHandle(flow_id, self, name=task.name, returns=task.returns)
+
+    def outline(self, task: TaskDef[..., Any], returned: Work[Any]) -> object:
+        """Convert the flow or call that a task has returned. `TaskDef` uses this method internally."""
+        from fogactors.flows.returned import outline
+
+        return outline(task, returned)
 
     async def submission(self, flow: Flow[R], /, *args: object, **kwargs: object) -> Submission[R]:
         """Prepare the submission of a flow without starting it. `submit` and `blocking.submit` use this method.
@@ -886,7 +898,7 @@ class Service:
             raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
         if flow.first is not None:
             self._check(flow.first)
-        return await self._send(lambda link: link.submitter.submission(flow))
+        return await self._send(lambda link: link.flows.submission(flow))
 
     async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
         """Run a query against the flow store. `FlowHandle` uses this method.
@@ -901,7 +913,7 @@ class Service:
             StoreUnavailable: The store is unavailable.
             ConfigError: The service is not connected.
         """
-        return await self.connection.run(lambda link: question(link.submitter.flows))
+        return await self.connection.run(lambda link: question(link.flows.advancer.flows))
 
     async def resume_flow(self, flow_id: str) -> bool:
         """Resume a failed flow by ID. See `FlowHandle.resume` for details.
@@ -917,7 +929,7 @@ class Service:
             StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
             StoreUnavailable: The store is unreachable.
         """
-        return await self._send(lambda link: link.submitter.resume_flow(flow_id))
+        return await self._send(lambda link: link.flows.advancer.resume(flow_id))
 
     # -- events and calls
 
@@ -966,9 +978,3 @@ def _decode_event(stored: bytes) -> Event[Any]:
     from fogactors.messaging.event import Event
 
     return from_json(stored, Event)
-
-
-def _is_flow(given: object) -> bool:
-    from fogactors.tasks.flows.define import Flow
-
-    return isinstance(given, Flow)

@@ -1,14 +1,14 @@
 """The store: the state that processes share, in Redis or in an embedded keyspace.
 
-Each feature has one module that contains its keys, types and methods, and a directory under `lua` for its scripts. To
-add an operation, add a script (see `scripts`) and a method that runs it. The operation then works on every `Transport`.
+Each kind of data has one module that contains its keys, types and methods, and a directory under `lua` for its scripts.
+To add an operation, add a script (see `scripts`) and a method that runs it. The operation then works on every
+`Transport`. The feature packages define their operations in the same way, as subclasses of `FeatureStore`.
 """
 
 from fogactors.store.attempts import UNCOUNTED, AttemptStart
 from fogactors.store.client import Store
 from fogactors.store.clock import Clock
 from fogactors.store.connect import local_store
-from fogactors.store.dlq import DeadLetterEntry, DeadLetterIndex
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.groups import (
     CLUSTER_MASTER,
@@ -36,10 +36,8 @@ __all__ = [
     "Clock",
     "Keyspace",
     "Lease",
-    "DeadLetterIndex",
     "Notifications",
     "PAUSED_QUEUES",
-    "DeadLetterEntry",
     "RESULT_TTL_S",
     "Recorded",
     "Store",

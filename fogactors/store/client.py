@@ -9,31 +9,23 @@ from typing import NoReturn
 import anyio
 
 from fogactors.errors import StoreError, StoreUnavailable, WireError
-from fogactors.store.actor_inspection import ActorInspection
-from fogactors.store.actors import ActorStore
 from fogactors.store.attempts import AttemptOperations
 from fogactors.store.breaker import within
 from fogactors.store.budget import BudgetStore
 from fogactors.store.clock import Clock
 from fogactors.store.damage import DamageStore
-from fogactors.store.dlq import DeadLetterIndex
-from fogactors.store.flows import FlowStore
 from fogactors.store.groups import GroupOperations
 from fogactors.store.heartbeats import HeartbeatOperations
 from fogactors.store.history import HistoryStore
 from fogactors.store.holds import HoldStore
 from fogactors.store.idempotency import IdempotencyOperations
 from fogactors.store.leases import LeaseOperations
-from fogactors.store.limits import LimitStore
 from fogactors.store.loss import LossDetector
 from fogactors.store.nodes import NodeStore
 from fogactors.store.quarantine import QuarantineStore
 from fogactors.store.results import ResultOperations
-from fogactors.store.schedules import ScheduleStore
 from fogactors.store.statuses import StatusStore
-from fogactors.store.steps import StepStore
-from fogactors.store.transport import Notifications, Transport
-from fogactors.store.unique import UniqueStore
+from fogactors.store.transport import Notifications, Operations, Transport
 from fogactors.wire.calls import BAD_VALUE
 
 
@@ -54,22 +46,14 @@ class Store(
         super().__init__(transport)
         self.clock = transport.clock
         self.round_trip = transport.round_trip
-        self.actors = ActorStore(transport)
-        self.actor_inspection = ActorInspection(transport)
         self.budget = BudgetStore(transport)
         self.damage = DamageStore(transport)
         self.holds = HoldStore(transport)
-        self.flows = FlowStore(transport)
         self.quarantine = QuarantineStore(transport)
         self.history = HistoryStore(transport)
-        self.dlq = DeadLetterIndex(transport)
-        self.limits = LimitStore(transport)
         self.loss = LossDetector(transport)
         self.nodes = NodeStore(transport)
-        self.schedules = ScheduleStore(transport)
         self.statuses = StatusStore(transport)
-        self.steps = StepStore(transport)
-        self.unique = UniqueStore(transport)
 
     async def open(self, timeout: float = 10.0) -> None:
         """Connect and read the store's clock within `timeout` seconds. This also reopens a closed client."""
@@ -145,3 +129,10 @@ class Store(
                             pass
             on_lost()
             await anyio.sleep(retry_s)
+
+
+class FeatureStore(Operations):
+    """The base class for the store operations of a feature. Instances have no state, and are cheap to create."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store.transport)

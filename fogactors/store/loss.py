@@ -36,9 +36,9 @@ from msgspec import Struct
 
 from fogactors.entropy import random_hex
 from fogactors.errors import StoreRejected
-from fogactors.store.flows import FLOW
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, Transport
+from fogactors.wire.ids import FLOW
 
 MAX_MARKS: Final = 5000
 MAX_GAPS: Final = 1000

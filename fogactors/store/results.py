@@ -19,11 +19,10 @@ from msgspec.structs import replace
 from fogactors.errors import MessageTooLarge
 from fogactors.store.budget import Backpressure, FlowBackpressure
 from fogactors.store.finished import chunks_of
-from fogactors.store.flows import FLOW
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.ids import notification_of
+from fogactors.wire.ids import FLOW, notification_of
 from fogactors.wire.messages import TaskMessage, TaskResult
 
 RESULT_TTL_S: Final = 900.0

@@ -1,10 +1,12 @@
-"""Load the Lua scripts in the `lua` directory, and run them with named arguments.
+"""Load the Lua scripts in the `lua` directory of each package, and run them with named arguments.
+
+The name of `flows/lua/take.lua` is `flows/take`. Names omit the package for the files in `store/lua`.
 
 Redis has no `require`, so each script is assembled from several files, as in BullMQ. The names of include-only files
 start with an underscore. A file declares its dependencies and parameters in comments that start with `--- @`:
 
     --- @include budget/_core
-    --- @import fogactors.store.steps: TASK_SHARE
+    --- @import fogactors.steps.store: TASK_SHARE
     --- @keys steps
     --- @args name, value, ttl_ms:number
 
@@ -41,7 +43,6 @@ from msgspec import json
 if TYPE_CHECKING:
     from fogactors.store.transport import Argument, Transport
 
-DIRECTORY: Final = Path(__file__).with_name("lua")
 SHEBANG: Final = "#!lua"
 """A first line that makes Redis reject the whole script while its memory is full."""
 
@@ -70,6 +71,7 @@ class _Assembly:
     source: str = ""
     sha: str = ""
     parameters: list[_Parameter] = field(default_factory=list[_Parameter])
+    names: frozenset[str] = frozenset()
 
 
 class LuaScript:
@@ -80,7 +82,7 @@ class LuaScript:
     A script must be safe to run twice, because redis-py repeats a command whose reply was lost.
 
     Args:
-        name: The path of the script in the `lua` directory, without the suffix.
+        name: The name of the script's file, such as `flows/take`.
         wall_clock: Whether the `TIME` command returns the system time in the embedded store. Enable this for scripts
             that record timestamps. By default, the embedded store uses a monotonic clock, so that changing the system
             clock does not expire leases.
@@ -104,15 +106,16 @@ class LuaScript:
 
     def read(self) -> str:
         """Return the text of the script's file."""
-        return _files()[self.name]
+        return read_files()[self.name]
 
     def run(self, transport: Transport, operation: str, /, *, durable: bool = True, **values: Any) -> Awaitable[Any]:
         """Run the script with a value for each name in its `@keys` and `@args`, and return its reply.
 
         See `Transport.command` for `operation` and `durable`.
         """
-        parameters = self._assembled().parameters
-        if values.keys() != {each.name for each in parameters}:
+        assembly = self._assembly or self._assembled()
+        parameters = assembly.parameters
+        if values.keys() != assembly.names:
             raise TypeError(f"script {self.name} takes {[each.name for each in parameters]}, not {list(values)}")
         keys: list[str] = []
         args: list[Argument] = []
@@ -124,7 +127,16 @@ class LuaScript:
             elif is_key:
                 keys.append(values[name])
             else:
-                args.append(_encode(kind, values[name]))
+                value = values[name]
+                args.append(
+                    json.encode(value)
+                    if kind == "json"
+                    else int(value)
+                    if kind == "boolean"
+                    else ""
+                    if value is None
+                    else value
+                )
         for slot, table, items in lists:  # List items come last, and each list's slot holds their index range.
             first = len(table) + 1
             table += items
@@ -136,6 +148,7 @@ class LuaScript:
             assembly = _Assembly()
             assembly.source = "\n".join(filter(str.strip, _expand(self.read(), assembly.parameters, set())))
             assembly.sha = hashlib.sha1(assembly.source.encode(), usedforsecurity=False).hexdigest()
+            assembly.names = frozenset(each.name for each in assembly.parameters)
             _by_sha[assembly.sha], self._assembly = self, assembly
         return self._assembly
 
@@ -151,10 +164,11 @@ def find_script(sha: str) -> LuaScript | None:
 
 
 @cache
-def _files() -> dict[str, str]:
+def read_files() -> dict[str, str]:
     """Read all files at once, so that a running process is unaffected if the package is later upgraded or removed."""
-    paths = DIRECTORY.rglob("*.lua")
-    return {each.relative_to(DIRECTORY).as_posix().removesuffix(".lua"): each.read_text("utf-8") for each in paths}
+    root = Path(__file__).parents[1]
+    paths = {each.relative_to(root).as_posix().replace("/lua/", "/"): each for each in root.glob("*/lua/**/*.lua")}
+    return {name.removeprefix("store/").removesuffix(".lua"): path.read_text("utf-8") for name, path in paths.items()}
 
 
 @cache
@@ -189,7 +203,7 @@ def _expand(text: str, parameters: list[_Parameter], included: set[str]) -> Iter
 def _include(name: str, parameters: list[_Parameter], included: set[str]) -> Iterator[str]:
     if name not in included:
         included.add(name)
-        yield from _expand(_files()[name], parameters, included)
+        yield from _expand(read_files()[name], parameters, included)
 
 
 def _declare(parameter: _Parameter, parameters: list[_Parameter]) -> str:
@@ -202,12 +216,6 @@ def _declare(parameter: _Parameter, parameters: list[_Parameter]) -> str:
     slot = f"{table_of(parameter)}[{sum(table_of(each) == table_of(parameter) for each in parameters)}]"
     value = _READERS[parameter.kind].format(slot=slot, table="KEYS" if parameter.is_key else "ARGV")
     return f"local {parameter.name} = {value}"
-
-
-def _encode(kind: str, value: Any) -> Argument:
-    if kind == "json":
-        return json.encode(value)
-    return int(value) if kind == "boolean" else "" if value is None else value
 
 
 def _literal(value: object) -> str:

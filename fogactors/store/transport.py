@@ -141,7 +141,7 @@ class Transport(ABC):
 
 
 class Operations:
-    """The base class for the store operations of one feature."""
+    """The base class for a group of store operations."""
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport

@@ -1,11 +1,10 @@
-"""Watch the store for data loss, and report the flows that it has lost. See `fogactors.store.loss` for the method."""
+"""Watch the store for data loss. See `fogactors.store.loss` for the method."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import Callable
-from datetime import datetime
 from typing import Final
 
 import anyio
@@ -14,9 +13,8 @@ from fogactors.clock import loop_time
 from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.loss import WARN_FOR, DataLoss
-from fogactors.tasks.events import FlowLost, StoreDataLost
+from fogactors.tasks.events import StoreDataLost
 from fogactors.timings import Timings
-from fogactors.wire.messages import ErrorInfo, TaskResult
 
 IDLE_MARK_S: Final = 60.0
 """The interval in seconds between the marks of an idle process.
@@ -25,11 +23,6 @@ A mark is a timestamp that a process writes to the store in order to detect data
 it detects any loss that spans at least this interval. A shorter loss is detected by the workers that were busy at the
 time, which continue to poll for this interval after their last task.
 """
-
-LOST: Final = ErrorInfo(
-    type="FlowLost",
-    message="the store lost this flow's data, so the flow cannot continue; some or all of its steps may have run",
-)
 
 
 class LossWatcher:
@@ -85,30 +78,3 @@ class LossWatcher:
             is_alert = loop_time() < busy_until or is_urgent()
             with anyio.move_on_after(timings.idle_s(timings.loss_poll_s if is_alert else IDLE_MARK_S)):
                 await self._touched.wait()
-
-
-async def finish_if_lost(
-    store: Store,
-    flow_id: str,
-    now: datetime,
-    ttl_s: float,
-    worker: str,
-    emit: Callable[[FlowLost], None],
-    *,
-    is_cancelled: bool = False,
-    has_step: bool = False,
-) -> bool:
-    """Record an outcome for a flow that the store has lost. Return whether the flow was lost. Raises `StoreError`.
-
-    Pass `is_cancelled=True` if the flow is known to be cancelled, because the store may have lost the cancellation too.
-    See `LossDetector.erased` for `has_step`.
-    """
-    if (outcome := await store.loss.erased(flow_id, has_step=has_step)) is None:
-        return False
-    if is_cancelled or outcome == "cancelled":
-        await store.record(TaskResult(task_id=flow_id, name="", state="cancelled", finished=now), ttl_s=ttl_s)
-    else:
-        result = TaskResult(task_id=flow_id, name="", state="failed", error=LOST, finished=now)
-        if await store.record(result, ttl_s=ttl_s) == "recorded":
-            emit(FlowLost(at=now, worker=worker, flow_id=flow_id, error=LOST.message))
-    return True

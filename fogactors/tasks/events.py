@@ -187,29 +187,6 @@ class TaskRejected(TaskEvent, frozen=True, kw_only=True):
     error: str
 
 
-class PermitLost(TaskEvent, frozen=True, kw_only=True):
-    """The task's `at_once` permit could not be renewed, so the task is being stopped.
-
-    `still_running` is true if the task runs in a thread, which cannot be stopped.
-    """
-
-    still_running: bool
-
-    level = "warning"
-
-
-class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """The store cannot issue permits, so tasks with a concurrency or rate limit must wait.
-
-    This event is emitted once per outage.
-    """
-
-    error: str
-
-    level = "warning"
-    store_component = "limits"
-
-
 class CancellationsUnknown(WorkerEvent, frozen=True, kw_only=True):
     """A worker that has just connected cannot read the cancellations from either the store or the broker.
 
@@ -241,25 +218,6 @@ class QueueUnavailable(WorkerEvent, frozen=True, kw_only=True):
 
     queue_tier: str
     priority: Priority
-    error: str
-
-    level = "warning"
-
-
-class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
-    """A broker or store error prevented a flow from advancing. The reaper will retry."""
-
-    flow_id: str
-    error: str
-
-    level = "warning"
-    store_component = "flows"
-
-
-class FlowLost(WorkerEvent, frozen=True, kw_only=True):
-    """A flow has failed because the store lost its data, or because that data is corrupt."""
-
-    flow_id: str
     error: str
 
     level = "warning"

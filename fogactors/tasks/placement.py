@@ -84,7 +84,7 @@ def place(tiers: Tiers, wanted: str | None, cpu: float | None, memory_mb: float 
     if label:
         check_label(label)
         if not is_service:
-            raise TaskDefinitionError(f"on={label!r} requires a service; define the task with @service.task")
+            raise TaskDefinitionError(f"on={label!r} requires a named service; define the task with @service.task")
     size_class = _size_class(tiers.largest.size, cpu or 0, memory_mb or 0) if is_service else ""
     size = size_class if size_class and size in ("", size_class) else tiers.select(size, cpu, memory_mb)
     return str(Placement(size, label))

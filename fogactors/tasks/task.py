@@ -51,7 +51,7 @@ from fogactors.errors import (
     UnknownTask,
     WireError,
 )
-from fogactors.tasks.context import AttemptInfo, Context, step_decoder
+from fogactors.tasks.context import AttemptContext, AttemptInfo, step_decoder
 from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.relay import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
@@ -77,8 +77,6 @@ if TYPE_CHECKING:
     from typing import Self, Unpack
 
     from fogactors.tasks.client.handle import Handle, TaskClient
-    from fogactors.tasks.flows.define import Flow
-    from fogactors.tasks.flows.handle import FlowHandle
     from fogactors.wire.messages import Priority, TaskMessage
 
 
@@ -286,10 +284,11 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
 class SubmitsTasks(RelayTarget, Protocol):
     """The interface that a service must provide so that tasks and flows can be submitted to it."""
 
-    @overload
-    async def submit(self, task: Flow[R], /) -> FlowHandle[R]: ...
-    @overload
-    async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
+    async def submit(self, task: Any, /, *args: Any, **kwargs: Any) -> Handle[Any]: ...
+
+    def outline(self, task: TaskDef[..., Any], returned: Work[Any]) -> object: ...
+
+    def restore_flow(self, task: TaskDef[..., R], flow_id: str) -> Handle[R]: ...
 
     async def submit_each(self, task: Any, /, *args: Any, **kwargs: Any) -> dict[str, Handle[Any]]: ...
 
@@ -342,10 +341,11 @@ class TaskDef(Generic[P, R]):
         settings: The validated options of the task.
     """
 
-    service: SubmitsTasks | None = None
-    """The service to which `submit` publishes the task."""
+    find_service: Callable[[], SubmitsTasks] | None = None
     limit: Limit | None = None
     """The limit defined by the `at_once`, `rate` and `per` options, if any."""
+    contexts: Mapping[str, type[AttemptContext]] = {}
+    """The class of each parameter that receives the attempt's context, by parameter name."""
     _args_shape: Any = dict
     """The type used to check that the JSON arguments are well-formed."""
     _returns_flow: Callable[[], bool] = bool
@@ -368,7 +368,7 @@ class TaskDef(Generic[P, R]):
         self.qualname = function.name
         self.mode: Mode = mode
         self.settings = settings
-        self._contexts = tuple(function.pop_injected(Context))
+        self.contexts = {name: type(default) for name, default in function.pop_injected(AttemptContext).items()}
         self._uses = function.pop_injected(Use)
         self._arguments = Arguments(function)
         self._result = Decoder(
@@ -386,6 +386,13 @@ class TaskDef(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<task {self.name} ({self.mode})>"
+
+    @cached_property
+    def service(self) -> SubmitsTasks:
+        """The service to which `submit` publishes the task."""
+        if self.find_service is None:
+            raise TaskDefinitionError(f"task {self.name} does not belong to a service; define it with `@service.task`")
+        return self.find_service()
 
     def key_for(self, raw: Raw) -> str | None:
         """Return the idempotency key for a call, or `None` if the call has no key.
@@ -473,7 +480,7 @@ class TaskDef(Generic[P, R]):
 
         Raises:
             TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
-            TaskDefinitionError: The task does not belong to a service, or its time limit or delay is too long.
+            TaskDefinitionError: The task's time limit or delay is too long.
             NoTierFits: The requested tier does not exist or is too small for the task.
             BusUnavailable: The broker is unreachable or did not confirm in time. The task may still have been queued.
                 If it has an idempotency key, it is safe to submit it again.
@@ -482,10 +489,6 @@ class TaskDef(Generic[P, R]):
             StoreUnavailable: The task has an idempotency key and the store is unavailable. Nothing was published.
             ConfigError: The service is not connected.
         """
-        if self.service is None:
-            raise TaskDefinitionError(
-                f"task {self.name} is not registered with a service; use `@service.task` or a `Submitter`"
-            )
         return await self.service.submit(self, *args, **kwargs)
 
     @step_decoder(lambda self, stored, _: self.restore_handles(stored, self.service))
@@ -510,13 +513,11 @@ class TaskDef(Generic[P, R]):
 
         Raises:
             TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
-            TaskDefinitionError: The task does not belong to a service.
+            TaskDefinitionError: The task belongs to the default service.
             StoreUnavailable: The nodes could not be listed. Nothing was published.
             PartiallySubmitted: Some tasks were not submitted. The error's `handles` attribute lists those that were.
             ConfigError: The service is not connected.
         """
-        if self.service is None:
-            raise TaskDefinitionError(f"task {self.name}: submit_each requires a service; use `@service.task`")
         return await self.service.submit_each(self, *args, **kwargs)
 
     def restore_handles(self, stored: bytes, submitter: TaskClient) -> dict[str, Handle[R]]:
@@ -528,9 +529,7 @@ class TaskDef(Generic[P, R]):
         from fogactors.tasks.client.handle import Handle  # Imported lazily so that worker processes start faster.
 
         if self.returns_flow:
-            from fogactors.tasks.flows.handle import FlowHandle
-
-            return FlowHandle(task_id, cast("Any", submitter), name=self.name, returns=self.returns)
+            return self.service.restore_flow(self, task_id)
         return Handle(task_id, self, submitter, name=self.name)
 
     def options(self, **options: Unpack[SubmitOptions]) -> Self:
@@ -668,28 +667,28 @@ class TaskDef(Generic[P, R]):
 
         Raises `TaskArgumentError` if the arguments cannot be decoded.
         """
-        if not self._contexts and not self._uses:
+        if not self.contexts and not self._uses:
             return self.decode_args(task.args)
         args, kwargs = self.fill(task.args, AttemptInfo.of(task))
         kwargs.update(with_resources(self._uses))
         return args, kwargs
 
     def fill(
-        self, raw: Raw | bytes, about: AttemptInfo, context: type[Context] = Context
+        self, raw: Raw | bytes, about: AttemptInfo, on_progress: Callable[[float, str], None] | None = None
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Return `(args, kwargs)` like `bind`, but omit resources, because a worker process opens its own."""
         args, kwargs = self.decode_args(raw)
-        if self._contexts:
-            kwargs.update(dict.fromkeys(self._contexts, context.of(about, self.name)))
+        if self.contexts:
+            context = next(iter(self.contexts.values())).of(about, self.name)
+            context.on_progress = on_progress
+            kwargs.update(dict.fromkeys(self.contexts, context))
         return args, kwargs
 
     def outline(self, returned: object) -> object:
         """Convert a returned flow or call to an `Outline` or, if it is empty, its result. Keep any other value."""
         if not isinstance(returned, Work):
             return returned
-        from fogactors.tasks.flows.returned import outline  # Imported lazily so that worker processes start faster.
-
-        return outline(self, cast("Work[Any]", returned))
+        return self.service.outline(self, cast("Work[Any]", returned))
 
     def encode_result(self, value: object) -> Raw:
         """Encode a result as JSON. Raises `TaskResultError` if the result cannot be encoded and then decoded again."""
@@ -716,7 +715,7 @@ class Work(Generic[R]):
 
 
 class Outline(Struct, frozen=True):
-    """The `Work` that a task has returned, as the JSON of each `FlowNode`. See `fogactors.tasks.flows.returned`."""
+    """The `Work` that a task has returned, as the JSON of each `FlowNode`. See `fogactors.flows.returned`."""
 
     nodes: list[bytes]
 
@@ -882,7 +881,7 @@ class TaskDecorator:
 
     __slots__ = ("_registry", "_service")
 
-    def __init__(self, registry: Registry, service: SubmitsTasks | None = None) -> None:
+    def __init__(self, registry: Registry, service: Callable[[], SubmitsTasks] | None = None) -> None:
         self._registry = registry
         self._service = service
 
@@ -966,7 +965,7 @@ class TaskDecorator:
             mode = _mode(called, function, module, options.get("process") or cpu is True)
             kind = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
             definition = kind(function, called, module, mode, settings)
-            definition.service = self._service
+            definition.find_service = self._service
             try:
                 definition.limit = Limit.parse(options, function.parameters)
             except ValueError as error:
@@ -975,10 +974,6 @@ class TaskDecorator:
             return definition
 
         return define if fn is None else define(fn)
-
-
-task: Final = TaskDecorator(default_registry)
-"""The decorator that defines a task outside a service. See `TaskDecorator` for its options."""
 
 
 def _mode(name: str, function: Function, module: str, process: bool) -> Mode:

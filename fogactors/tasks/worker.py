@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from fogactors.store import Store
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S, ExecutorConfig
+from fogactors.tasks.executor.hooks import ExecutorHooks
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.requests import Cancel, GetStatus, Inspect, Pause, PauseState, Place, Refresh, Resume
 from fogactors.tasks.routes import placement_of
@@ -31,6 +32,7 @@ def build_worker(
     store: Store,
     registry: Registry,
     tiers: Tiers,
+    hooks: Sequence[type[ExecutorHooks]],
     *,
     create_pool: Callable[[int, IdleLimit], ProcessPool] = ProcessPool,
     budget: Budget | None = None,
@@ -47,6 +49,7 @@ def build_worker(
         store: The store client.
         registry: The tasks to run.
         tiers: All tiers, including those that this worker does not serve.
+        hooks: The classes of the features' hooks.
         create_pool: A function that creates a process pool with the given size and idle limit.
         budget: The capacity shared with other executors in this process.
         commands: Handlers for additional commands.
@@ -88,7 +91,7 @@ def build_worker(
     # The executor limits the number of running tasks. The pool must not apply that limit too, because a suspended task
     # keeps its process.
     pool = partial(create_pool, MAX_SLOTS, IdleLimit(slots, budget))
-    factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, PauseState(), budget)
+    factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, hooks, PauseState(), budget)
     return (
         ChildSpec(id=EXECUTOR, factory=factory, shutdown_s=config.drain_s + DRAIN_MARGIN_S),
         # Refresh after subscribing, because a task may have been cancelled since the executor last read the store.

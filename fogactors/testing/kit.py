@@ -45,26 +45,25 @@ from fogactors.config.settings import Settings, load
 from fogactors.config.topology import queue_limit, topology_of
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.core.owner import OwnedTaskGroup
+from fogactors.deadletters.policy import DlqConfig
 from fogactors.errors import ActorDead, ActorError
 from fogactors.logs.events import Log
 from fogactors.roles import ROLES, RoleContext, background, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.runtime.connect import connect, create_submitter
 from fogactors.runtime.program import executor_settings
+from fogactors.schedules.manage import ScheduleClient
+from fogactors.schedules.rules import RunSubmitted
+from fogactors.schedules.scheduler import Scheduler
+from fogactors.schedules.store import Definition, ScheduleStore
 from fogactors.store import Store
 from fogactors.store.connect import register_keyspace
-from fogactors.store.schedules import Definition
 from fogactors.tasks.client.submitter import Handle, Submitter
-from fogactors.tasks.deadletter import DlqConfig
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.inspection import Load
-from fogactors.tasks.executor.limiter import AHEAD_S
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.routes import TaskRoutes
-from fogactors.tasks.schedules.manage import ScheduleClient
-from fogactors.tasks.schedules.rules import RunSubmitted
-from fogactors.tasks.schedules.scheduler import Scheduler
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.clock import SkewedClock
@@ -83,6 +82,8 @@ R = TypeVar("R")
 NODE: Final = "node"
 BACKOFF: Final = Backoff(first_s=0.05, max_s=0.2)
 
+_SHORT_WAIT_S = 8.0
+"""The longest wait for a rate limit that is skipped even if other tasks are running, in seconds."""
 _RATE_POLL_S = 0.02
 """The interval in seconds at which to check whether the wait for a rate limit can be skipped."""
 _SUBSCRIBE_TURNS = 100
@@ -207,7 +208,7 @@ class Fog:
         # Cap the scheduler's clock at `end`. Otherwise, runs that take longer than their interval would loop forever.
         scheduler = replace(self.scheduler, client=ScheduleClient(self.scheduler.store, lambda: min(self.now(), end)))
         while True:
-            await scheduler.tick(await scheduler.store.schedules.ids("", sys.maxsize))
+            await scheduler.tick(await ScheduleStore(scheduler.store).ids("", sys.maxsize))
             schedules = await scheduler.client.list()
             if failed := next((each for each in schedules if each.error), None):
                 raise AssertionError(f"schedule {failed.id}: {failed.error}")
@@ -472,7 +473,7 @@ async def fog(
 
         def skip_for_rate(seconds: float) -> bool:
             # Skip short waits for a rate limit immediately. `_skip_rate_waits` skips longer waits when no task can run.
-            if not skip_delays or seconds > 2 * AHEAD_S:
+            if not skip_delays or seconds > _SHORT_WAIT_S:
                 return False
             clock.advance(seconds)
             broker.clock_moved()

@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
+from fogactors.actors import store as actors
 from fogactors.clock import monotonic
-from fogactors.store import Keyspace, actors, limits
+from fogactors.store import Keyspace
 from fogactors.store.embedded.protocol import to_bytes
-from fogactors.store.flows.operations import DEFER
 from fogactors.store.idempotency import claim_key
 from fogactors.store.leases import fence_key
 from fogactors.store.results import attempt_key, result_key
+from fogactors.store.scripts import find_script
 from fogactors.store.transport import Argument
-from fogactors.store.unique import LOCK
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskResult
+
+_RATE: Final = "fog:limit:state:"
+_LOCK: Final = "fog:unique:lock:"
 
 
 class KitKeyspace(Keyspace):
@@ -89,7 +92,7 @@ class KitKeyspace(Keyspace):
         """
         prefix = {"results": result_key, "claims": claim_key, "leases": fence_key}[what]("")
         if what == "claims":
-            for lock in [LOCK + key] if key else self.keys(f"{LOCK}*"):
+            for lock in [_LOCK + key] if key else self.keys(f"{_LOCK}*"):
                 self.execute("DEL", lock)
         for name in [key] if key else [each.removeprefix(prefix) for each in self.keys(f"{prefix}*")]:
             if what == "results" and (result := self.result(name)):
@@ -109,7 +112,7 @@ class KitKeyspace(Keyspace):
 
     def execute(self, *command: Argument) -> Any:
         match to_bytes(command[:4]):
-            case [b"EVALSHA", sha, *_] if not self.defers_steps and sha.decode() == DEFER.sha:
+            case [b"EVALSHA", sha, *_] if not self.defers_steps and _name_of(sha) == "flows/defer":
                 return 0
             case [b"EVALSHA", sha, *_] if sha.decode() == actors.STEP.sha:
                 self._age_timers()
@@ -117,9 +120,9 @@ class KitKeyspace(Keyspace):
             case [b"EVALSHA", sha, key_count, key] if int(key_count):
                 self._age(key.decode())
                 if key.startswith(claim_key("").encode()):
-                    self._age(LOCK + key.decode().removeprefix(claim_key("")))
+                    self._age(_LOCK + key.decode().removeprefix(claim_key("")))
                 reply = super().execute(*command)
-                if reply and sha.decode() == limits.ACQUIRE.sha:
+                if reply and _name_of(sha) == "limits/acquire":
                     position, retry_after_s, rate_s = map(float, reply[:3])
                     if position == 0 and retry_after_s == rate_s and self._skip(rate_s):
                         return self.execute(*command)
@@ -176,15 +179,19 @@ class KitKeyspace(Keyspace):
 
         The key's timestamps are moved back by the amount of time that the test has skipped since the key was last used.
         """
-        if not key.startswith((limits.STATE, claim_key(""), LOCK)):
+        if not key.startswith((_RATE, claim_key(""), _LOCK)):
             return
         seconds = self._skipped_s() - self._aged_s.get(key, 0.0)
         self._aged_s[key] = self._skipped_s()
         if not seconds or not self.execute("EXISTS", key):
             return
-        if key.startswith(limits.STATE):
+        if key.startswith(_RATE):
             fields = self.database.collection("hash", key.encode()).fields
             for name in (b"next_start", b"moved", b"hurry_until"):
                 fields[name] = repr(float(fields[name]) - seconds).encode()
         else:
             self.execute("PEXPIRE", key, self.execute("PTTL", key) - round(seconds * 1000))
+
+
+def _name_of(sha: bytes) -> str | None:
+    return script.name if (script := find_script(sha.decode())) else None

@@ -14,19 +14,20 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import Raw
 
+from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import ConfigError, FlowNotResumable, FogError, ScheduleError, TaskResultError, leaves
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
 from fogactors.ops.nodes import forget_nodes, lost_nodes
 from fogactors.ops.queues import set_paused
 from fogactors.runtime.connect import create_submitter
-from fogactors.store.flows import FLOW
+from fogactors.schedules.manage import ScheduleClient
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
-from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.index import FAILURES, FINAL_STATES, STATES, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.pages import Query, parsed
 from fogactors.wire.binary import with_values
 from fogactors.wire.calls import BAD_VALUE, reason
+from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import PRIORITIES, Command
 
 SHOWN: Final = 20
@@ -106,7 +107,7 @@ async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -
 
 async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
-        row, dead_letter = await monitor.index.task(id_), await monitor.store.dlq.get(id_)
+        row, dead_letter = await monitor.index.task(id_), await DeadLetterIndex(monitor.store).get(id_)
         generation = dead_letter.latest_generation if dead_letter else 0
         # Check the history first, because it still has the outcome of a task whose result has expired.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:

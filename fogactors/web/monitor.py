@@ -20,14 +20,15 @@ from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient, Enough
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import FogError, StoreError, leaves
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.formats import moment
 from fogactors.ops.queues import QueueState
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MASTER, Store
-from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
@@ -97,7 +98,7 @@ class Monitor:
         self.bus = bus
         self.store = store
         self.commands = CommandClient(bus)
-        self.tracker = Tracker(bus, store, result_ttl_s=settings.store.result_ttl_s, now=store.clock.now)
+        self.tracker = Tracker(bus, store, CLIENT_HOOKS, result_ttl_s=settings.store.result_ttl_s, now=store.clock.now)
         self.history = HistoryWriter(store)
         self.redactor = Redactor(settings.console.hide)
         self.index = Index(self.redactor)
@@ -244,7 +245,7 @@ class Monitor:
         """Return a page of dead letters. Raises `StoreError` or `ConfigError`."""
         selection = wanted.selection(self.now())
         # A query scans the whole index, so its result is cached until the index changes.
-        key = (wanted, await self.store.dlq.position(), self.now() // UNWATCHED_S)
+        key = (wanted, await DeadLetterIndex(self.store).position(), self.now() // UNWATCHED_S)
         async with self._scanning:
             if key not in self._dead_letters:
                 found, newest = DeadLetterPage(), deque[DeadLetterEntry](maxlen=wanted.page * ROWS)

@@ -7,32 +7,36 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Any, Final, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
 
 import anyio
 import msgspec
 from starlette.exceptions import HTTPException
 
+from fogactors.actors.inspection import ActorInspection
+from fogactors.actors.store import is_outbox
+from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import BusError, ConfigError, StoreError, WireError
 from fogactors.observe.trees import flatten
 from fogactors.ops.actors import no_actor, report
 from fogactors.ops.dlq import Operator, task_of
-from fogactors.ops.flows import state_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.trees import trees_by_process
-from fogactors.store.actors import is_outbox
+from fogactors.schedules.manage import ScheduleClient
 from fogactors.store.breaker import within
-from fogactors.store.flows import FLOW, FlowState, StepStatus
 from fogactors.store.results import holder_of
-from fogactors.tasks.schedules.manage import ScheduleClient
 from fogactors.web.charts import charts_of
 from fogactors.web.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.timeline import Axis, Lane, group_bars_of, lane_of
 from fogactors.wire.binary import with_sizes
 from fogactors.wire.calls import brief
+from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import ControlReply, Reason, TaskResult
 from fogactors.wire.topology import EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX
+
+if TYPE_CHECKING:
+    from fogactors.flows.model import FlowState, StepStatus
 
 T = TypeVar("T")
 Query = Mapping[str, str]
@@ -90,7 +94,7 @@ async def task(monitor: Monitor, query: Query) -> Values:
     row, children = await index.task(id_), TaskFilter(parent=id_, sort="oldest")
     letter = result = None
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
-        letter = await monitor.store.dlq.get(id_)
+        letter = await DeadLetterIndex(monitor.store).get(id_)
         # Also check the store, because the task's final history record may be delayed or lost.
         if row is None or row["state"] not in FINAL_STATES:
             result = await monitor.store.result(id_)
@@ -156,27 +160,34 @@ class _StoredFlow:
 
     state: FlowState | None = None
     result: TaskResult | None = None
-    steps: dict[str, StepStatus] = field(default_factory=dict[str, StepStatus])
+    steps: dict[str, StepStatus] = field(default_factory=dict[str, Any])
     letters: set[str] = field(default_factory=set[str])
+    outcome: str = ""
     error: str = ""
 
 
 async def _read_flow(monitor: Monitor, wanted: StepFilter, rows: list[Row]) -> _StoredFlow:
+    from fogactors.flows.reports import state_of  # Only this page needs flows.
+    from fogactors.flows.store import FlowStore
+
     store, found = monitor.store, _StoredFlow()
 
     async def read() -> None:
-        found.state, found.result = await store.flows.state(wanted.id), await store.result(wanted.id)
+        found.state, found.result = await FlowStore(store).state(wanted.id), await store.result(wanted.id)
         if found.state and (numbers := wanted.numbers):
             ids = {f"{wanted.id}.{number}" for number in numbers}
-            found.steps = {it.task_id: it for it in await store.flows.steps(wanted.id, numbers[0]) if it.task_id in ids}
+            found.steps = {
+                it.task_id: it for it in await FlowStore(store).steps(wanted.id, numbers[0]) if it.task_id in ids
+            }
         for row in rows:
-            if row["state"] in FAILURES and await store.dlq.get(row["id"]):
+            if row["state"] in FAILURES and await DeadLetterIndex(store).get(row["id"]):
                 found.letters.add(row["id"])
 
     try:
         await within(FLOW_STORE_S, read())
     except (StoreError, WireError) as error:
         found.error = str(error)
+    found.outcome = state_of(found.state, found.result)
     return found
 
 
@@ -193,7 +204,7 @@ def _flow_summary(row: Row | None, groups: list[Row], stored: _StoredFlow, now: 
         failure, finished = brief(stored.result.error), stored.result.finished.timestamp()
     elif stored.state and stored.state.end is None:
         failure = ""
-    state = state_of(stored.state, stored.result) or state or ("unknown" if stored.state else "")
+    state = stored.outcome or state or ("unknown" if stored.state else "")
     until = now if state == "running" else finished
     duration_s = None if until is None else until - created
     return {"name": name, "state": state, "failure": failure, "created": created, "duration_s": duration_s}
@@ -251,7 +262,7 @@ async def letter(monitor: Monitor, query: Query) -> Values:
 
 async def actors(monitor: Monitor, query: Query) -> Values:
     chosen = query.get("name", "")
-    return {"chosen": chosen, "keys": await monitor.store.actor_inspection.keys(chosen, ROWS + 1) if chosen else []}
+    return {"chosen": chosen, "keys": await ActorInspection(monitor.store).keys(chosen, ROWS + 1) if chosen else []}
 
 
 async def actor(monitor: Monitor, query: Query) -> Values:

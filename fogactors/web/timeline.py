@@ -9,10 +9,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from fogactors.store.flows import StepStatus
 from fogactors.web.index import FINAL_STATES, Row
+
+if TYPE_CHECKING:
+    from fogactors.flows.model import StepStatus
 
 MAX_TICKS: Final = 6
 MIN_WIDTH: Final = 0.4

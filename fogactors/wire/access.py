@@ -1,7 +1,7 @@
 """The minimum broker and Redis permissions that each role needs.
 
-The `GRANTS` table determines the broker permissions, the Redis ACL file, and the part of the topology that a role
-checks at startup.
+The `GRANTS` table determines the broker permissions, the kernel's Redis permissions, and the part of the topology that
+a role checks at startup. Each feature declares its own Redis permissions next to its store operations.
 """
 
 from __future__ import annotations
@@ -68,6 +68,13 @@ the broker and Redis, and `redis-admin` administers only Redis.
 """
 ACCESS_ROLES: Final[tuple[AccessRole, ...]] = get_args(AccessRole)
 
+RedisGrants = Mapping[tuple[AccessRole, ...], tuple[str, ...]]
+"""The Redis ACL selectors that a feature adds, keyed by the roles that need them. See `fogactors.features.access`."""
+EXECUTORS: Final = ("tier-executor", "task-worker", "site")
+SUBMITTERS: Final = ("submitter", "task-submitter", "site", "operator")
+RECORDERS: Final = (*EXECUTORS, *SUBMITTERS, "dlq-reaper")
+"""The roles that record results, including cancellations."""
+
 TAG: Final = "fogactors"
 """The RabbitMQ user tag that marks accounts created by fogactors.
 
@@ -117,8 +124,6 @@ _WORKER_PREFIXES: Final = (*_WORK_PREFIXES, ACTORS_PREFIX, due_queue(ACTORS_PREF
 
 # The Redis selectors list individual commands rather than categories. `@write` includes commands that return data, such
 # as XCLAIM, and categories grow with each release. Redis also checks each command that a script calls.
-_CONNECT: Final = "+ping +select +time +client|setname"
-_REPLICATE: Final = "&fog:replication +publish +wait"  # Durable requests use these commands to wait for a replica.
 _SCRIPTS: Final = "~fog:* ~rabbitmq:* +evalsha +script|load"
 _HEARTBEATS: Final = (
     "~fog:beat:* +get +mget +set +del",
@@ -143,7 +148,7 @@ _EVICT: Final = (
     "~fog:result:* ~fog:attempt:* ~fog:steps:* ~fog:flow:* +pttl +unlink",
 )
 _RECORD: Final = (
-    # Recording a result also advances its flow and appends to the history.
+    # Recording a result also appends to the history.
     "~fog:result:* +get +pexpire +pttl +set",
     "~fog:finished:* +hget +hmget +hset +pexpire +unlink",  # None of these commands can list task IDs.
     *_BUDGET,
@@ -153,92 +158,31 @@ _RECORD: Final = (
     _SCRIPTS,
     "&fog:done:* +publish",
     "~fog:attempt:* +pexpire +pttl +unlink",
-    "~fog:flow:* +exists +hexists +hget +hmget +zscore +hdel +hincrby +hset +hsetnx +persist +pexpire +zadd +zrem",
-    # This pattern excludes `fog:flow:due`, because that key would reveal the IDs of all flows.
-    "~fog:flow:*:* +zcard +zcount +zrange +unlink +zpopmin +zremrangebyscore",
-    "~fog:window:* +hmget +zcard +zrank +zscore +hset +pexpire +unlink +zadd +zrem",
     "%W~fog:history:log +xadd +xtrim",
     "~fog:history:index:* +hget +lindex +hdel +hincrby +hset +lpop +rpush",
     "~fog:history:limits +hmget",
     # Any of these roles may be the first to notice that the store has lost data.
     "~fog:loss:* +get +sismember +type +zcard +zcount +zrange +zscore +del +pexpire +zadd +zremrangebyrank",
     "~fog:cancelled +zscore",
-    # Recording a result releases a unique task's key. The pattern excludes explicit idempotency keys.
-    "~fog:unique:* ~fog:once:*?args:* +get +pttl +del",
 )
 _READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
 _CANCEL: Final = "~fog:cancelled +type +zcard +zrange +del +zadd +zrem"
-_CLAIM_UNIQUE: Final = "~fog:unique:* ~fog:once:*?args:* +set"
 _EXECUTE: Final = (
     *_RECORD,
     *_EVICT,
-    _CLAIM_UNIQUE,
     "~fog:result:* +type",
     "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink",
     "~fog:attempt:* +get +scard +type +del +sadd +set +srem",
-    "~fog:steps:* +exists +hget +hdel +hset +hsetnx +pexpire",
     _REPORT_DAMAGE,
-    "~fog:window:* +zpopmin +zremrangebyscore",
-    "~fog:limit:* +exists +hmget +zcard +zrange +zrank +zscore",
-    "~fog:limit:* +hset +pexpire +unlink +zadd +zrem +zremrangebyrank +zremrangebyscore",
-    "&fog:limit:* +publish +subscribe",
     "~fog:paused +smembers",
     "~fog:healthy:* ~fog:status:* +get +del +set",
     _READ_CANCELLED,
     "~fog:cancelled +zadd",  # Executors write back the cancellations that the store has lost.
     *_HEARTBEATS,
 )
-_READ_LIMITS: Final = "~fog:limit:* +hmget +zcard +zcount +zrange +zrank"
 _AWAIT_RESULTS: Final = ("&fog:done:* +subscribe", "~fog:result:* +mget")
 _CLAIM: Final = "~fog:once:* +get +type +set"
-_GET_DEAD_LETTER: Final = "~fog:dlq:* +hget +type +zscore"
-_MANAGE_DEAD_LETTERS: Final = (
-    _GET_DEAD_LETTER,
-    "~fog:dlq:* +get +hlen +hmget +zrange +del +hdel +hset +zadd +zrem",
-    # Purging a dead letter expires its task's steps, and releases the results that they hold.
-    "~fog:steps:* +hget +pttl +hdel +pexpire",
-    "~fog:hold:* +exists +smembers +lpop +srem +unlink",
-    "~fog:flow:* +pttl",
-)
-_SCHEDULES: Final = "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem &fog:schedule:wake:* +publish"
 _PLACEMENTS: Final = "~fog:placements:* +smembers +sadd"
-_SEND_TO_ACTORS: Final = (
-    # Senders can read neither states nor messages.
-    "~fog:actor:box:* ~fog:actor:ready:* +llen +rpush",
-    "~fog:actor:types +sadd",
-    "~fog:actor:sender:* +hget +hset +pexpire",
-    "~fog:actor:reply:* +mget +set",
-    "~fog:actor:replies:* +hdel +hgetall",
-    "~fog:actor:problems:* +hget",
-    "&fog:actor:wake:* +publish",
-    "&fog:actor:replies:* +subscribe",
-)
-_RUN_ACTORS: Final = (
-    "~fog:actor:* +exists +mget +pexpire +pttl +set +unlink +hdel +hget +hincrby +hset +sadd",
-    "~fog:actor:* +llen +lrange +ltrim +rpush +zadd +zrange +zrem +zremrangebyrank",
-    "~fog:actor:replies:* +hgetall",
-    "~fog:actor:wakeups:* ~fog:actor:held:* +zscore",
-    "~fog:damage:classes +exists +sadd +sismember",
-    "&fog:actor:* +publish +subscribe",
-)
-_COUNT_ACTORS: Final = (
-    "~fog:actor:types +smembers",
-    "~fog:actor:state:* +hlen",
-    "~fog:actor:ready:* ~fog:actor:suspects:* +llen",
-    "~fog:actor:problems:* +hscan",
-)
-_INSPECT_ACTORS: Final = (
-    *_COUNT_ACTORS,
-    "~fog:actor:state:* ~fog:actor:crashes:* +hget",
-    "~fog:actor:state:* ~fog:actor:fence:* +hscan",
-    "~fog:actor:box:* ~fog:actor:ready:* ~fog:actor:suspects:* +lindex",
-    "~fog:actor:box:* +lrange",
-    "~fog:actor:lease:* +exists",
-    "~fog:actor:timers:* ~fog:actor:wakeups:* +zcount +zscore",
-    # These two selectors allow `fogactors actor skip`. Operators cannot change a state or remove a message themselves.
-    "~fog:actor:problems:* +hset",
-    "~fog:actor:wakeups:* +zadd",
-)
 _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
     # run FLUSHALL, CONFIG or ACL.
@@ -254,7 +198,7 @@ _SUBMITTER: Final = Grant(
     write=(TASKS, *_RETRY, TASK_CONTROL, CANCELLATIONS),
     read=(REPLIES,),
     control=True,
-    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, _CLAIM_UNIQUE, _GET_DEAD_LETTER, "~fog:status:* +get"),
+    redis=(*_RECORD, *_AWAIT_RESULTS, _CANCEL, _CLAIM, "~fog:status:* +get"),
 )
 
 GRANTS: Final[Mapping[AccessRole, Grant]] = {
@@ -272,24 +216,16 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         redis=(
             *_RECORD,
             *_HEARTBEATS,
-            *_MANAGE_DEAD_LETTERS,
             *_EVICT,
             "~fog:budget:* +pexpire +pttl",
             "~fog:budget:ledger +zrange",
-            "~fog:schedule:state:* +pttl",
             "~fog:cancelled +zcard +zrange +zrem",
-            "~fog:dlq:* +hexists +set",
-            "~fog:flow:due +zrange +zscan",
-            "~fog:flow:resumed +zrange",
-            "~fog:loss:survivors +sadd",
             "~fog:history:limits +hset",
             # The reaper replaces the shared keys that have the wrong type. See `fogactors.store.damage`.
             "~fog:budget:* ~fog:history:* ~fog:flow:due ~fog:flow:resumed ~fog:limit:keyed ~fog:limit:names "
             "~fog:schedule:failing ~fog:schedule:ids ~fog:actor:types ~fog:beats ~fog:nodes ~fog:paused "
             "~fog:damage:reports +type +unlink",
             _REPORT_DAMAGE,
-            *_COUNT_ACTORS,
-            _READ_LIMITS,
             _READ_NODES,
         ),
     ),
@@ -323,14 +259,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=_SUBMITTER.read,
         inspects=(WORK_PREFIX,),
         control=True,
-        redis=(
-            *_SUBMITTER.redis,
-            *_SEND_TO_ACTORS,
-            _SCHEDULES,
-            _PLACEMENTS,
-            "~fog:beat:* +mget",
-            "~fog:beats +smembers",
-        ),
+        redis=(*_SUBMITTER.redis, _PLACEMENTS, "~fog:beat:* +mget", "~fog:beats +smembers"),
     ),
     # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(
@@ -338,16 +267,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, CANCELLATIONS, TASK_QUEUES),
         declares=_WORKER_PREFIXES,
         control=True,
-        redis=(
-            *_EXECUTE,
-            *_AWAIT_RESULTS,
-            _CANCEL,
-            _SCHEDULES,
-            "&fog:schedule:wake:* +subscribe",
-            _PLACEMENTS,
-            *_RUN_ACTORS,
-            "~fog:actor:sender:* +hsetnx",  # `fogactors migrate` copies these keys.
-        ),
+        redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _PLACEMENTS),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(
@@ -365,7 +285,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         inspects=(WORK_PREFIX,),
         pinned=True,
         control=True,
-        redis=(*_EXECUTE, *_SUBMITTER.redis, *_SEND_TO_ACTORS, _PLACEMENTS),
+        redis=(*_EXECUTE, *_SUBMITTER.redis, _PLACEMENTS),
     ),
     "operator": Grant(
         write=(*_SUBMITTER.write, TASK_QUEUES, CONTROL, DLQ_STREAM),
@@ -375,17 +295,12 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         redis=(
             *_SUBMITTER.redis,
             *_HEARTBEATS,
-            *_MANAGE_DEAD_LETTERS,
-            *_SEND_TO_ACTORS,
-            *_INSPECT_ACTORS,
             _READ_CANCELLED,
-            _SCHEDULES,
             _PLACEMENTS,
             "~fog:paused +smembers +sadd +srem",
             "~fog:history:log +xrange",
             "~fog:damage:* +hgetall +smembers +del",
             "~fog:budget:ledger +zrange",  # `fogactors flow list` finds the largest flows in the ledger.
-            _READ_LIMITS,
             _READ_NODES,
             "~rabbitmq:cluster:master ~fog:cluster:* +get",
             "&fog:cluster:events +subscribe",
@@ -603,21 +518,3 @@ def user_definitions(users: Iterable[User], tiers: Sequence[str], vhost: str) ->
 def _broker_hash(user: User) -> str:
     salt = hashlib.sha256(f"{user.name}:{user.password}".encode()).digest()[:4]
     return base64.b64encode(salt + hashlib.sha256(salt + user.password.encode()).digest()).decode()
-
-
-def redis_rules(user: User) -> str:
-    """Return a user's Redis ACL rules, without the user name."""
-    granted = (selector for grant in user.grants for selector in grant.redis)
-    selectors = dict.fromkeys(f"({selector})" for selector in (_REPLICATE, *granted))
-    return " ".join((f"on #{user.sha256} clearselectors resetkeys resetchannels nocommands", _CONNECT, *selectors))
-
-
-def redis_acl(users: Iterable[User]) -> str:
-    """Return the contents of the Redis ACL file, listing the users that have a password.
-
-    The `default` user is disabled so that no client can log in with it. It still needs all permissions, because Redis
-    replays its append-only file as this user. During the replay, Redis skips any transaction (such as a script's
-    writes) that the user is not allowed to run.
-    """
-    lines = [f"user {user.name} {redis_rules(user)}" for user in users if user.sha256]
-    return "\n".join(("user default off resetpass ~* &* +@all", *lines, ""))

@@ -216,7 +216,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     name: Text
     state: TaskState
     generation: Count = 0
-    skipped: bool = False  # `store.flows` expects `state`, `generation` and `skipped` in this order.
+    skipped: bool = False  # `flows.store` expects `state`, `generation` and `skipped` in this order.
     value: MaybeRaw = None
     note: str | None = None
     code: ResultCode | None = None

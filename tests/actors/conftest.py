@@ -17,6 +17,7 @@ from fogactors.cli.listen import Endpoint, listening
 from fogactors.clock import utc_now
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
+from fogactors.deadletters.replay import replay_of
 from fogactors.journal import Journal
 from fogactors.messaging import Session
 from fogactors.runtime.connect import embedded_servers
@@ -24,14 +25,17 @@ from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
 from fogactors.store import Store
 from fogactors.store.connect import close_store, create_store, embedded_store
-from fogactors.tasks.deadletter import from_delivery, replay_of
+from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.resources import opened
 from fogactors.testing import EventRecorder
 from fogactors.wire.messages import DeadLetter
 from fogactors.wire.topology import DLQ
 from tests.integration.conftest import services, shared_services
+from tests.store.conftest import harness, other, store
 from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
+
+__all__ = ["harness", "other", "store"]  # fixtures
 
 __all__ = ["services", "shared_services"]  # fixtures
 

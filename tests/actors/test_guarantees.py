@@ -7,10 +7,10 @@ import pytest
 
 from fogactors import Durable, Event, RetryPolicy, Service
 from fogactors.actors.events import ActorBlocked, ActorCommitsFailing, TurnRetried, TurnsCommitted
+from fogactors.actors.store import MAILBOX_LIMIT, ActorStore
 from fogactors.errors import ActorError, AskTimeout, MailboxFull, RemoteError, StoreUnavailable
 from fogactors.ops.actors import skip
 from fogactors.service.connection import hosting
-from fogactors.store.actors import MAILBOX_LIMIT
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 from fogactors.wire.work import actor_queue
 from tests.support.polling import eventually
@@ -360,7 +360,7 @@ async def test_undecodable_state_is_kept(open_system, shop):
             await Log.ref("a").tell(Log.add, 2)
             blocked = await system.recorder.wait_for(ActorBlocked, timeout=30)
             assert "cannot be decoded: ValidationError: Object contains unknown field `lines`" in blocked.error.message
-            await eventually(lambda: system.store.actors.problem(blocked.address), "the stored problem")
+            await eventually(lambda: ActorStore(system.store).problem(blocked.address), "the stored problem")
             with pytest.raises(ActorError, match="blocked by its state, so nothing was skipped"):
                 await skip(system.store, blocked.address)
         async with system.worker(shop):

@@ -20,11 +20,12 @@ from fogactors import Context, Handle, QueueTask, RetryPolicy, Service, TaskQueu
 from fogactors.bus.base import QueueInfo
 from fogactors.config.settings import load
 from fogactors.core import Events
+from fogactors.deadletters.replay import replay_of
 from fogactors.messaging.session import Session
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.store.connect import embedded_store
-from fogactors.tasks.deadletter import from_delivery, replay_of
+from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import combinations
 
-from fogactors.store.flows import FLOW, node_of
+from fogactors.wire.ids import FLOW, node_of
 from tests.chaos import app
 from tests.chaos.faults import LEASE_S, SLOTS, WORKERS
 from tests.chaos.ledger import (

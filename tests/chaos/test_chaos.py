@@ -12,6 +12,7 @@ import pytest
 import redis
 import redis.asyncio
 
+from fogactors.deadletters.store import DeadLetterIndex
 from tests.chaos import app, checks, ledger
 from tests.chaos.faults import SETTINGS, Cluster, PlannedFault, plan_faults
 from tests.chaos.ledger import (
@@ -129,7 +130,9 @@ class Experiment:
         queues = await anyio.to_thread.run_sync(services.api, "GET", f"/queues/{quote(services.vhost, safe='')}")
         async with open_store(services) as store, redis.asyncio.from_url(await self._server_url()) as client:
             return Snapshot(
-                dead_letters=[entry.task_id async for batch in store.dlq.scan() for entry in batch if entry.task_id],
+                dead_letters=[
+                    entry.task_id async for batch in DeadLetterIndex(store).scan() for entry in batch if entry.task_id
+                ],
                 queues={queue["name"]: queue.get("messages", 0) for queue in queues},
                 permanent_keys=[key.decode() for key in await client.eval(FIND_PERMANENT_KEYS, 0)],
             )

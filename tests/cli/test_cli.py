@@ -14,12 +14,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from fogactors import Service, cli
+from fogactors import Service, cli, task
 from fogactors.cli import serve
 from fogactors.cli.common import state
 from fogactors.config import container
 from fogactors.errors import ConfigError
-from fogactors.tasks.task import Registry, default_registry, task
+from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.tiers import Amount
 from tests.support.errors import Mentions
 from tests.support.polling import eventually_sync

@@ -6,12 +6,13 @@ from datetime import UTC, datetime
 
 import pytest
 
+from fogactors import task
 from fogactors.cli.control import _cancelled, _found
 from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.util.text import printable
 from tests.support.errors import raises
 

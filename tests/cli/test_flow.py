@@ -11,12 +11,12 @@ from fogactors import chain, gather
 from fogactors.cli import flow as commands
 from fogactors.config.settings import Settings
 from fogactors.errors import TaskResultError
+from fogactors.flows.model import PAGE
 from fogactors.runtime.connect import connect
 from fogactors.store import local_store
-from fogactors.store.flows import PAGE
+from tests.flows.shop import guarded, note, seen, shop, times
+from tests.flows.test_resume import failed
 from tests.support.errors import Mentions, raises
-from tests.tasks.flows.shop import guarded, note, seen, shop, times
-from tests.tasks.flows.test_resume import failed
 
 pytestmark = pytest.mark.asyncio
 

@@ -7,9 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from fogactors import task
 from fogactors.config.check import Finding, check, overlong
 from fogactors.config.settings import Settings
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from tests.support.errors import Mentions
 
 

@@ -7,10 +7,10 @@ import pytest
 
 from fogactors.config.settings import Settings, load
 from fogactors.config.topology import topology_of
+from fogactors.deadletters.policy import DlqConfig, DlqPolicy
 from fogactors.errors import ConfigError
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
-from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.wire.messages import Reason
 from fogactors.wire.topology import DLQ_STREAM
 from tests.support.errors import Mentions

@@ -6,8 +6,9 @@ import anyio
 import pytest
 
 from fogactors import TaskQueue, chain, gather
+from fogactors.edge.client import SiteTracker
 from fogactors.errors import BusUnavailable, NoSuchService, RemoteError, ResultTimeout, StoreUnavailable, TaskCancelled
-from fogactors.tasks.client.site import SiteTracker
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.wire.topology import TASK_QUEUES
 from tests.edge.network import Network
 from tests.support.errors import raises
@@ -68,7 +69,7 @@ def _hang(log: list[str]):
 
 async def test_cancel_by_id_reaches_forwarded_and_waiting_tasks(tmp_path):
     async with Network.open(tmp_path) as net, net.running_site() as site:
-        tracker = SiteTracker(site.program.clients.bus, site.program.clients.store)
+        tracker = SiteTracker(site.program.clients.bus, site.program.clients.store, CLIENT_HOOKS)
         forwarded = await net.echo.submit(1)
         await net.drain()
         await tracker.cancel(forwarded.id, wait_s=0)
@@ -87,7 +88,9 @@ async def test_no_copy_of_cancelled_task_is_forwarded(tmp_path):
         broker.publish(TASK_QUEUES, key, message, mandatory=True)  # A client resends an unconfirmed message.
         kept = await net.echo.submit(2)
         with pytest.raises(StoreUnavailable):
-            await SiteTracker(site.program.clients.bus, site.program.clients.store).cancel(cancelled.id, wait_s=0)
+            await SiteTracker(site.program.clients.bus, site.program.clients.store, CLIENT_HOOKS).cancel(
+                cancelled.id, wait_s=0
+            )
         await net.drain()
         assert [task.id for task in net.queued()] == [kept]
 

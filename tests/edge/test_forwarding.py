@@ -9,6 +9,8 @@ import pytest
 from fogactors import Service
 from fogactors.bus.base import Message
 from fogactors.bus.embedded.queue import IN_MEMORY
+from fogactors.deadletters.replay import replay_of
+from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.edge.backlog import count_stranded
 from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.edge.site import UplinkProblem
@@ -17,7 +19,6 @@ from fogactors.journal import Journal
 from fogactors.runtime.connect import create_submitter, routes_of
 from fogactors.store.connect import embedded_store
 from fogactors.store.results import result_key
-from fogactors.tasks.deadletter import replay_of
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, TaskMessage
 from fogactors.wire.topology import DLQ_STREAM, EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
@@ -148,7 +149,7 @@ async def test_malformed_message_is_dead_lettered_at_site(tmp_path):
         site.backlog.broker.publish(TASK_QUEUES, "work.hub", Message(b"\xff", message_id="bad"), mandatory=True)
         handle = await net.echo.submit(1)
         await net.drain()
-        await eventually(lambda: site.program.clients.store.dlq.get("bad"))
+        await eventually(lambda: DeadLetterIndex(site.program.clients.store).get("bad"))
         assert [task.id for task in net.queued()] == [handle]
 
 
@@ -168,7 +169,7 @@ async def test_replayed_dead_letter_is_forwarded(tmp_path, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr("fogactors.bus.embedded.server.channel.BODY_MAX", 10_000)
             await net.drain()
-        await eventually(lambda: clients.store.dlq.get(handle.id))
+        await eventually(lambda: DeadLetterIndex(clients.store).get(handle.id))
         replay = replay_of(decode(site.backlog.broker.read(DLQ_STREAM)[0].body, DeadLetter))
         await clients.bus.publish(replay.exchange, replay.key, replay.message)
         await eventually(lambda: net.center.clients.store.result(handle.id))

@@ -13,7 +13,7 @@ from fogactors.config.check import check
 from fogactors.config.container import OWN_MB
 from fogactors.config.settings import load, users_of
 from fogactors.config.tables import DEFAULT_USERS
-from fogactors.wire.access import redis_acl
+from fogactors.features.access import redis_acl
 from tests.images.conf import IMAGES, rabbitmq_conf
 
 SWARM = Path(__file__).parents[2] / "swarm"

@@ -4,7 +4,7 @@ import asyncio
 import os
 
 from fogactors import Durable, Service
-from fogactors.store import actors
+from fogactors.actors import store as actors
 from fogactors.store.scripts import LuaScript
 
 service = Service(__name__.rpartition(".")[2])

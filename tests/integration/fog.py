@@ -29,11 +29,12 @@ from fogactors.bus import MAX_BODY
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.management import Management
 from fogactors.config.settings import Settings
+from fogactors.deadletters.stream import UPDATE_TYPE
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.runtime.connect import tiers_of
 from fogactors.store import Store
 from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.deadletter import UPDATE_TYPE
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import DeadLetter
@@ -231,7 +232,7 @@ async def submitting(services: Services) -> AsyncIterator[Submitter]:
     async with (
         open_store(services) as store,
         connected(services) as bus,
-        Submitter(bus, store, tiers_of(Settings())) as submitter,
+        Submitter(bus, store, tiers_of(Settings()), CLIENT_HOOKS) as submitter,
     ):
         yield submitter
 

@@ -8,7 +8,7 @@ import signal
 import time
 from pathlib import Path
 
-from fogactors.tasks.task import task
+from fogactors import task
 
 GREED_MB = 1024
 GREED_S = 12.8

@@ -14,8 +14,8 @@ import anyio
 import pytest
 from redis import RedisError
 
+from fogactors.actors.store import LEASE_S, STEP
 from fogactors.errors import AskTimeout
-from fogactors.store.actors import LEASE_S, STEP
 from tests.integration.deployment import Deployment
 from tests.integration.fog import Command, Fog, Services
 from tests.services.replicated import ReplicatedRedis, frozen, replicated_redis, send
@@ -245,7 +245,7 @@ async def test_balances_and_order_survive_partitions_and_lost_replies(fog, monke
 @pytest.mark.slow
 async def test_audit_finds_wrong_balances_without_fencing(fog, monkeypatch):
     monkeypatch.setenv("BANK_DISABLES_FENCING", "1")
-    monkeypatch.setattr("fogactors.store.actors.STEP", STEP)  # Restore the script, which the application replaces.
+    monkeypatch.setattr("fogactors.actors.store.STEP", STEP)  # Restore the script, which the application replaces.
     async with open_bank(fog, monkeypatch, has_sentinel=False) as bank:
         audit = await bank.run([bank.freeze] * 6)
     assert audit.wrong_balance

@@ -7,9 +7,9 @@ import msgspec
 import pytest
 from msgspec import Raw
 
+from fogactors.actors.store import ActorStore, Batch
 from fogactors.bus import Message
 from fogactors.runtime.instance import Instance
-from fogactors.store.actors import Batch
 from fogactors.wire import encode
 from fogactors.wire.messages import ActorBatch
 from fogactors.wire.topology import TASK_QUEUES
@@ -64,7 +64,7 @@ class Up:
         self._sent += 1
         async with open_store(self.services) as store:
             items = [(self.address, self.message(method, item), "")]
-            await store.actors.post(Batch(self.name, self._sent, self._sent - 1, items))
+            await ActorStore(store).post(Batch(self.name, self._sent, self._sent - 1, items))
 
     async def run(self, *words: str):
         return await self.fog.run(*words, RUNTIME_DIR=str(self.fog.folder))

@@ -19,7 +19,7 @@ import pytest
 import redis
 
 from fogactors.actors.activation import MAX_CRASHES
-from fogactors.store.actors import LEASE_S, PREFIX
+from fogactors.actors.store import LEASE_S, PREFIX
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.access import User, user_definitions
 from fogactors.wire.topology import EVENTS

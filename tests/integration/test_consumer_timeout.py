@@ -13,12 +13,13 @@ from pathlib import Path
 import anyio
 import pytest
 
+from fogactors import task
 from fogactors.bus import Message
 from fogactors.bus.base import Delivery
 from fogactors.core import ActorExited
 from fogactors.tasks.events import TaskFinished, TaskStarted
 from fogactors.tasks.executor.admission import Admission
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.wire import fog_topology
 from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import TASK_QUEUES

@@ -21,7 +21,7 @@ import redis
 from msgspec import Raw
 
 from fogactors import EventBus, PermanentError, TaskQueue
-from fogactors.store.dlq import DeadLetterEntry
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire import decode, encode
 from fogactors.wire.messages import DeadLetter, TaskMessage
@@ -66,7 +66,7 @@ async def indexed(services: Services, **states: str) -> None:
     """Wait until the index contains exactly these IDs and states."""
 
     async def as_wanted() -> bool:
-        found = {letter.id: letter.state async for batch in store.dlq.scan() for letter in batch}
+        found = {letter.id: letter.state async for batch in DeadLetterIndex(store).scan() for letter in batch}
         return {key.replace("_", "-"): state for key, state in states.items()} == found
 
     async with open_store(services) as store:
@@ -380,7 +380,7 @@ async def fill_index(services: Services, count: int = LETTERS) -> None:
                 )
                 for n in range(start, start + 500)
             ]
-            at = await store.dlq.apply(at, records, start + 499)
+            at = await DeadLetterIndex(store).apply(at, records, start + 499)
         assert at == count - 1
 
 

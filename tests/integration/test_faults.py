@@ -7,9 +7,10 @@ import time
 import anyio
 import pytest
 
+from fogactors import task
 from fogactors.core import ActorExited
 from fogactors.tasks.events import ConsumerStalled, TaskFinished, TaskStarted
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.wire.topology import DLQ, RESULTS_PENDING
 from tests.integration.own import Own, consumers, monotonic, running, wait_consumers
 from tests.versions import EACH_VERSION

@@ -8,11 +8,7 @@ import pytest
 
 from fogactors import FlowHandle, chain, gather
 from fogactors.errors import TaskFailed
-from tests.integration.fog import Fog
-from tests.integration.test_up_killed import begin, kill
-from tests.support.errors import raises
-from tests.support.polling import eventually
-from tests.tasks.flows.shop import (
+from tests.flows.shop import (
     fail,
     fan_out_in_process,
     poison,
@@ -25,10 +21,14 @@ from tests.tasks.flows.shop import (
     write_error,
     write_total,
 )
+from tests.integration.fog import Fog
+from tests.integration.test_up_killed import begin, kill
+from tests.support.errors import raises
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
-WORKER = ("worker", "tests.tasks.flows.shop:shop")
+WORKER = ("worker", "tests.flows.shop:shop")
 MEMBERS = 2500
 """More members than fit in one window."""
 

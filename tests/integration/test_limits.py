@@ -11,7 +11,7 @@ from itertools import accumulate, pairwise
 import anyio
 import pytest
 
-from fogactors.store.limits import SKIP_AFTER_S
+from fogactors.limits.store import SKIP_AFTER_S
 from tests.integration.fog import Command, Fog
 from tests.integration.test_service import Application, dead_letters, fog
 from tests.support.polling import eventually

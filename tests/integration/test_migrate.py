@@ -24,17 +24,20 @@ from fogactors.bus.embedded.routing import headers_key
 from fogactors.bus.embedded.server.messages import read_message
 from fogactors.config.settings import Settings
 from fogactors.errors import BusUnavailable, FogError
+from fogactors.flows.model import END, FlowHead, FlowNode
+from fogactors.flows.store import FlowStore
 from fogactors.journal import Journal
 from fogactors.ops.migrate import BATCH_SIZE, MigrationProgress, MigrationStep, run_step
+from fogactors.schedules.store import ScheduleStore
+from fogactors.steps.store import StepStore
 from fogactors.store import Keyspace, local_store
-from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.wire import fog_topology
 from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue
 from fogactors.wire.work import work_topology
 from tests.cli.test_cli import start, wait_line
 from tests.integration.fog import Fog, Services, connected, open_store
-from tests.store.test_contract_schedules import stored
+from tests.schedules.test_store import stored
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 
@@ -98,7 +101,7 @@ async def test_messages_move_once_and_in_order(services):
 async def test_migration_is_blocked_while_flow_is_running(services):
     async with running(services) as up:
         head = FlowHead(id="a-1.flow", name="chain(a)", created=datetime.now(UTC), correlation_id="c")
-        await up.store_client.flows.add(head, [FlowNode(number=1, slot=END)], 60)
+        await FlowStore(up.store_client).add(head, [FlowNode(number=1, slot=END)], 60)
         with raises(FogError, 1, "a-1.flow"):
             await up.move("queues")
 
@@ -239,7 +242,7 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         await up.store_client.record(ended)
         await up.store_client.cancel(cancelled)
         await up.store_client.claim(key, one, ttl_s=60)
-        await up.store_client.steps.put(one, "charge", "7", 60)
+        await StepStore(up.store_client).put(one, "charge", "7", 60)
         await up.store_client.confirm(key, one, ttl_s=60)
         await up.move("store")
         result = await new.result(one)
@@ -248,17 +251,17 @@ async def test_results_cancellations_and_idempotency_keys_are_copied(services):
         assert (await new.cancelled())[two] == 0
         claim = await new.claim(key, "another", ttl_s=60)
         assert (claim.task_id, claim.confirmed) == (one, True)
-        assert await new.steps.get(one, "charge") == "7"
+        assert await StepStore(new).get(one, "charge") == "7"
 
 
 async def test_schedules_are_copied_and_not_rewound_on_rerun(services):
     old = stored(f"s{uuid4().hex}/report", "old")
     async with running(services) as up, open_store(services) as new:
-        await up.store_client.schedules.swap(old.id, "", old)
+        await ScheduleStore(up.store_client).swap(old.id, "", old)
         await up.move("store")
-        assert await new.schedules.swap(old.id, "old", stored(old.id, "later"))
+        assert await ScheduleStore(new).swap(old.id, "old", stored(old.id, "later"))
         await up.move("store")
-        assert await new.schedules.get(old.id) == stored(old.id, "later")
+        assert await ScheduleStore(new).get(old.id) == stored(old.id, "later")
 
 
 # -- the command

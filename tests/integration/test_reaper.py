@@ -20,8 +20,10 @@ from msgspec import Raw
 
 from fogactors.bus import Message
 from fogactors.bus.base import Bus
+from fogactors.deadletters.store import DeadLetterIndex
+from fogactors.deadletters.stream import UPDATE_TYPE
 from fogactors.store import Store
-from fogactors.tasks.deadletter import UPDATE_TYPE, publish_dead_letter
+from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM, TASK_DELIVERY_LIMIT
@@ -66,7 +68,7 @@ def unbound(services: Services, exchange: str) -> Iterator[None]:
 
 async def in_index(store: Store, id_: str, **wanted: object) -> None:
     async def there() -> bool:
-        entry = await store.dlq.get(id_)
+        entry = await DeadLetterIndex(store).get(id_)
         return entry is not None and all(getattr(entry, key) == value for key, value in wanted.items())
 
     await eventually(there, f"{id_} in the index with {wanted}")
@@ -153,7 +155,7 @@ async def test_dead_letter_is_not_lost_when_the_reaper_is_killed_25_times(fog):
         assert {(each.generation, each.state) for each in records if isinstance(each, DeadLetterUpdate)} == {
             (0, "replayed")
         }
-        assert len([entry async for batch in store.dlq.scan() for entry in batch if entry.id == id_]) == 1
+        assert len([entry async for batch in DeadLetterIndex(store).scan() for entry in batch if entry.id == id_]) == 1
         result = await store.result(id_)
         assert (result.state, result.attempts) == ("worker_lost", TASK_DELIVERY_LIMIT + 1)
 
@@ -175,7 +177,7 @@ async def test_flushed_index_is_rebuilt(fog):
             letter = DeadLetter(id=id_, reason="failed", body=b"x" * 1000, origin="q", first=now, last=now)
             await publish_dead_letter(bus, DLQ_STREAM, letter, timeout=10)
         await in_index(store, ids[-1])
-        before = {entry.id: entry async for batch in store.dlq.scan() for entry in batch}
+        before = {entry.id: entry async for batch in DeadLetterIndex(store).scan() for entry in batch}
         assert before.keys() >= set(ids)
 
         async with redis.asyncio.from_url(fog.services.redis_url) as client:
@@ -183,24 +185,24 @@ async def test_flushed_index_is_rebuilt(fog):
         await reaper.line("DeadLetterIndexReset")
 
         async def whole() -> bool:
-            return len([entry async for batch in store.dlq.scan() for entry in batch]) == len(before)
+            return len([entry async for batch in DeadLetterIndex(store).scan() for entry in batch]) == len(before)
 
         await eventually(whole, "the index is whole again")
-        assert {entry.id: entry async for batch in store.dlq.scan() for entry in batch} == before
+        assert {entry.id: entry async for batch in DeadLetterIndex(store).scan() for entry in batch} == before
         assert (await reaper.stop()).code == 0
 
 
 async def test_index_built_from_different_stream_is_rebuilt(fog):
     """Simulate a broker that lost its data: the index position is far beyond the end of the stream."""
     async with own_index(fog) as store, connected(fog.services) as bus:
-        await store.dlq.apply(None, [], 1_000_000)
+        await DeadLetterIndex(store).apply(None, [], 1_000_000)
         now, id_ = datetime.now(UTC), f"anew-{uuid4().hex}"
         await publish_dead_letter(
             bus, DLQ_STREAM, DeadLetter(id=id_, reason="failed", body=b"", first=now, last=now), timeout=10
         )
         reaper = await fog.role("dlq-reaper")
         await in_index(store, id_)
-        assert await store.dlq.position() < 1_000_000
+        assert await DeadLetterIndex(store).position() < 1_000_000
         assert not reaper.logged("ActorExited")
 
 
@@ -217,7 +219,7 @@ async def test_malformed_message_is_fully_indexed_on_first_delivery(fog):
             began = datetime.now(UTC)
             await bus.publish(exchange, key, Message(b"\xff\x00garbage", "", id_, correlation_id="order-7"))
             await in_index(store, id_)
-            entry = await store.dlq.get(id_)
+            entry = await DeadLetterIndex(store).get(id_)
             assert (entry.reason, entry.state, entry.queue, entry.attempts) == ("malformed", "parked", queue, 0)
             assert entry.error.startswith("WireError: ")
             assert entry.worker.endswith(worker)
@@ -249,5 +251,5 @@ async def test_unknown_task_is_replayed_automatically_until_a_worker_can_run_it(
         generation = (await store.result(handle.id)).generation
         assert generation >= 1
         await in_index(store, handle.id, state="replayed", generation=generation - 1, reason="unknown_task")
-        entry = await store.dlq.get(handle.id)
+        entry = await DeadLetterIndex(store).get(handle.id)
         assert entry.by.endswith("/dlq-reaper")

@@ -11,6 +11,7 @@ import pytest
 from msgspec import Raw
 
 from fogactors.bus.amqp import AmqpBus
+from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.tasks.client.submitter import Submitter
 from tests.images.conf import redis_manner
 from tests.integration.fog import Fog, connected, open_store, submitting
@@ -111,7 +112,7 @@ async def without_end(fog: Fog, ids: set[str]) -> set[str]:
     open_ids, news_at = set(ids), anyio.current_time()
     async with open_store(fog.services) as store:
         while open_ids and anyio.current_time() < news_at + SILENT_S:
-            dead = {each.task_id async for letters in store.dlq.scan() for each in letters}
+            dead = {each.task_id async for letters in DeadLetterIndex(store).scan() for each in letters}
             ended = [each for each in open_ids if each in dead or await store.result(each) is not None]
             if ended:
                 open_ids.difference_update(ended)

@@ -11,9 +11,10 @@ from uuid import uuid4
 import anyio
 import pytest
 
+from fogactors.schedules.manage import ScheduleClient
+from fogactors.schedules.rules import run_id
+from fogactors.schedules.store import ScheduleStore
 from fogactors.tasks.history import records_of
-from fogactors.tasks.schedules.manage import ScheduleClient
-from fogactors.tasks.schedules.rules import run_id
 from tests.integration.fog import Command, Fog, Services, open_store
 from tests.store.test_contract_history import chunks_in
 from tests.support.polling import eventually
@@ -78,7 +79,7 @@ async def test_each_scheduled_run_is_submitted_once_while_workers_are_killed(fog
         await eventually(lambda: len({each.split("/")[1] for each in starts(fog)}) == schedules, "all schedules")
         first = (await client.now()).replace(microsecond=0) + timedelta(seconds=1)
         dues = [first + timedelta(seconds=second) for second in range(seconds)]
-        stored = [await store.schedules.get(f"{name}/s{number}") for number in range(schedules)]
+        stored = [await ScheduleStore(store).get(f"{name}/s{number}") for number in range(schedules)]
         expected = {run_id(schedule, due): due for schedule in stored for due in dues}
         victims = rng.sample(workers, 3)
         for victim, due in zip(victims, sorted(rng.sample(dues[:-3], 3)), strict=True):

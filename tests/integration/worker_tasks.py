@@ -7,8 +7,8 @@ import multiprocessing
 import time
 from pathlib import Path
 
+from fogactors import task
 from fogactors.tasks.retry import RetryPolicy
-from fogactors.tasks.task import task
 
 
 @task

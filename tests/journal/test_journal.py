@@ -13,8 +13,9 @@ import pytest
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.errors import BusError, ConfigError
 from fogactors.journal import NAME, VERSION, Journal, copy
+from fogactors.limits.store import LimitStore, Permit
+from fogactors.steps.store import StepStore
 from fogactors.store import Keyspace, local_store
-from fogactors.store.limits import Permit
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from fogactors.wire.topology import QueueFamily
 from tests.bus.support import Inbox
@@ -228,9 +229,9 @@ async def test_permits_and_steps_survive_restart(tmp_path):
             keyspace = Keyspace()
             keyspace.keep(life.journal)
             store = local_store(keyspace)
-            wait = await store.limits.acquire(Permit("k", "c", holder, holder, 1, 0.0, 60.0))
+            wait = await LimitStore(store).acquire(Permit("k", "c", holder, holder, 1, 0.0, 60.0))
             assert (wait is None) == (holder == "1")
-            assert await store.steps.put("task", "charge", holder, 60) == "1"
+            assert await StepStore(store).put("task", "charge", holder, 60) == "1"
 
 
 async def test_unencodable_key_raises_without_affecting_later_writes(tmp_path):

@@ -18,6 +18,7 @@ import pytest
 
 from fogactors import Durable, Service, gather
 from fogactors.errors import FogError, StoreUnavailable
+from fogactors.flows.store import FlowStore
 from fogactors.journal import NAME, Journal, SavedMessage, files
 from fogactors.journal.records import PAGE_BYTES, TABLES, Row
 from fogactors.runtime.connect import embedded_servers
@@ -116,7 +117,7 @@ async def check_salvage(sample: Sample, directory: Path) -> dict[str, set[Row]]:
             if any(kind.startswith("hash:fog:actor:state:") for kind in kinds):
                 assert damage.classes in (("bank/Account",), ("*",))
             if any(sample.flow_id in kind and ":fog:flow:" in kind for kind in kinds):
-                assert await store.flows.state(sample.flow_id) is None
+                assert await FlowStore(store).state(sample.flow_id) is None
                 assert (result := await store.result(sample.flow_id)) is None or result.error.type == "FlowLost"
     return lost
 

@@ -13,9 +13,9 @@ import pytest
 from fogactors import Retry, RetryPolicy, Skip
 from fogactors.bus import Delivery, Message
 from fogactors.core import ActorExited, ActorStarted, ActorSystem, Events
+from fogactors.deadletters.replay import replay_of
 from fogactors.errors import BusUnavailable
 from fogactors.messaging import Event, EventBus, EventDeadLettered, EventGroupFull, EventRetried, embedded_broker
-from fogactors.tasks.deadletter import replay_of
 from fogactors.testing import EventRecorder
 from fogactors.wire import Binding, Policy, Queue, Topology, decode
 from fogactors.wire.messages import DeadLetter

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import pydantic
 import pytest
 
-from fogactors import Event, EventBus, QueueTask, RPCClient, RPCServer, TaskQueue
+from fogactors import Event, EventBus, QueueTask, RPCClient, RPCServer, TaskQueue, task
 from fogactors.errors import ConfigError, FogError, RemoteError
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually, fog
 from fogactors.wire.calls import to_json
 from tests.support.errors import raises

@@ -10,11 +10,12 @@ from typing import Any
 from msgspec import Raw
 
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.deadletters.stream import entry_of
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.store import local_store
 from fogactors.store.clock import Clock
-from fogactors.store.dlq import DeadLetterEntry
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, entry_of, publish_dead_letter
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, publish_dead_letter
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire import decode, encode, fog_topology
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, ErrorInfo, TaskMessage
@@ -53,7 +54,7 @@ class Desk:
         self.bus = bus
         self.store = KitKeyspace()
         self.store_client = local_store(self.store, Frozen())
-        self.index = self.store_client.dlq
+        self.index = DeadLetterIndex(self.store_client)
         self.told: list[str] = []
 
     def operator(self, **options: Any) -> Operator:

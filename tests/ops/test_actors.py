@@ -10,15 +10,17 @@ import pytest_asyncio
 import redis
 from msgspec.structs import replace
 
+from fogactors.actors.inspection import ActorInspection
+from fogactors.actors.store import ActorStore, Batch, HostStep, TurnReport
 from fogactors.actors.turn import ActorProblem
 from fogactors.cli import actor as commands
 from fogactors.errors import ActorError, ConfigError
+from fogactors.features.access import redis_rules
 from fogactors.ops import actors
 from fogactors.ops.queues import QueueState, merged
 from fogactors.store import Keyspace, local_store
-from fogactors.store.actors import Batch, HostStep, TurnReport
 from fogactors.store.connect import create_store
-from fogactors.wire.access import User, redis_rules
+from fogactors.wire.access import User
 from fogactors.wire.messages import ActorCounts
 from tests.ops import test_doctor, test_problems
 from tests.store.conftest import server
@@ -73,11 +75,11 @@ def run(stores, capsys, monkeypatch):
 
 
 async def claim(store, token=0, reports=(), slots=1):
-    return await store.actors.step(HostStep("s", "w", token, token + 1, list(reports), ["s/Cart"], slots, False))
+    return await ActorStore(store).step(HostStep("s", "w", token, token + 1, list(reports), ["s/Cart"], slots, False))
 
 
 async def pause(store, problem=BLOCKED, record=RECORD, message=MESSAGE):
-    await store.actors.post(Batch("sender", 1, 0, [(A, message, "")]))
+    await ActorStore(store).post(Batch("sender", 1, 0, [(A, message, "")]))
     timers = [(f"{A}\ntick\nt", 60_000, 0)]
     report = TurnReport(A, record=record, timers=timers, problem=problem, is_released=True, pause_ms=60_000)
     await claim(store, (await claim(store)).token, [report])
@@ -93,7 +95,7 @@ async def pause(store, problem=BLOCKED, record=RECORD, message=MESSAGE):
 )
 async def test_list_distinguishes_blocked_from_retrying_actors(stores, run, problem, counts):
     await pause(stores[0], problem)
-    assert (await stores[2].actor_inspection.summary())[0] == {"s/Cart": counts}
+    assert (await ActorInspection(stores[2]).summary())[0] == {"s/Cart": counts}
     assert (await run(commands.list_)).out == Mentions("s/Cart", A, "no decoder")
     assert list(json.loads((await run(commands.list_, json=True)).out)["problems"]) == [A]
 
@@ -104,7 +106,7 @@ async def test_keys_are_limited_across_scan_batches(stores, run):
     await stores[0].transport.command("fill", "HSET", "fog:actor:state:s/Cart", *words)
     out, err = await run(commands.list_, "s/Cart", limit=1200, json=True)
     assert (len(set(json.loads(out))), err) == (1200, Mentions("--limit"))
-    assert len(await stores[1].actor_inspection.keys("s/Cart", 9999)) == 2500
+    assert len(await ActorInspection(stores[1]).keys("s/Cart", 9999)) == 2500
 
 
 @pytest.mark.asyncio
@@ -140,7 +142,7 @@ async def test_skip_resumes_paused_actor(stores, run):
 @pytest.mark.asyncio
 async def test_skip_leaves_claimed_and_healthy_actors_unchanged(stores):
     worker, operator, _ = stores
-    await worker.actors.post(Batch("sender", 1, 0, [(A, MESSAGE, "")]))
+    await ActorStore(worker).post(Batch("sender", 1, 0, [(A, MESSAGE, "")]))
     with raises(ActorError, "neither blocked"):
         await actors.skip(operator, A)
     await claim(worker, (await claim(worker)).token, [TurnReport(A, problem=BLOCKED)])
@@ -152,7 +154,7 @@ async def test_skip_leaves_claimed_and_healthy_actors_unchanged(stores):
 @pytest.mark.asyncio
 async def test_ready_actors_are_stalled_only_without_busy_worker(stores):
     worker, operator, _ = stores
-    await worker.actors.post(Batch("sender", 1, 0, [(A, MESSAGE, ""), ("s/Cart/c", MESSAGE, "")]))
+    await ActorStore(worker).post(Batch("sender", 1, 0, [(A, MESSAGE, ""), ("s/Cart/c", MESSAGE, "")]))
     assert (await actors.summarize(operator, 1)).stalled == ("s/Cart",)
     await claim(worker)
     assert (await actors.summarize(operator, 1)).stalled == ()
@@ -162,7 +164,7 @@ async def test_ready_actors_are_stalled_only_without_busy_worker(stores):
 @pytest.mark.parametrize(("key", "member"), [("timers", f"{A}\ntick\nt"), ("wakeups", "worker dead")])
 async def test_overdue_work_is_stalled_only_without_busy_worker(stores, key, member):
     worker, operator, _ = stores
-    await worker.actors.post(Batch("sender", 1, 0, [(A, MESSAGE, "")]))
+    await ActorStore(worker).post(Batch("sender", 1, 0, [(A, MESSAGE, "")]))
     token = (await claim(worker)).token
 
     async def problems(due_s):

@@ -6,10 +6,12 @@ import anyio
 import pytest
 from msgspec import Raw
 
+from fogactors import task
 from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreUnavailable, TaskArgumentError, WireError
 from fogactors.ops.dlq import Selection, edited, find, task_of
-from fogactors.tasks.task import Registry, task
+from fogactors.steps.store import StepStore
+from fogactors.tasks.task import Registry
 from fogactors.wire import decode, encode
 from fogactors.wire.messages import TaskMessage, TaskResult
 from tests.ops.dlq_support import EVERYTHING, NOW, desk, letter_of
@@ -356,7 +358,7 @@ async def test_purge_removes_dead_letters_permanently():
 async def test_purge_frees_steps_and_held_results_unless_the_task_was_replayed(is_replayed):
     async with desk() as here:
         store = here.store_client
-        await store.steps.put("a", "child", '"b"', 3600)
+        await StepStore(store).put("a", "child", '"b"', 3600)
         await store.holds.hold("a", ["b"], 3600)
         await store.record(TaskResult(task_id="b", name="t", state="succeeded", finished=NOW))
         await here.park(letter_of("a"))

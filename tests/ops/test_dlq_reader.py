@@ -7,9 +7,9 @@ import anyio.lowlevel
 import pytest
 
 from fogactors.bus import Message
+from fogactors.deadletters.stream import entry_of
 from fogactors.errors import BusUnavailable, DeadLetterMissing
 from fogactors.ops.dlq import StreamReader
-from fogactors.tasks.deadletter import entry_of
 from fogactors.wire.topology import DLQ_STREAM
 from tests.ops.dlq_support import desk, letter_of
 from tests.support.errors import raises

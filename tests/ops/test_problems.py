@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
+from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import memory_text, problems_of
 from fogactors.ops.queues import Queues, QueueState
 from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
-from fogactors.store.dlq import DeadLetterEntry
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Member, Replication
 from fogactors.wire.messages import LIVE_KINDS, Heartbeat, StoreMemory

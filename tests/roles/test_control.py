@@ -10,16 +10,18 @@ import anyio
 import msgspec
 import pytest
 
+from fogactors import task
 from fogactors.bus import MemoryBus, Message
 from fogactors.bus.commands import CommandClient
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
 from fogactors.errors import TaskCancelled
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder, eventually, fog
 from fogactors.wire import decode, encode
 from fogactors.wire.messages import Command, Control, ControlReply
@@ -191,7 +193,7 @@ async def test_draining_program_still_handles_status_and_cancel_commands():
     async def operate(program):
         bus = MemoryBus(embedded_broker(program.settings.bus.url), name="operator")
         await bus.open()
-        async with Submitter(bus, program.context.store, program.context.tiers) as submitter:
+        async with Submitter(bus, program.context.store, program.context.tiers, CLIENT_HOOKS) as submitter:
             handle = await submitter.submit(wait_for, "d")
             await recorder.wait_for(TaskStarted, task_id=handle.id)
             leaving.set()

@@ -9,12 +9,12 @@ import anyio
 import pytest
 from msgspec import Raw
 
-from fogactors import RetryPolicy
+from fogactors import RetryPolicy, task
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.roles.base import RoleContext, UplinkState
 from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, HeartbeatLost, HeartbeatRecovered, LoopBlocked
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.timings import Timings

@@ -17,10 +17,12 @@ from fogactors.bus import Bus, Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.commands import CommandClient
 from fogactors.core import ActorExited
+from fogactors.deadletters.store import DeadLetterIndex
+from fogactors.deadletters.stream import UPDATE_TYPE
 from fogactors.errors import QueueFull, WireError
 from fogactors.store import Store, local_store
 from fogactors.store.connect import create_store
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.testing.kit import Fog, fog
 from fogactors.util.role_config import MetricsConfig
 from fogactors.wire.codec import decode
@@ -131,7 +133,7 @@ async def drained(bus: Bus, queue: str) -> bool:
 
 
 async def in_index(store: Store, id_: str) -> bool:
-    return await store.dlq.get(id_) is not None
+    return await DeadLetterIndex(store).get(id_) is not None
 
 
 def _id_in(kind: type[Struct], message: Message) -> str | None:

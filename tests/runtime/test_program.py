@@ -5,13 +5,14 @@ from __future__ import annotations
 import anyio
 import pytest
 
+from fogactors import task
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
 from fogactors.roles import Health
 from fogactors.runtime.program import Program
 from fogactors.tasks.events import TaskStarted
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
 

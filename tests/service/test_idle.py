@@ -14,10 +14,10 @@ from fogactors import Service
 from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ChildSpec, SupervisorSpec
 from fogactors.errors import StoreRejected
+from fogactors.schedules.manage import ScheduleClient
+from fogactors.schedules.rules import RunSubmitted, ScheduleChanged
+from fogactors.schedules.scheduler import SchedulerActor
 from fogactors.store.embedded.local import LocalTransport
-from fogactors.tasks.schedules.manage import ScheduleClient
-from fogactors.tasks.schedules.rules import RunSubmitted, ScheduleChanged
-from fogactors.tasks.schedules.scheduler import SchedulerActor
 from fogactors.testing import run_virtual
 from fogactors.timings import Timings
 

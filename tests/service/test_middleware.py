@@ -33,6 +33,7 @@ from fogactors import (
     remove_middleware,
 )
 from fogactors.compat import blocking
+from fogactors.deadletters.replay import replay_of
 from fogactors.errors import (
     CallTimeout,
     ConfigError,
@@ -42,7 +43,6 @@ from fogactors.errors import (
     TimeLimitExceeded,
     WireError,
 )
-from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.settle import Settler
 from fogactors.tasks.process import is_worker_process

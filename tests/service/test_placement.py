@@ -10,12 +10,13 @@ import pytest
 from fogactors import Context, Retry, Service, SupervisorSpec, chain
 from fogactors.bus import MemoryBus
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
+from fogactors.deadletters.replay import replay_of
 from fogactors.errors import NoTierFits, StoreUnavailable, TaskDefinitionError
+from fogactors.features.worker import EXECUTOR_HOOKS
+from fogactors.ops.export import copy_plan
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.store import PAUSED_QUEUES, Keyspace, local_store, placements_key
-from fogactors.store.export import copy_plan
 from fogactors.tasks.capacity import Capacity
-from fogactors.tasks.deadletter import replay_of
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.passed_on import PassedOn
@@ -65,7 +66,7 @@ async def start(fog: Fog, node: str, *labels: str, cpu: float = 1, memory_mb: in
     config = ExecutorConfig(
         node=node, labels=labels, capacity=Capacity(Amount(cpu, memory_mb)), routes=routes, now=fog.now
     )
-    executor, control = build_worker(node, config, bus, local_store(fog.store), lab.registry, TIERS)
+    executor, control = build_worker(node, config, bus, local_store(fog.store), lab.registry, TIERS, EXECUTOR_HOOKS)
     connection = SupervisorSpec(id="connection", children=(link_spec(bus, RECONNECT, LinkState()), control))
     await fog.actors.start(SupervisorSpec(id=node, children=(connection, executor)))
 

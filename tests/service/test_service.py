@@ -13,9 +13,8 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from fogactors import Context, Service
+from fogactors import Context, Service, chain, default_service, task
 from fogactors.errors import ConfigError, TaskDefinitionError
-from fogactors.tasks.task import task
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
@@ -104,12 +103,22 @@ async def test_error_for_use_outside_async_with_suggests_fix():
         await charge.submit("order-7")
 
 
-async def test_error_for_task_without_service_suggests_fix():
-    @task(name="lonely")
-    async def lonely() -> None: ...
+async def test_bare_task_runs_in_the_default_service(monkeypatch):
+    monkeypatch.setattr(default_service.registry, "_tasks", {})
 
-    with raises(TaskDefinitionError, "lonely", "@service.task"):
-        await lonely.submit()
+    @task(name="add_one")
+    async def add_one(number: int) -> int:
+        return number + 1
+
+    async with default_service:
+        assert await (await add_one.submit(1)).result(timeout=10) == 2
+        assert await (await chain(add_one.call(1), add_one).submit()).result(timeout=10) == 3
+
+
+@pytest.mark.parametrize("feature", ["resource", "every", "on", "rpc", "background", "actor"])
+async def test_default_service_rejects_features_that_it_cannot_run(feature):
+    with raises(TaskDefinitionError, "create a `Service`"):
+        getattr(default_service, feature)("name")
 
 
 @shop.rpc

@@ -14,11 +14,12 @@ import redis
 from anyio.from_thread import start_blocking_portal
 
 from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.features.access import redis_rules
 from fogactors.store import Store, local_store
 from fogactors.store.connect import create_store
 from fogactors.store.embedded.server import serve
 from fogactors.testing.store import KitKeyspace
-from fogactors.wire.access import ACCESS_ROLES, User, redis_rules
+from fogactors.wire.access import ACCESS_ROLES, User
 from tests.services import RedisServer, ServiceUnavailable, service_url, skip_or_fail
 from tests.store.walled import AclRedis
 from tests.support.backup import backup

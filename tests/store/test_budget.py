@@ -7,18 +7,22 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import StoreError, StoreFull, TaskResultError
+from fogactors.flows.model import END, START, FlowNode
+from fogactors.flows.store import FlowStore
 from fogactors.journal import Journal
-from fogactors.store import AttemptStart, DeadLetterEntry, Keyspace, Store, local_store
+from fogactors.limits.store import FRONT, KEY_SHARE, TICKET_SHARE, LimitStore, Permit, limit_backlogs
+from fogactors.schedules.store import ScheduleStore
+from fogactors.steps.store import StepStore
+from fogactors.store import AttemptStart, Keyspace, Store, local_store
 from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure, FlowBackpressure
-from fogactors.store.flows import END, START, FlowNode
 from fogactors.store.history import MIN_SHARE
-from fogactors.store.limits import FRONT, KEY_SHARE, TICKET_SHARE, Permit
 from fogactors.store.statuses import WAITING_SHARE, StatusUpdate
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.messages import DeadLetterUpdate, TaskResult
-from tests.store import test_contract_flows as flows
-from tests.store.test_contract_schedules import stored
+from tests.flows import test_store as flows
+from tests.schedules.test_store import stored
 from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio
@@ -75,7 +79,7 @@ def claim(store: Store, number: int):
 
 def index(store: Store, offset: int):
     entry = DeadLetterEntry(id=f"a-{offset}", offset=offset, reason="failed", first=AT, last=AT)
-    return store.dlq.apply(offset - 1 if offset else None, [entry], offset)
+    return DeadLetterIndex(store).apply(offset - 1 if offset else None, [entry], offset)
 
 
 # -- Results
@@ -205,12 +209,12 @@ async def test_replaced_result_is_not_evicted_with_its_predecessor(store, keyspa
 
 async def test_eviction_removes_attempts_steps_and_flows(store, keyspace):
     await store.start_attempt(AttemptStart("b-1", 0, 1, "", 0, "w:1"), ttl_s=DAY)
-    await store.steps.put("b-1", "charge", "1", DAY)
+    await StepStore(store).put("b-1", "charge", "1", DAY)
     await store.record(result("b-1"))
-    await store.steps.expire("b-1", 900)
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await StepStore(store).expire("b-1", 900)
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     await store.cancel(flows.result(0, "cancelled"))
-    await store.flows.close(flows.ID, 900)
+    await FlowStore(store).close(flows.ID, 900)
     await overflow(store, keyspace)
     assert keyspace.keys("*b-1*") + keyspace.keys("*.flow*") == []
     assert await store.cancelled() == {flows.ID: 0}
@@ -218,28 +222,28 @@ async def test_eviction_removes_attempts_steps_and_flows(store, keyspace):
 
 @pytest.mark.parametrize("is_resumed", [False, True])
 async def test_failed_flow_is_evicted_after_it_was_reopened(store, keyspace, is_resumed):
-    await store.flows.add(flows.HEAD, flows.joined(25), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(25), 60)
     await store.record_new([flows.result(number, value=LARGE) for number in range(3, 26)])
     await store.record(flows.result(1, "failed"))
-    await store.flows.close(flows.ID, 1, 0, failed_ttl_s=DAY)
+    await FlowStore(store).close(flows.ID, 1, 0, failed_ttl_s=DAY)
     keyspace.now += 60
     if is_resumed:
-        await store.flows.resume(flows.ID)
+        await FlowStore(store).resume(flows.ID)
     await store.record(flows.result(2, "failed"))
-    await store.flows.close(flows.ID, 1, int(is_resumed), failed_ttl_s=DAY)
+    await FlowStore(store).close(flows.ID, 1, int(is_resumed), failed_ttl_s=DAY)
     keyspace.now += 60
     keyspace.max_memory = LIMIT // 2
     await fill(lambda number: store.record(result(f"a-{number}"), can_wait=True))
-    assert await store.flows.state(flows.ID) is None
+    assert await FlowStore(store).state(flows.ID) is None
     keyspace.now += DAY
     await store.budget.trim()
     assert not any((await store.budget.usage()).kinds.values())
 
 
 async def test_failed_flow_is_evicted_as_a_whole(store, keyspace):
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     await store.record(flows.result(1, "failed"))
-    await store.flows.close(flows.ID, 1, 0, failed_ttl_s=900)
+    await FlowStore(store).close(flows.ID, 1, 0, failed_ttl_s=900)
     assert (await store.budget.usage()).kinds["flows"] == 0
     await overflow(store, keyspace)
     assert keyspace.keys("*.flow*") == []
@@ -275,16 +279,16 @@ async def test_history_shrinks_when_memory_is_short(store, keyspace):
 async def test_usage_returns_to_zero_when_everything_has_expired(store, keyspace):
     await claim(store, 1)
     for name in "ab":
-        await store.steps.put("a-1", name, "1", DAY)
+        await StepStore(store).put("a-1", name, "1", DAY)
         keyspace.now += 1000
     await store.holds.hold("a-1", ["a-2", "a-3"], DAY)
     await store.record_new([result("a-2"), result("a-4")])
     await store.cancel(replace(result("a-5"), state="cancelled"), keep_s=DAY)
-    await store.schedules.swap("s/a", "", stored("s/a", "1", 0))
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await ScheduleStore(store).swap("s/a", "", stored("s/a", "1", 0))
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     assert sum(map(bool, (await store.budget.usage()).kinds.values())) == 7
-    await store.schedules.swap("s/a", "1", None)
-    await store.flows.close(flows.ID, 60)
+    await ScheduleStore(store).swap("s/a", "1", None)
+    await FlowStore(store).close(flows.ID, 60)
     keyspace.now += 2 * DAY
     await store.budget.trim()
     assert not any((await store.budget.usage()).kinds.values())
@@ -312,23 +316,25 @@ async def overflow_slowly(store: Store, keyspace: Small) -> None:
 
 async def test_one_kind_cannot_lock_out_the_others(store):
     await fill(lambda number: claim(store, number))
-    assert await store.flows.add(flows.HEAD, flows.joined(), 60)
-    assert await store.schedules.swap("s/a", "", stored("s/a", "1", 0))
-    assert await store.steps.get("a-1", "charge") is None
+    assert await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
+    assert await ScheduleStore(store).swap("s/a", "", stored("s/a", "1", 0))
+    assert await StepStore(store).get("a-1", "charge") is None
 
 
 async def test_new_flows_are_rejected_while_running_flows_finish(store):
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
-    await fill(lambda number: store.flows.add(replace(flows.HEAD, id=f"b-{number}.flow"), flows.joined(20), 60))
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
+    await fill(lambda number: FlowStore(store).add(replace(flows.HEAD, id=f"b-{number}.flow"), flows.joined(20), 60))
     while numbers := await flows.take(store):
         await store.record_new([flows.result(number) for number in numbers])
     assert await flows.states(store) == ["succeeded"] * 3
 
 
 async def test_manually_closed_flows_stop_counting(store):
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     still_open = (await store.budget.usage()).kinds["flows"]
-    added = await fill(lambda number: store.flows.add(replace(flows.HEAD, id=f"b-{number}.flow"), flows.joined(), 60))
+    added = await fill(
+        lambda number: FlowStore(store).add(replace(flows.HEAD, id=f"b-{number}.flow"), flows.joined(), 60)
+    )
     for number in range(added):
         await store.transport.command("close", "ZREM", "fog:flow:due", f"b-{number}.flow")
         await store.transport.command("close", "PEXPIRE", f"fog:flow:b-{number}.flow", 900_000)
@@ -339,9 +345,9 @@ async def test_manually_closed_flows_stop_counting(store):
 async def test_manually_removed_schedule_stops_counting(store, keyspace):
     keyspace.max_memory = 10 * LIMIT
     for number in range(LEDGER_PAGE):
-        await store.schedules.swap(f"s/{number:03}", "", stored(f"s/{number:03}", "1"))
+        await ScheduleStore(store).swap(f"s/{number:03}", "", stored(f"s/{number:03}", "1"))
     remaining = (await store.budget.usage()).kinds["schedules"]
-    await store.schedules.swap("s/last", "", stored("s/last", "1"))
+    await ScheduleStore(store).swap("s/last", "", stored("s/last", "1"))
     await store.transport.command("remove", "DEL", "fog:schedule:state:s/last")
     for _ in range(2):
         await store.budget.trim()
@@ -351,7 +357,7 @@ async def test_manually_removed_schedule_stops_counting(store, keyspace):
 @pytest.mark.parametrize("kind", ["flows", "schedules"])
 @pytest.mark.parametrize("drift", [-LIMIT, LIMIT])
 async def test_trim_corrects_counters_that_differ_from_the_ledger(store, keyspace, kind, drift):
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     before = (await store.budget.usage()).kinds
     keyspace.execute("HINCRBY", "fog:budget:usage", kind, drift)
     await store.budget.trim()
@@ -360,18 +366,18 @@ async def test_trim_corrects_counters_that_differ_from_the_ledger(store, keyspac
 
 
 async def test_flow_that_outgrows_its_share_fails(store, keyspace):
-    await store.flows.add(flows.HEAD, flows.joined(100), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(100), 60)
     for number in await flows.take(store):
         await store.record_new([flows.result(number, value=LARGE)])
         keyspace.now += 2
-    [failure] = (await store.flows.results(flows.ID, START, 0)).items
+    [failure] = (await FlowStore(store).results(flows.ID, START, 0)).items
     assert (failure.state, failure.error.type) == ("failed", "StoreFull")
-    assert (await store.flows.take(flows.ID, 1, 60)).is_finished
+    assert (await FlowStore(store).take(flows.ID, 1, 60)).is_finished
     assert (await store.budget.usage()).kinds["flows"] <= 0.3 * LIMIT
 
 
 async def test_retry_advances_the_flow_after_a_partly_failed_record(store, keyspace):
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     large = flows.result(1, value=LARGE)
     keyspace.execute("SET", "fog:budget:ledger", "the wrong type")
     with pytest.raises(StoreError):
@@ -379,15 +385,15 @@ async def test_retry_advances_the_flow_after_a_partly_failed_record(store, keysp
     keyspace.delete("fog:budget:ledger")
     for _ in range(2):
         assert await store.record(large) == "recorded"
-    assert (await store.flows.results(flows.ID, 1, 0)).items == [large]
-    assert (await store.flows.state(flows.ID)).finished == 1
+    assert (await FlowStore(store).results(flows.ID, 1, 0)).items == [large]
+    assert (await FlowStore(store).state(flows.ID)).finished == 1
     assert len(LARGE) < (await store.budget.usage()).kinds["flows"] < 2 * len(LARGE)
 
 
 async def add_flows(store: Store, nodes: list[FlowNode], count: int) -> list[str]:
     ids = [f"b-{number}.flow" for number in range(count)]
     for flow_id in ids:
-        await store.flows.add(replace(flows.HEAD, id=flow_id), nodes, 60)
+        await FlowStore(store).add(replace(flows.HEAD, id=flow_id), nodes, 60)
     return ids
 
 
@@ -418,9 +424,9 @@ async def backlog(store: Store, keyspace: Small, length: int = 2) -> list[str]:
 async def test_result_waits_until_other_flows_have_finished(store, keyspace):
     first, *_ = await backlog(store, keyspace)
     assert await store.result(first) is None
-    assert (await store.flows.state(first.removesuffix(".1"))).end is None
+    assert (await FlowStore(store).state(first.removesuffix(".1"))).end is None
     for flow_id in ("b-0.flow", "b-1.flow"):
-        await store.flows.close(flow_id, 1)
+        await FlowStore(store).close(flow_id, 1)
     assert await offer(store, keyspace, [first]) == []
 
 
@@ -447,17 +453,17 @@ async def test_half_finished_gathers_finish_one_at_a_time(store, keyspace, shrin
     while ids:
         waiting = await offer(store, keyspace, waiting)
         assert (await store.budget.usage()).kinds["flows"] < 0.8 * LIMIT
-        complete = [flow_id for flow_id in ids if await store.flows.results(flow_id, -1, 0)]
+        complete = [flow_id for flow_id in ids if await FlowStore(store).results(flow_id, -1, 0)]
         assert complete
         for flow_id in complete:
-            await store.flows.close(flow_id, 1)
+            await FlowStore(store).close(flow_id, 1)
             ids.remove(flow_id)
         if shrinks:  # Every flow now finds that the other flows exceed the limit.
             keyspace.execute("HSET", "fog:budget:usage", "schedules", LIMIT // 6)
 
 
 async def test_small_stalled_flow_does_not_block_a_larger_one(store, keyspace):
-    await store.flows.add(flows.HEAD, flows.joined(20), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(20), 60)
     await offer(store, keyspace, [f"{flows.ID}.{number}" for number in range(1, 5)])
     await backlog(store, keyspace)
     assert await offer(store, keyspace, [f"{flows.ID}.{number}" for number in range(5, 21)]) == []
@@ -465,14 +471,14 @@ async def test_small_stalled_flow_does_not_block_a_larger_one(store, keyspace):
 
 @pytest.mark.parametrize("steps", [1, 2])
 async def test_stalled_lead_does_not_block_small_flows(store, keyspace, steps):
-    await store.flows.add(flows.HEAD, chained(2), 60)
+    await FlowStore(store).add(flows.HEAD, chained(2), 60)
     ids = await add_flows(store, chained(3), 60)
     assert await offer(store, keyspace, [f"{flow_id}.{at + 1}" for at in range(steps) for flow_id in ids])
     assert await store.record(flows.result(1, value=b"1" * 2000), can_wait=True) == "recorded"
 
 
 async def test_small_flows_cannot_exceed_the_share_of_flows(store, keyspace):
-    await store.flows.add(flows.HEAD, chained(2), 60)
+    await FlowStore(store).add(flows.HEAD, chained(2), 60)
     await backlog(store, keyspace)
     keyspace.execute("HINCRBY", "fog:budget:usage", "flows", LIMIT // 5)
     with pytest.raises(FlowBackpressure):
@@ -490,52 +496,52 @@ async def test_growing_flows_leave_memory_for_other_kinds(store, keyspace):
     ids = await add_flows(store, flows.joined(25), 5)
     await offer(store, keyspace, [f"{flow_id}.{number}" for number in range(1, 26) for flow_id in ids])
     assert (await store.budget.usage()).kinds["flows"] > 0.6 * LIMIT
-    assert await store.steps.get("a-1", "charge") is None
+    assert await StepStore(store).get("a-1", "charge") is None
 
 
 async def test_oversized_flow_is_rejected_when_it_is_submitted(store):
     with pytest.raises(StoreFull) as rejection:
-        await store.flows.add(flows.HEAD, flows.joined(3000), 60)
+        await FlowStore(store).add(flows.HEAD, flows.joined(3000), 60)
     assert str(rejection.value) == Mentions("the flow needs", "maxmemory", "[store] memory_mb")
 
 
 async def test_full_store_can_cancel_finish_and_close_a_flow(store, keyspace):
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     keyspace.full = True
     assert (await store.cancel(flows.result(0, "cancelled"))).state == "cancelled"
-    assert (await store.flows.take(flows.ID, 1, 60)).is_finished
-    await store.flows.close(flows.ID, 1)
+    assert (await FlowStore(store).take(flows.ID, 1, 60)).is_finished
+    await FlowStore(store).close(flows.ID, 1)
     assert (await store.budget.usage()).kinds["flows"] == 0
 
 
 async def test_full_store_updates_schedules_but_rejects_new_ones(store, keyspace):
-    await store.schedules.swap("s/a", "", stored("s/a", "1", 0))
+    await ScheduleStore(store).swap("s/a", "", stored("s/a", "1", 0))
     keyspace.full = True
-    assert await store.schedules.swap("s/a", "1", stored("s/a", "2", 0))
+    assert await ScheduleStore(store).swap("s/a", "1", stored("s/a", "2", 0))
     with pytest.raises(StoreFull):
-        await store.schedules.swap("s/b", "", stored("s/b", "1", 0))
+        await ScheduleStore(store).swap("s/b", "", stored("s/b", "1", 0))
 
 
 async def test_task_is_rejected_before_its_first_step_but_not_after(store):
     async def run_step(number: int) -> None:
-        await store.steps.get(f"a-{number}", "first")
-        await store.steps.put(f"a-{number}", "first", LARGE.decode(), DAY)
+        await StepStore(store).get(f"a-{number}", "first")
+        await StepStore(store).put(f"a-{number}", "first", LARGE.decode(), DAY)
 
     await fill(run_step)
-    assert await store.steps.get("a-0", "second") is None
-    assert await store.steps.put("a-0", "second", "1", DAY) == "1"
+    assert await StepStore(store).get("a-0", "second") is None
+    assert await StepStore(store).put("a-0", "second", "1", DAY) == "1"
 
 
 async def test_steps_of_one_task_are_limited(store):
     with pytest.raises(TaskResultError, match=r"0\.2 MiB"):
-        await fill(lambda number: store.steps.put("a-1", str(number), LARGE.decode(), DAY))
+        await fill(lambda number: StepStore(store).put("a-1", str(number), LARGE.decode(), DAY))
 
 
 async def test_dead_letter_index_pauses_until_entries_are_purged(store):
     accepted = await fill(lambda offset: index(store, offset))
-    assert await store.dlq.position() == accepted - 1
+    assert await DeadLetterIndex(store).position() == accepted - 1
     for number in range(10):
-        await store.dlq.mark(DeadLetterUpdate(id=f"a-{number}", state="purged", at=AT))
+        await DeadLetterIndex(store).mark(DeadLetterUpdate(id=f"a-{number}", state="purged", at=AT))
     assert await index(store, accepted) == accepted
 
 
@@ -545,7 +551,9 @@ async def test_purged_dead_letters_do_not_use_up_the_share(store, keyspace):
         start = sum(rounds)
         rounds.append(await fill(lambda number, start=start: index(store, start + number)))
         for number in range(start, sum(rounds)):
-            await store.dlq.mark(DeadLetterUpdate(id=f"a-{number}", state="purged", at=AT + timedelta(days=1)))
+            await DeadLetterIndex(store).mark(
+                DeadLetterUpdate(id=f"a-{number}", state="purged", at=AT + timedelta(days=1))
+            )
     assert min(rounds) > 0.8 * max(rounds)
 
 
@@ -609,16 +617,16 @@ async def test_result_expires_after_its_last_holder_releases_it(store, keyspace)
 
 
 async def test_held_flow_keeps_the_results_of_its_members(store, keyspace):
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     await store.holds.hold("parent", [flows.ID], DAY)
     await store.record(flows.result(1))
     await store.record(flows.result(0))
-    await store.flows.close(flows.ID, 10)
+    await FlowStore(store).close(flows.ID, 10)
     keyspace.now += 1000
-    assert await store.flows.results(flows.ID, 1, 0) is not None
+    assert await FlowStore(store).results(flows.ID, 1, 0) is not None
     await store.holds.release("parent", 10)
     keyspace.now += 11
-    assert await store.flows.state(flows.ID) is None
+    assert await FlowStore(store).state(flows.ID) is None
 
 
 # -- The embedded store
@@ -638,7 +646,7 @@ async def test_large_results_stay_on_disk_across_a_restart(tmp_path):
 
 
 async def test_deleting_every_key_frees_all_counted_memory(store, keyspace):
-    await store.flows.add(flows.HEAD, flows.joined(), 60)
+    await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     await store.history.append(b"chunk")
     await overflow(store, keyspace)
     keyspace.delete("*")
@@ -650,12 +658,12 @@ async def test_backlog_of_a_limit_stops_growing_but_accepts_urgent_tasks(store):
         return Permit("shop work ", "channel", f"{number:05}", str(number), 1, 0.0, 600, level)
 
     for number in range(FRONT + 100):
-        await store.limits.acquire(permit(number))
-    [backlog] = await store.limits.backlogs()
+        await LimitStore(store).acquire(permit(number))
+    [backlog] = await limit_backlogs(store)
     assert 100 < backlog.waiting < FRONT
     assert backlog.is_partial
-    await store.limits.release(permit(0), 1.0)
-    assert await store.limits.acquire(permit(2 * FRONT, level=0)) is None
+    await LimitStore(store).release(permit(0), 1.0)
+    assert await LimitStore(store).acquire(permit(2 * FRONT, level=0)) is None
 
 
 def limited(task: str, number: int, *, key: object = "", interval_s: float = DAY) -> Permit:
@@ -666,31 +674,33 @@ def limited(task: str, number: int, *, key: object = "", interval_s: float = DAY
 async def test_backlogs_of_all_limits_have_one_share(store, keyspace):
     for task in "abcde":
         for number in range(400):
-            await store.limits.acquire(limited(task, number))
+            await LimitStore(store).acquire(limited(task, number))
     assert keyspace.database.memory_bytes < 1.3 * TICKET_SHARE * LIMIT
-    assert [each.task for each in await store.limits.backlogs()] == list("abcde")
+    assert [each.task for each in await limit_backlogs(store)] == list("abcde")
 
 
 async def test_new_key_waits_while_the_keys_of_its_limit_use_their_share(store, keyspace):
-    waits = [await store.limits.acquire(limited("a", key, key=key, interval_s=60)) for key in range(400)]
+    waits = [await LimitStore(store).acquire(limited("a", key, key=key, interval_s=60)) for key in range(400)]
     assert 50 < waits.count(None) < 200
     assert keyspace.database.memory_bytes < (KEY_SHARE + TICKET_SHARE) * LIMIT
-    assert await store.limits.acquire(limited("a", 400, key=0, interval_s=60)) is not None  # The rate still applies.
-    assert [await store.limits.acquire(limited("b", key, key=key)) for key in range(10)] == [None] * 10
+    assert (
+        await LimitStore(store).acquire(limited("a", 400, key=0, interval_s=60)) is not None
+    )  # The rate still applies.
+    assert [await LimitStore(store).acquire(limited("b", key, key=key)) for key in range(10)] == [None] * 10
     keyspace.now += 61
-    assert await store.limits.acquire(limited("a", 399, key=399, interval_s=60)) is None
+    assert await LimitStore(store).acquire(limited("a", 399, key=399, interval_s=60)) is None
 
 
 async def test_idle_keys_are_evicted_for_new_keys(store, keyspace):
     for key in range(400):
         permit = replace(limited("a", key, key=key, interval_s=0), at_once=1)
-        assert await store.limits.acquire(permit) is None
-        await store.limits.release(permit, 1.0)
+        assert await LimitStore(store).acquire(permit) is None
+        await LimitStore(store).release(permit, 1.0)
     assert keyspace.database.memory_bytes < KEY_SHARE * LIMIT
 
 
 async def test_withdrawn_task_stores_no_state(store, keyspace):
-    await store.limits.release(limited("a", 1, key=1), 0.0)
+    await LimitStore(store).release(limited("a", 1, key=1), 0.0)
     assert not keyspace.keys("*")
 
 

@@ -4,9 +4,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.store.actors import MAYBE_LOST, Batch, HostStep, TurnReport
+from fogactors.actors.store import MAYBE_LOST, ActorStore, Batch, HostStep, TurnReport
+from fogactors.limits.store import LimitStore, Permit
+from fogactors.steps.store import StepStore
 from fogactors.store.damage import Damage, DamageReport
-from fogactors.store.limits import Permit
 from tests.store.test_contract import result
 from tests.support.errors import Mentions
 
@@ -20,12 +21,12 @@ async def send(store, *command):
 
 
 async def tell(store, *addresses):
-    await store.actors.post(Batch(" ".join(addresses), 1, 0, [(each, "{}", "") for each in addresses]))
+    await ActorStore(store).post(Batch(" ".join(addresses), 1, 0, [(each, "{}", "") for each in addresses]))
 
 
 async def claim(store, worker="w"):
     """Return the record of each actor that a new worker claims."""
-    stepped = await store.actors.step(HostStep("s", worker, 0, 1, [], ["s/A", "s/B"], 10, True))
+    stepped = await ActorStore(store).step(HostStep("s", worker, 0, 1, [], ["s/A", "s/B"], 10, True))
     return [(each.address.decode(), each.record.decode()) for each in stepped.claims]
 
 
@@ -76,17 +77,17 @@ async def test_duplicate_ready_entry_does_not_give_an_actor_two_owners(store):
     assert await claim(store, "v") == [("s/A/a", "")]
     await send(store, "RPUSH", "fog:actor:ready:s/A", "s/A/a")
     assert await claim(store, "w") == []
-    await store.actors.step(HostStep("s", "v", 1, 2, [TurnReport("s/A/a", is_released=True)], [], 0, False))
+    await ActorStore(store).step(HostStep("s", "v", 1, 2, [TurnReport("s/A/a", is_released=True)], [], 0, False))
     assert await claim(store, "w") == [("s/A/a", "")]
 
 
 async def test_batches_in_a_huge_gap_are_delivered_once(store):
     async def post(number, after):
-        await store.actors.post_queued("s", Batch("x", number, after, [("s/A/a", str(number), "")]))
+        await ActorStore(store).post_queued("s", Batch("x", number, after, [("s/A/a", str(number), "")]))
 
     await post(2**50, 2**50 - 1)
     await send(store, "ZADD", "fog:actor:wakeups:s", 0, "sender x")
-    assert (await store.actors.step(HostStep("s", "w", 0, 1, [], [], 0, False))).gaps == 1
+    assert (await ActorStore(store).step(HostStep("s", "w", 0, 1, [], [], 0, False))).gaps == 1
     for number in (5, 5, 4, 2**40, 4):
         await post(number, number - 1)
     assert await send(store, "LRANGE", "fog:actor:box:s/A/a", 0, -1) == [b"%d" % n for n in (2**50, 5, 4, 2**40)]
@@ -94,10 +95,10 @@ async def test_batches_in_a_huge_gap_are_delivered_once(store):
 
 async def test_long_run_of_early_batches_is_appended_over_several_steps(store):
     for number in [*range(2, 251), 1]:
-        await store.actors.post_queued("s", Batch("x", number, number - 1, [("s/A/a", str(number), "")]))
+        await ActorStore(store).post_queued("s", Batch("x", number, number - 1, [("s/A/a", str(number), "")]))
     assert await send(store, "LLEN", "fog:actor:box:s/A/a") < 250
     for _ in range(2):
-        assert (await store.actors.step(HostStep("s", "w", 0, 1, [], [], 0, False))).gaps == 0
+        assert (await ActorStore(store).step(HostStep("s", "w", 0, 1, [], [], 0, False))).gaps == 0
     assert await send(store, "LRANGE", "fog:actor:box:s/A/a", 0, -1) == [b"%d" % n for n in range(1, 251)]
 
 
@@ -121,14 +122,14 @@ async def test_shared_key_of_the_wrong_type_is_replaced(harness, store):
 
 async def test_steps_key_of_the_wrong_type_is_set_aside(harness, store):
     harness.execute("SET", "fog:steps:a", "x")
-    assert await store.steps.get("a", "charge") is None
-    assert await store.steps.put("a", "charge", "1", 60) == "1"
+    assert await StepStore(store).get("a", "charge") is None
+    assert await StepStore(store).put("a", "charge", "1", 60) == "1"
     assert list(await reports(store)) == ["fog:steps:a"]
 
 
 @pytest.mark.parametrize("key", ["permits:s n ", "state:s n ", "rule:s n", "waiting:s n", "tickets:s n"])
 async def test_limit_key_of_the_wrong_type_is_set_aside(harness, store, key):
     harness.execute("SET", f"fog:limit:{key}", "x")
-    assert await store.limits.acquire(Permit("s n ", "channel", "ticket", "first", 1, 0, 60)) is None
-    assert await store.limits.acquire(Permit("s n ", "channel", "other", "second", 1, 0, 60)) is not None
+    assert await LimitStore(store).acquire(Permit("s n ", "channel", "ticket", "first", 1, 0, 60)) is None
+    assert await LimitStore(store).acquire(Permit("s n ", "channel", "other", "second", 1, 0, 60)) is not None
     assert list(await reports(store)) == [f"fog:limit:{key}"]

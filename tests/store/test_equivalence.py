@@ -19,24 +19,31 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 
+from fogactors.actors.export import copy_actor
+from fogactors.actors.inspection import ActorInspection
+from fogactors.actors.store import ActorStore, Batch, HostStep, Replies, TurnReport, reply_channel
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import LeaseLost, StoreUnavailable, TaskResultError
-from fogactors.store import CLUSTER_MEMBERS, AttemptStart, DeadLetterEntry, Lease, Store
-from fogactors.store.actor_export import copy_actor
-from fogactors.store.actors import Batch, HostStep, Replies, TurnReport, reply_channel
+from fogactors.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
+from fogactors.flows.store import FlowStore
+from fogactors.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.limits.unique_store import UniqueStore
+from fogactors.schedules.store import ScheduleStore
+from fogactors.steps.store import StepStore
+from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, Store
 from fogactors.store.budget import Backpressure
+from fogactors.store.client import FeatureStore
 from fogactors.store.damage import DamageReport
 from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
-from fogactors.store.flows import END, FlowHead, FlowNode, ResumedStep, WindowTurn
-from fogactors.store.limits import Permit
 from fogactors.store.loss import marked_flow_id
 from fogactors.store.scripts import LuaScript
 from fogactors.store.statuses import StatusUpdate
 from fogactors.store.transport import Operations
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskMessage, TaskResult
+from tests.schedules.test_store import stored
 from tests.store.mirror import Mirror
-from tests.store.test_contract_schedules import stored
 
 pytestmark = pytest.mark.services
 
@@ -325,7 +332,7 @@ FEATURES = [
             one(0, 100),
             st.fixed_dictionaries({"s t": st.tuples(small, one(0, 3))}),
         ),
-        call("limits.backlogs"),
+        call("backlogs"),
     ],
     [
         call("dlq.apply", one(None, 1), st.lists(dead_letter | update, max_size=3), one(1)),
@@ -353,8 +360,22 @@ FEATURES = [
 ]
 
 
+def add_features(store: Store) -> None:
+    """Make every store operation reachable from the client by the name that its strategy uses."""
+    store.flows = FlowStore(store)
+    store.limits = LimitStore(store)
+    store.unique = UniqueStore(store)
+    store.steps = StepStore(store)
+    store.schedules = ScheduleStore(store)
+    store.dlq = DeadLetterIndex(store)
+    store.actors = ActorStore(store)
+    store.actor_inspection = ActorInspection(store)
+    store.backlogs, store.copy_actor = partial(limit_backlogs, store), partial(copy_actor, store.transport)
+    store.writer = store.heartbeat_writer()
+
+
 async def perform(store: Store, calls) -> None:
-    store.writer, store.copy_actor = store.heartbeat_writer(), partial(copy_actor, store.transport)
+    add_features(store)
     for method, args, kwargs in calls:
         with suppress(Backpressure, LeaseLost, TaskResultError, StoreUnavailable):
             returned = attrgetter(method)(store)(*args, **kwargs)
@@ -403,7 +424,8 @@ def test_operations_exercise_every_script(mirror, succeeded):
 
 
 def test_every_operation_has_hypothesis_strategy(mirror):
-    store = Store(mirror)
+    add_features(store := Store(mirror))
+    assert set(FeatureStore.__subclasses__()) <= set(map(type, vars(store).values()))
     parts = {"": store} | {f"{name}.": part for name, part in vars(store).items() if isinstance(part, Operations)}
     methods = {
         prefix + name

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 from contextlib import suppress
-from functools import partial
 from operator import attrgetter
 
 import pytest
@@ -16,16 +15,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Raw
 
+from fogactors.actors.inspection import ActorInspection
+from fogactors.actors.store import ActorStore, Batch, HostStep, TurnReport
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import FogError
-from fogactors.store import DeadLetterEntry, Keyspace, Store, local_store
-from fogactors.store.actor_export import copy_actor
-from fogactors.store.actors import Batch, HostStep, TurnReport
+from fogactors.flows.model import END, FlowHead, FlowNode
+from fogactors.flows.store import FlowStore
+from fogactors.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.schedules.store import ScheduleStore
+from fogactors.steps.store import StepStore
+from fogactors.store import Keyspace, Store, local_store
 from fogactors.store.budget import Backpressure
-from fogactors.store.flows import END, FlowHead, FlowNode
-from fogactors.store.limits import Permit
 from fogactors.wire.messages import TaskResult
-from tests.store.test_contract_schedules import stored
-from tests.store.test_equivalence import AT, FEATURES, call, item, name, one, search
+from tests.schedules.test_store import stored
+from tests.store.test_equivalence import AT, FEATURES, add_features, call, item, name, one, search
 
 MAX_COMMANDS = 20_000
 """The number of commands above which a script counts as unbounded. These stores hold only a few entries."""
@@ -96,7 +99,7 @@ class Target(Keyspace):
 
 
 async def perform(store: Store, target: Target, calls) -> None:
-    store.writer, store.copy_actor = store.heartbeat_writer(), partial(copy_actor, store.transport)
+    add_features(store)
     for method, args, kwargs in calls:
         method = method.removeprefix("transport.")
         with suppress(FogError, Backpressure):
@@ -123,33 +126,33 @@ async def check_other_work(store: Store) -> None:
     assert (await store.cancel(result("new-3", "cancelled"))).state == "cancelled"
     assert "new-3" in await store.cancelled()
     assert (await store.claim("new", "new-4", ttl_s=60)).task_id == "new-4"
-    assert await store.steps.put("new-5", "step", "1", 60) == "1"
+    assert await StepStore(store).put("new-5", "step", "1", 60) == "1"
 
     head = FlowHead(id="new.flow", name="flow", created=AT, correlation_id="c")
-    await store.flows.add(head, [FlowNode(number=1, queue="q", slot=END)], 60)
-    assert len((await store.flows.take(head.id, 10, 60)).steps) == 1
-    await store.flows.due(10, 1)
+    await FlowStore(store).add(head, [FlowNode(number=1, queue="q", slot=END)], 60)
+    assert len((await FlowStore(store).take(head.id, 10, 60)).steps) == 1
+    await FlowStore(store).due(10, 1)
     await store.record(result("new.flow.1"))
 
-    assert await store.limits.acquire(Permit("s new ", "channel", "ticket", "holder", 1, 0, 60)) is None
-    await store.limits.backlogs()
-    assert await store.schedules.swap("s/new", "", stored("s/new", "a", 60))
-    assert "s/new" in await store.schedules.ids("", 100)
+    assert await LimitStore(store).acquire(Permit("s new ", "channel", "ticket", "holder", 1, 0, 60)) is None
+    await limit_backlogs(store)
+    assert await ScheduleStore(store).swap("s/new", "", stored("s/new", "a", 60))
+    assert "s/new" in await ScheduleStore(store).ids("", 100)
     await store.history.append(b"chunk")
     await store.heartbeats()
     entry = DeadLetterEntry(id="new-6", offset=9, reason="failed", first=AT, last=AT)
-    assert await store.dlq.apply(await store.dlq.position(), [entry], 10)
-    assert await store.dlq.get("new-6") == entry
+    assert await DeadLetterIndex(store).apply(await DeadLetterIndex(store).position(), [entry], 10)
+    assert await DeadLetterIndex(store).get("new-6") == entry
 
-    assert (await store.actors.post(Batch("new", 1, 0, [("s/A/new", "{}", "")]))).status == "stored"
-    stepped = await store.actors.step(HostStep("s", "new", 0, 1, [], ["s/A", "s/B"], 100, True))
+    assert (await ActorStore(store).post(Batch("new", 1, 0, [("s/A/new", "{}", "")]))).status == "stored"
+    stepped = await ActorStore(store).step(HostStep("s", "new", 0, 1, [], ["s/A", "s/B"], 100, True))
     addresses = [claim.address.decode() for claim in stepped.claims]
     assert "s/A/new" in addresses
     assert all(each.startswith(("s/A/", "s/B/")) for each in addresses)
-    await store.actors.step(
+    await ActorStore(store).step(
         HostStep("s", "new", 1, 2, [TurnReport("s/A/new", 1, record="[1,{}]", is_released=True)], [], 0, False)
     )
-    await store.actor_inspection.summary()
+    await ActorInspection(store).summary()
 
 
 @pytest.mark.parametrize("index", range(len(FEATURES)), ids=lambda index: f"{index}-{FEATURES[index][0][0]}")

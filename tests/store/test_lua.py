@@ -2,19 +2,20 @@
 
 import re
 import subprocess
+import sys
 
 import anyio
 import pytest
 
-from fogactors.store import Keyspace, actor_export, local_store  # noqa: F401 - `actor_export` defines a script
-from fogactors.store.scripts import DIRECTORY, LuaScript, all_scripts
+from fogactors.store import Keyspace, local_store
+from fogactors.store.scripts import LuaScript, all_scripts, read_files
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.archive import ensure_tools
 from tests.support.errors import raises
 from tests.support.lua import InlineScript
 
 SCRIPTS = [each for each in all_scripts() if type(each) is LuaScript]
-FILES = {str(each.relative_to(DIRECTORY).with_suffix("")): each.read_text() for each in DIRECTORY.rglob("*.lua")}
+FILES = read_files()
 IGNORED = {"211": "unused variable", "4[23].": "shadowing", "6..": "whitespace and line length"}
 """The luacheck warnings that assembly causes. For example, a script may not use every function that it includes."""
 
@@ -79,3 +80,10 @@ def test_luacheck_finds_no_problems(tmp_path):
     options = f"-q --no-color --std lua51 --read-globals redis cjson KEYS ARGV --ignore {' '.join(IGNORED)}"
     done = subprocess.run(["luacheck", tmp_path, *options.split()], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.system
+def test_process_that_serves_the_store_defines_every_script():
+    code = "import fogactors.runtime.program, fogactors.store.scripts as s; print(*(it.name for it in s.all_scripts()))"
+    defined = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    assert {name for name in FILES if "/_" not in f"/{name}"} - set(defined) == {"actors/copy"}  # Only Redis runs it.

@@ -11,24 +11,20 @@ import pytest
 import redis.asyncio
 from msgspec.structs import replace
 
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import StoreRejected
+from fogactors.flows.store import FlowStore
+from fogactors.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.limits.unique_store import UniqueStore
 from fogactors.roles.sentinel.incarnation import incarnation_key
-from fogactors.store import (
-    CLUSTER_MASTER,
-    CLUSTER_MEMBERS,
-    CLUSTER_STOPPING,
-    AttemptStart,
-    DeadLetterEntry,
-    Lease,
-    Store,
-    done_channel,
-)
+from fogactors.schedules.store import ScheduleStore
+from fogactors.steps.store import StepStore
+from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_STOPPING, AttemptStart, Lease, Store, done_channel
 from fogactors.store.budget import FlowBackpressure
-from fogactors.store.limits import Permit
 from fogactors.store.statuses import StatusUpdate
 from fogactors.wire.access import ACCESS_ROLES
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
-from tests.store import test_contract_flows as flows
+from tests.flows import test_store as flows
 from tests.store.far import client
 from tests.store.heartbeats import write_beat, write_broker_beat
 from tests.store.walled import AclRedis
@@ -99,29 +95,29 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
     async def backlogs() -> None:
         # A role that cannot count tickets would succeed if no limit had any.
         await store.transport.command("count", "ZCOUNT", "fog:limit:tickets:a", 0, 1)
-        await store.limits.backlogs()
+        await limit_backlogs(store)
 
     async def listen(channel: str) -> None:
         async with store.listen(channel):
             pass
 
     async def scan() -> None:
-        async for _ in store.dlq.scan():
+        async for _ in DeadLetterIndex(store).scan():
             pass
 
     async def flow() -> None:
-        await store.flows.add(flows.HEAD, flows.joined(), 60)
+        await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
         while numbers := await flows.take(store):
-            await store.flows.confirm(flows.ID, numbers)
+            await FlowStore(store).confirm(flows.ID, numbers)
             for number in numbers:
                 await store.record(flows.result(number))
         assert await flows.states(store) == ["succeeded"] * 3
-        assert await store.flows.state(flows.ID)
-        await store.flows.close(flows.ID, 60)
+        assert await FlowStore(store).state(flows.ID)
+        await FlowStore(store).close(flows.ID, 60)
 
     return {
         "flow": flow,
-        "due_flows": lambda: store.flows.due(1),
+        "due_flows": lambda: FlowStore(store).due(1),
         "paused": lambda: store.members("fog:paused"),
         "pause": lambda: store.join("fog:paused", "work.shop"),
         "record": lambda: store.record(RESULT),
@@ -140,27 +136,27 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "listen_done": lambda: listen(done_channel("me-1")),
         "notify_events": lambda: store.notify(EVENTS, "{}"),
         "listen_events": lambda: listen(EVENTS),
-        "acquire_permit": lambda: store.limits.acquire(PERMIT),
-        "renew_permit": lambda: store.limits.renew(PERMIT),
-        "release_permit": lambda: store.limits.release(PERMIT, 0.0),
-        "announce_limits": lambda: store.limits.announce(PERMIT.channel, "owner", 0, {PERMIT.name: (1, 0.0)}),
-        "renew_tickets": lambda: store.limits.renew_tickets(PERMIT.name, {PERMIT.entry: 1.0}),
+        "acquire_permit": lambda: LimitStore(store).acquire(PERMIT),
+        "renew_permit": lambda: LimitStore(store).renew(PERMIT),
+        "release_permit": lambda: LimitStore(store).release(PERMIT, 0.0),
+        "announce_limits": lambda: LimitStore(store).announce(PERMIT.channel, "owner", 0, {PERMIT.name: (1, 0.0)}),
+        "renew_tickets": lambda: LimitStore(store).renew_tickets(PERMIT.name, {PERMIT.entry: 1.0}),
         "limit_backlogs": backlogs,
         "listen_limits": lambda: listen(PERMIT.channel),
-        "put_step": lambda: store.steps.put("me-1", "charge", "1", 60),
-        "expire_steps": lambda: store.steps.expire("parent", 60),
+        "put_step": lambda: StepStore(store).put("me-1", "charge", "1", 60),
+        "expire_steps": lambda: StepStore(store).expire("parent", 60),
         "vouch": lambda: store.quarantine.vouch("n1", [("work.shop", "t")], 60),
         "withdraw": lambda: store.quarantine.withdraw_and_read("n1", "work.shop", ["t"]),
         "history_append": lambda: store.history.append(b"chunk"),
         "history_limit": lambda: store.history.limit(60, 1),
         "history_read": lambda: store.history.read(0),
-        "position": store.dlq.position,
-        "apply": lambda: store.dlq.apply(None, [LETTER], 0),
-        "mark": lambda: store.dlq.mark(FATE),
-        "get": lambda: store.dlq.get("a"),
+        "position": DeadLetterIndex(store).position,
+        "apply": lambda: DeadLetterIndex(store).apply(None, [LETTER], 0),
+        "mark": lambda: DeadLetterIndex(store).mark(FATE),
+        "get": lambda: DeadLetterIndex(store).get("a"),
         "scan": scan,
-        "swap_schedule": lambda: store.schedules.swap("shop/report", "", None),
-        "sweep": lambda: store.dlq.sweep(AT.replace(year=2027)),
+        "swap_schedule": lambda: ScheduleStore(store).swap("shop/report", "", None),
+        "sweep": lambda: DeadLetterIndex(store).sweep(AT.replace(year=2027)),
         "acquire": lambda: store.acquire(CLUSTER_MASTER, NODE, 600),
         "acquire_stopping": lambda: store.acquire(CLUSTER_STOPPING, NODE, 1),
         "renew": lambda: store.renew(lease),
@@ -187,7 +183,7 @@ async def test_each_role_has_exactly_the_permissions_that_it_needs(walled: AclRe
         await raw.delete("none", *await raw.keys())
         await admin.acquire(CLUSTER_MASTER, NODE, 600)
         await admin.cancel(CANCELLED)
-        await admin.steps.put("parent", "child", "1", 600)
+        await StepStore(admin).put("parent", "child", "1", 600)
         await admin.holds.hold("parent", [CANCELLED.task_id], 600)
     async with client(walled.url_of(role)) as store:
         await store.open()
@@ -206,7 +202,7 @@ async def test_role_may_choose_the_lead_flow(walled: AclRedis, role: str):
     async with redis.asyncio.from_url(walled.url) as raw, client(walled.url_of(role)) as store:
         await raw.delete("none", *await raw.keys())
         for flow_id in (flows.ID, "b-1.flow"):
-            await store.flows.add(replace(flows.HEAD, id=flow_id), flows.joined(), 60)
+            await FlowStore(store).add(replace(flows.HEAD, id=flow_id), flows.joined(), 60)
         large = flows.result(1, value=b"1" * 1000)
         await raw.hset("fog:budget:usage", "flows", str(1 << 50))
         await store.record(large, can_wait=True)
@@ -223,19 +219,19 @@ async def test_role_may_resume_a_flow_that_the_worker_and_the_reaper_have_handle
         client(walled.url_of("dlq-reaper")) as reaper,
     ):
         await raw.delete("none", *await raw.keys())
-        await store.flows.add(flows.HEAD, [flows.step(-1, handles="flow"), flows.step(1, slot="0:0")], 60)
-        await worker.flows.reserve(flows.ID, 1, 0, "discarded", [flows.step(1)])
-        gate = (await worker.flows.reserve(flows.ID, 1, 0, "a", [flows.step(1)])).gate
+        await FlowStore(store).add(flows.HEAD, [flows.step(-1, handles="flow"), flows.step(1, slot="0:0")], 60)
+        await FlowStore(worker).reserve(flows.ID, 1, 0, "discarded", [flows.step(1)])
+        gate = (await FlowStore(worker).reserve(flows.ID, 1, 0, "a", [flows.step(1)])).gate
         returned = flows.step(3, parent=1, after=gate, slot="0:0", handler=-1)
-        await worker.flows.stage(flows.ID, 1, 0, "a", [returned], is_last=True)
+        await FlowStore(worker).stage(flows.ID, 1, 0, "a", [returned], is_last=True)
         await worker.record(flows.result(3, "failed"))
-        [run] = (await reaper.flows.take(flows.ID, 1, 60)).handlers
-        await reaper.flows.confirm_handlers(flows.ID, [run.name])
-        await reaper.flows.close(flows.ID, 60, 0, 60)
-        await store.flows.edit(flows.ID, 3, 0, b"{}")
-        assert await store.flows.resume(flows.ID) == "resumed"
-        [step] = await reaper.flows.resumed()
-        await reaper.flows.forget_resumed(step)
+        [run] = (await FlowStore(reaper).take(flows.ID, 1, 60)).handlers
+        await FlowStore(reaper).confirm_handlers(flows.ID, [run.name])
+        await FlowStore(reaper).close(flows.ID, 60, 0, 60)
+        await FlowStore(store).edit(flows.ID, 3, 0, b"{}")
+        assert await FlowStore(store).resume(flows.ID) == "resumed"
+        [step] = await FlowStore(reaper).resumed()
+        await FlowStore(reaper).forget_resumed(step)
 
 
 async def test_missing_username_or_wrong_password_is_rejected(walled: AclRedis):
@@ -268,6 +264,6 @@ async def test_role_that_records_a_failure_releases_the_unique_key(walled: AclRe
         await submitter.unique.confirm(key, task_id, 60, 2.0)
         assert (await submitter.unique.claim(key, "next", 60, 60, holder=task_id, now=1.0)).task_id == task_id
         if role in WORKERS:
-            await recorder.unique.renew(key, task_id, 0, 60, 60, may_acquire=True)
+            await UniqueStore(recorder).renew(key, task_id, 0, 60, 60, may_acquire=True)
         await recorder.record(replace(RESULT, task_id=task_id, state="failed"))
         assert (await submitter.claim(key, "next", ttl_s=60)).task_id == "next"

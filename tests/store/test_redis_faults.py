@@ -12,11 +12,12 @@ import redis.asyncio
 from msgspec import structs
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
-from fogactors.ops.flows import report, unfinished
+from fogactors.flows.model import END, FlowHead, FlowNode
+from fogactors.flows.reports import report, unfinished
+from fogactors.flows.store import FlowStore
 from fogactors.store import Store, done_channel
-from fogactors.store.dlq import DeadLetterEntry
-from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.login import NamedPool
 from fogactors.util.latency import SAMPLES, RoundTrip
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
@@ -46,7 +47,7 @@ def everything(store: Store) -> dict:
             pass
 
     async def scan() -> None:
-        async for _ in store.dlq.scan():
+        async for _ in DeadLetterIndex(store).scan():
             pass
 
     return {
@@ -60,12 +61,12 @@ def everything(store: Store) -> dict:
         "cancelled": store.cancelled,
         "claim": lambda: store.claim(uuid4().hex, "me-1", ttl_s=1),
         "confirm": lambda: store.confirm(uuid4().hex, "me-1", ttl_s=1),
-        "position": store.dlq.position,
-        "apply": lambda: store.dlq.apply(None, [LETTER], 0),
-        "mark": lambda: store.dlq.mark(FATE),
-        "get": lambda: store.dlq.get("a"),
+        "position": DeadLetterIndex(store).position,
+        "apply": lambda: DeadLetterIndex(store).apply(None, [LETTER], 0),
+        "mark": lambda: DeadLetterIndex(store).mark(FATE),
+        "get": lambda: DeadLetterIndex(store).get("a"),
         "scan": scan,
-        "sweep": lambda: store.dlq.sweep(AT),
+        "sweep": lambda: DeadLetterIndex(store).sweep(AT),
         "acquire": lambda: store.acquire(f"l-{uuid4().hex}", "n1", 1),
         "holder": lambda: store.holder("l"),
         "join": lambda: store.join("g", "n1"),
@@ -310,7 +311,7 @@ async def test_flows_can_be_listed_and_shown_while_store_is_full(server: RedisSe
     flow_id = f"{uuid4().hex}.flow"
     async with client(server.url) as store:
         head = FlowHead(id=flow_id, name="f", created=AT, correlation_id=flow_id)
-        await store.flows.add(head, [FlowNode(number=1, slot=END, name="t")], 60)
+        await FlowStore(store).add(head, [FlowNode(number=1, slot=END, name="t")], 60)
         await store.transport._client.config_set("maxmemory", "1kb")
         try:
             await store.check()
@@ -318,7 +319,7 @@ async def test_flows_can_be_listed_and_shown_while_store_is_full(server: RedisSe
             assert (await report(store, flow_id, 1)).counts == {"pending": 1}
         finally:
             await store.transport._client.config_set("maxmemory", "0")
-            await store.flows.close(flow_id, 1)
+            await FlowStore(store).close(flow_id, 1)
 
 
 async def test_full_store_rejects_writes_and_serves_reads(server: RedisServer):

@@ -6,12 +6,13 @@ import anyio
 import pytest
 
 from fogactors.errors import StoreUnavailable
+from fogactors.schedules.store import ScheduleStore
 from fogactors.store.connect import create_store
 from fogactors.store.redis import RedisTransport
 from fogactors.testing import run_virtual
 from fogactors.timings import METERED_IDLE_S, Timings
+from tests.schedules.test_store import stored
 from tests.store.restricted import RestrictedRedis, started
-from tests.store.test_contract_schedules import stored
 
 
 def test_metered_subscription_detects_dead_connection_with_few_pings():
@@ -39,6 +40,6 @@ async def test_schedule_is_written_even_if_notification_is_denied():
     async with started(RestrictedRedis(denied=("publish",))) as server:
         store = create_store(server.user_url, "test")
         try:
-            assert await store.schedules.swap("shop/a", "", stored("shop/a", "1"), notify=True)
+            assert await ScheduleStore(store).swap("shop/a", "", stored("shop/a", "1"), notify=True)
         finally:
             await store.close()

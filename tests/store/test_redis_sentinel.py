@@ -15,13 +15,16 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable
+from fogactors.features.access import redis_rules
+from fogactors.flows.store import FlowStore
 from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.connect import create_store
 from fogactors.store.replication import Member
 from fogactors.store.sentinel import MIN_VALIDITY_S, TIMEOUT_S
-from fogactors.wire.access import User, redis_rules
+from fogactors.wire.access import User
 from fogactors.wire.messages import Heartbeat
 from tests.integration.tls import TlsRedis, copy_into, make_authority
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
@@ -120,10 +123,10 @@ async def test_reconstructible_data_does_not_wait_for_a_replica(shared):
         assert [beat.node for beat in await store.heartbeats()] == ["edge1"]
         await store.history.append(b"chunk")
         await store.history.read(0)
-        await store.dlq.apply(None, [], 1)
+        await DeadLetterIndex(store).apply(None, [], 1)
         await store.statuses.get("a")
         await store.notify("fog:done:a", "a-1")
-        await store.flows.due(1)
+        await FlowStore(store).due(1)
 
 
 async def test_plain_url_waits_only_with_min_replicas(shared):

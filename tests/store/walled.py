@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from secrets import token_urlsafe
 
-from fogactors.wire.access import User, redis_acl
+from fogactors.features.access import redis_acl
+from fogactors.wire.access import User
 from tests.services import RedisServer
 from tests.services.routes import HOME
 

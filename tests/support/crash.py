@@ -19,11 +19,14 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Literal, cast
 
 from fogactors.bus import Bus, Delivery
 from fogactors.errors import BusUnavailable, StoreUnavailable
 from fogactors.store import Store
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import Transport
 
 When = Literal["before", "after"]
 """`before` means that the call did not happen. `after` means that it took effect, but the caller got no response."""
@@ -34,7 +37,7 @@ class Call:
     """A call to the broker or the store.
 
     `number` counts the calls of the process from 1, across crashes. `name` is `bus.publish`, `delivery.ack`,
-    `store.record`, `letters.apply`, or the name given to `point`.
+    `store.record`, `script.flows/take`, or the name given to `point`.
     """
 
     number: int
@@ -147,7 +150,7 @@ class Mortal:
 
 def _gone(name: str) -> None:
     kind, _, method = name.partition(".")
-    if kind in ("store", "dlq", "schedules", "flows", "loss"):
+    if kind in ("store", "script", "loss"):
         raise StoreUnavailable(f"{name}: the process is dead")
     if kind == "bus" and method != "close":
         raise BusUnavailable(f"{name}: the process is dead")
@@ -204,17 +207,16 @@ class _MortalBus(_Hooked):
 
 class _MortalStore(_Hooked):
     @property
-    def schedules(self) -> Any:
-        return _Hooked("schedules", cast("Store", self._target).schedules, self._mortal)
-
-    @property
-    def flows(self) -> Any:
-        return _Hooked("flows", cast("Store", self._target).flows, self._mortal)
-
-    @property
     def loss(self) -> Any:
         return _Hooked("loss", cast("Store", self._target).loss, self._mortal)
 
     @property
-    def dlq(self) -> Any:
-        return _Hooked("dlq", cast("Store", self._target).dlq, self._mortal)
+    def transport(self) -> Any:
+        """The transport that the features' store operations use."""
+        return _MortalTransport("store", cast("Store", self._target).transport, self._mortal)
+
+
+class _MortalTransport(_Hooked):
+    async def run(self, operation: str, script: LuaScript, *args: Any, **kwargs: Any) -> Any:
+        run = partial(cast("Transport", self._target).run, operation, script, *args, **kwargs)
+        return await self._mortal.call(self._life, f"script.{script.name}", run)

@@ -21,6 +21,7 @@ from typing import Any
 import anyio
 
 from fogactors.config.settings import Settings, load
+from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import BusError, FogError, StoreError
 from fogactors.runtime.program import Program
 from fogactors.store import Store
@@ -147,7 +148,7 @@ class Check:
         while open_entries := [e for e in entries if e.id not in self.ends and e.id not in self.dead]:
             try:
                 await self._read_ends(open_entries, len(entries) if look_at_all else IN_A_ROW)
-                async for letters in self._store.dlq.scan():
+                async for letters in DeadLetterIndex(self._store).scan():
                     self.dead.update(letter.task_id for letter in letters if letter.task_id is not None)
                 self.store_error = ""
             except* StoreError as errors:  # Retry on the next iteration.

@@ -22,8 +22,9 @@ from fogactors import chain, gather
 from fogactors.config.settings import load
 from fogactors.errors import FogError
 from fogactors.runtime.program import Program
+from fogactors.schedules.rules import run_id
+from fogactors.schedules.store import ScheduleStore
 from fogactors.store import Store
-from fogactors.tasks.schedules.rules import run_id
 from tests.swarm.load import write_json
 from tests.swarm.work import increment, mixed, tick, total
 
@@ -47,7 +48,7 @@ class Mixed:
     async def run(self) -> None:
         name = self._folder.name
         await mixed.schedules.add(name, tick.call(name), seconds=DUE_EVERY_S, overlap="allow", missed="all")
-        self._schedule = await self._store.schedules.get(f"{mixed.name}/{name}")
+        self._schedule = await ScheduleStore(self._store).get(f"{mixed.name}/{name}")
         due = math.ceil(time.time() / DUE_EVERY_S + 1) * DUE_EVERY_S
         # Operations start on time even while earlier ones hang, so a timeout does not inflate the measured pause.
         async with anyio.create_task_group() as operations:

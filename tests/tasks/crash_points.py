@@ -20,10 +20,12 @@ import anyio
 
 from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
 from fogactors.core import ActorSystem, Events
+from fogactors.deadletters.policy import DlqConfig
+from fogactors.deadletters.stream import UPDATE_TYPE
 from fogactors.errors import StoreUnavailable
 from fogactors.roles import ROLES, RoleContext
 from fogactors.store import Store, local_store
-from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, UPDATE_TYPE, DlqConfig
+from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool

@@ -17,9 +17,10 @@ import anyio
 import msgspec
 
 from fogactors.bus import Message
+from fogactors.deadletters.policy import DlqConfig, DlqPolicy
+from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import QueueFull
 from fogactors.store import local_store
-from fogactors.tasks.deadletter import DlqConfig, DlqPolicy
 from fogactors.tasks.task import TaskDef
 from fogactors.testing import run_virtual
 from fogactors.timings import Timings
@@ -247,7 +248,7 @@ class Play:
     async def _done(self) -> bool:
         letters, fates = await self.world.parked()
         self.letters = Counter(each.task_id or each.body.decode() for each in letters)
-        shown = {entry.id async for batch in local_store(self.world.store).dlq.scan() for entry in batch}
+        shown = {entry.id async for batch in DeadLetterIndex(local_store(self.world.store)).scan() for entry in batch}
         purged = {each.id for each in fates if each.state == "purged"}
         self.unknown = {each.id for each in letters} - shown - purged
         return not self.unknown and all(self._ended(scene, id_) for scene, ids in self.scenes for id_ in ids)

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 
 import anyio
 
+from fogactors import task
 from fogactors.errors import ChildCrashed
 from fogactors.tasks.retry import RetryPolicy
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 
 registry = Registry()
 CAP = 3

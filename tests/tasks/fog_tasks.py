@@ -13,8 +13,9 @@ from pathlib import Path
 
 import anyio
 
+from fogactors import task
 from fogactors.tasks.retry import RetryPolicy, Skip
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from tests.panics import PanicException
 
 registry = Registry()

@@ -102,3 +102,9 @@ class Refusing:
             raise StoreRejected("no permission")
 
         return refuse
+
+
+def hang(monkeypatch, kind: type, *names: str) -> None:
+    """Make the named store operations of a feature hang until `monkeypatch.undo()`."""
+    for name in names:
+        monkeypatch.setattr(kind, name, lambda *args, **kwargs: anyio.sleep_forever())

@@ -8,8 +8,9 @@ import sys
 import time
 from pathlib import Path
 
+from fogactors import task
 from fogactors.tasks.retry import RetryPolicy
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 
 registry = Registry()
 kept: list[bytearray] = []

@@ -11,8 +11,9 @@ import sys
 import time
 from pathlib import Path
 
+from fogactors import task
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from tests.panics import PanicException
 
 own_registry = Registry()

@@ -10,9 +10,10 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import ActorStarted
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import BusUnavailable, StoreRejected, StoreUnavailable, TaskCancelled
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.store import local_store
-from fogactors.store.dlq import DeadLetterEntry
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import THREAD, Cancellation, TaskStatus, Tracker
 from fogactors.tasks.events import TaskFinished, TaskStarted
@@ -51,7 +52,7 @@ class alone:  # noqa: N801
         self.bus, self.store = MemoryBus(self.broker), KitKeyspace()
         await self.bus.open()
         self.store_client = local_store(self.store)
-        self.tracker = Tracker(self.bus, self.store_client, now=lambda: NOW)
+        self.tracker = Tracker(self.bus, self.store_client, CLIENT_HOOKS, now=lambda: NOW)
         return self
 
     async def __aexit__(self, *error):
@@ -65,10 +66,10 @@ class alone:  # noqa: N801
 
     async def replay(self, **fields):
         """Replay the dead letter of the first generation."""
-        if await self.store_client.dlq.get("a-1") is None:
+        if await DeadLetterIndex(self.store_client).get("a-1") is None:
             letter = DeadLetterEntry(id="a-1", task_id="a-1", offset=0, reason="failed", first=NOW, last=NOW)
-            assert await self.store_client.dlq.apply(None, [letter], 0) == 0
-        await self.store_client.dlq.mark(DeadLetterUpdate(id="a-1", state="replayed", at=NOW, **fields))
+            assert await DeadLetterIndex(self.store_client).apply(None, [letter], 0) == 0
+        await DeadLetterIndex(self.store_client).mark(DeadLetterUpdate(id="a-1", state="replayed", at=NOW, **fields))
 
 
 # -- cancel
@@ -113,7 +114,7 @@ async def test_task_cancelled_during_delay_never_runs():
 
 async def test_closed_submitter_stops_listening():
     async with listening() as system:
-        async with Submitter(system.bus, local_store(system.store), system.tiers) as submitter:
+        async with Submitter(system.bus, local_store(system.store), system.tiers, CLIENT_HOOKS) as submitter:
             await submitter._tracker.cancel("a-1", wait_s=0.01)
         assert [d.consumers for name, d in system.broker.depths().items() if name.startswith("ctl.guest.order.")] == [0]
 
@@ -178,7 +179,7 @@ async def test_executors_are_notified_even_if_store_rejects_cancel():
     async with listening() as system:
         handle = await system.submit(tasks.hold, "a")
         started = await system.recorder.wait_for(TaskStarted, task_id=handle.id)
-        tracker = Tracker(system.bus, Refusing(local_store(system.store), "cancel", "result"))
+        tracker = Tracker(system.bus, Refusing(local_store(system.store), "cancel", "result"), CLIENT_HOOKS)
         found = await tracker.where(handle.id)
         assert (found.state, found.since) == ("running", started.at)
         with raises(StoreRejected, handle.id, "no permission", WORKER):

@@ -18,7 +18,14 @@ from tests.tasks.crash_scenes import SCENES, Play
 
 pytestmark = pytest.mark.system
 
-SETUP = {"bus.open", "bus.open_exclusive", "bus.consume", "bus.inspect", "store.cancelled", "dlq.position"}
+SETUP = {
+    "bus.open",
+    "bus.open_exclusive",
+    "bus.consume",
+    "bus.inspect",
+    "store.cancelled",
+    "script.deadletters/position",
+}
 """Calls that are the same in every scene, so crashing at them in one scene is sufficient."""
 MIXED = tuple(name for name in SCENES if name != "broker_gives_up")
 """Scenes that can be combined. The rejections in `broker_gives_up` would also affect other scenes' dead letters."""

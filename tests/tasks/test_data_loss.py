@@ -9,24 +9,27 @@ import pytest
 from fogactors import Service, chain, gather
 from fogactors.bus.base import Message
 from fogactors.errors import ResultTimeout, TaskCancelled, TaskFailed
+from fogactors.features.client import CLIENT_HOOKS
+from fogactors.flows.events import FlowLost
+from fogactors.flows.model import END, FlowHead, FlowNode
+from fogactors.flows.store import FlowStore
+from fogactors.schedules import scheduler
+from fogactors.schedules.manage import ScheduleClient
+from fogactors.schedules.rules import RunSubmitted
+from fogactors.schedules.store import ScheduleStore
 from fogactors.store import local_store
 from fogactors.store.connect import create_store
-from fogactors.store.flows import END, FlowHead, FlowNode
 from fogactors.store.loss import marked_flow_id
-from fogactors.tasks.client import submitter
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.events import FlowLost, ResultStoreUnavailable, StoreDataLost, TaskFinished
-from fogactors.tasks.schedules import scheduler
-from fogactors.tasks.schedules.manage import ScheduleClient
-from fogactors.tasks.schedules.rules import RunSubmitted
+from fogactors.tasks.events import ResultStoreUnavailable, StoreDataLost, TaskFinished
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode, encode
 from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, RETRY_STEPS_S
+from tests.flows.shop import Size, alone, hold, note, paged_total, seen, shop, times, total
 from tests.support.backup import backup
 from tests.support.errors import raises
-from tests.tasks.flows.shop import Size, alone, hold, note, paged_total, seen, shop, times, total
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
@@ -49,7 +52,7 @@ async def confirmed(fog, step_id: str) -> None:
 
 def stranger(fog) -> Submitter:
     """Return a client that has never used the store."""
-    return Submitter(fog.bus, create_store(fog.url, "stranger"), fog.tiers)
+    return Submitter(fog.bus, create_store(fog.url, "stranger"), fog.tiers, CLIENT_HOOKS)
 
 
 # -- flows
@@ -117,7 +120,7 @@ async def test_step_dead_lettered_by_the_broker_fails_its_erased_flow():
 async def test_step_reveals_loss_that_no_process_witnessed(monkeypatch):
     async with shop.testing(roles=("tier-executor",), timings=FAST) as fog:
         # No client remembers this mark, which is from before the store's first one.
-        monkeypatch.setattr(submitter, "marked_flow_id", lambda unique, _: marked_flow_id(unique, 1))
+        monkeypatch.setattr("fogactors.flows.submit.marked_flow_id", lambda unique, _: marked_flow_id(unique, 1))
         handle = await chain(hold.call("a"), times).submit()
         await reach("a")
         fog.store.delete(f"fog:flow:{handle}*")
@@ -170,7 +173,7 @@ async def test_client_that_saw_a_flow_fail_reports_its_loss_after_a_resume():
         handle = await chain(times.call(1)).submit()
         assert (await handle.outcome(30)).state == "failed"
         await eventually(lambda: not fog.store.keys("fog:flow:due"), "the closed flow")
-        await local_store(fog.store).flows.resume(handle.id)  # No step is published that could reveal the loss.
+        await FlowStore(local_store(fog.store)).resume(handle.id)  # No step is published that could reveal the loss.
         fog.store.delete("*")
         with raises(TaskFailed, type="FlowLost"):
             await handle.result(10)
@@ -220,7 +223,7 @@ async def test_reaper_reopens_only_flows_from_before_the_loss(has_marks, until_h
         for name, mark, hours in (("after", until, -1), ("before", until - 1, -3)):
             flow_id = marked_flow_id(name, mark if has_marks else None)
             head = FlowHead(id=flow_id, name="flow", created=now + timedelta(hours=hours), correlation_id="c")
-            await store.flows.add(head, [FlowNode(number=1, slot=END, after=2)], 600)  # The step is never ready.
+            await FlowStore(store).add(head, [FlowNode(number=1, slot=END, after=2)], 600)  # The step is never ready.
             keys.append(f"fog:flow:{flow_id}")
         # The second loss is handled only after the reaper has visited every flow for the first.
         for number in range(2):
@@ -235,7 +238,7 @@ async def test_reaper_handles_a_loss_that_is_not_the_latest(latest_period):
     async with shop.testing(roles=("dlq-reaper",), timings=FAST) as fog:
         store, flow_id = local_store(fog.store), marked_flow_id("a-1", 100)
         head = FlowHead(id=flow_id, name="flow", created=fog.now(), correlation_id="c")
-        await store.flows.add(head, [FlowNode(number=1, slot=END, after=2)], 600)  # The step is never ready.
+        await FlowStore(store).add(head, [FlowNode(number=1, slot=END, after=2)], 600)  # The step is never ready.
         fog.store.execute("ZADD", "fog:loss:events", 500, "100 200 500", 600, f"{latest_period} 600")
         await eventually(lambda: fog.store.execute("HGET", f"fog:flow:{flow_id}", "reopened"), "the reopened flow")
         fog.store.delete("fog:flow:*")  # The flow has finished and expired.
@@ -364,12 +367,12 @@ async def test_schedule_erased_during_a_tick_is_written_back(method, monkeypatch
         await worker.store.loss.mark()
         await worker.tick()
 
-        async def erase_first(*args):
+        async def erase_first(_, *args):
             monkeypatch.undo()
             fog.store.delete("*")
-            return await getattr(worker.store.schedules, method)(*args)
+            return await getattr(ScheduleStore(worker.store), method)(*args)
 
-        monkeypatch.setattr(worker.store.schedules, method, erase_first)
+        monkeypatch.setattr(ScheduleStore, method, erase_first)
         offset_s[0] += 10
         for _ in range(2):
             await worker.tick()

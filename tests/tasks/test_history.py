@@ -8,6 +8,7 @@ from msgspec import Raw
 from fogactors.bus import Message
 from fogactors.config.settings import Settings
 from fogactors.errors import ChildCrashed, StoreUnavailable
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.journal import Journal
 from fogactors.runtime.program import Program
 from fogactors.store import Keyspace, local_store
@@ -37,7 +38,9 @@ def add(writer, id_, args=b"{}"):
 async def test_each_attempt_is_recorded_with_worker_and_traceback():
     async with fog(history=True) as system:
         system.fail_next(fog_tasks.flaky, ChildCrashed("killed"))
-        async with Submitter(system.bus, local_store(system.store), system.tiers, history=True) as submitter:
+        async with Submitter(
+            system.bus, local_store(system.store), system.tiers, CLIENT_HOOKS, history=True
+        ) as submitter:
             await (await submitter.submit(fog_tasks.flaky, "a", 1)).result(timeout=10)
     found = {each.state: each for each in await records(system.store) if each.state != "running"}
     assert {state: each.attempt for state, each in found.items()} == {

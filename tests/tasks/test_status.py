@@ -6,9 +6,10 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from fogactors import Context
+from fogactors import Context, task
 from fogactors.clock import utc_now
 from fogactors.errors import StoreUnavailable
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.store import local_store
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.tasks.client.submitter import Submitter
@@ -16,7 +17,7 @@ from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.requests import HeldTaskStatus
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.testing import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.testing.store import KitKeyspace
@@ -89,7 +90,7 @@ async def test_status_expires_unless_its_worker_renews_it(monkeypatch):
     keyspace = KitKeyspace(anyio.current_time)  # Its keys expire in virtual time.
     store = local_store(keyspace)
     async with fog(fast(status_s=0.02, status_ttl_s=0.3), roles=EXECUTOR, wrap_store=lambda _: store) as system:
-        tracker = Tracker(system.bus, store)
+        tracker = Tracker(system.bus, store, CLIENT_HOOKS)
         handle = await system.submit(tasks.hold, "a")
         await eventually(lambda: keyspace.keys("fog:status:*"), "the status")
         for _ in range(20):
@@ -238,7 +239,7 @@ async def test_waiting_callers_share_one_poll():
         polls, reads = store, store._store
         polls.hangs = reads.hangs = False
         async with (
-            Submitter(system.bus, store, system.tiers, timings=fast(result_poll_s=0.01)) as submitter,
+            Submitter(system.bus, store, system.tiers, CLIENT_HOOKS, timings=fast(result_poll_s=0.01)) as submitter,
             anyio.create_task_group() as waits,
         ):
             for number in range(50):
@@ -252,6 +253,6 @@ async def test_waiting_callers_share_one_poll():
 async def test_result_is_found_if_acl_rejects_shared_poll():
     async with fog() as system:
         store = Refusing(local_store(system.store), "finished")
-        async with Submitter(system.bus, store, system.tiers, timings=QUICK) as submitter:
+        async with Submitter(system.bus, store, system.tiers, CLIENT_HOOKS, timings=QUICK) as submitter:
             handle = await system.submit(tasks.nap, 0.05)  # Only the task's own submitter is notified.
             assert (await submitter.wait(handle.id, 5)).state == "succeeded"

@@ -18,6 +18,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 import pytest
 
+import fogactors
 from fogactors import chain
 from fogactors.errors import (
     ConfigError,
@@ -34,11 +35,11 @@ from fogactors.tasks.task import Registry, TaskDef, TaskOptions
 from tests.support.errors import Mentions, raises
 
 T = TypeVar("T")
-task = functools.partial(task_module.task, registry=Registry())
+task = functools.partial(fogactors.task, registry=Registry())
 
 
 def define(fn: Callable[..., Any], **settings: Any) -> TaskDef[..., Any]:
-    return task_module.task(registry=Registry(), **settings)(fn)
+    return fogactors.task(registry=Registry(), **settings)(fn)
 
 
 @dataclasses.dataclass
@@ -101,7 +102,7 @@ def test_decorator_stores_settings() -> None:
 
 
 def test_settings_have_defaults() -> None:
-    @task_module.task
+    @fogactors.task
     def plain() -> None: ...
 
     assert plain.name == f"{__name__}.test_settings_have_defaults.<locals>.plain"
@@ -254,7 +255,7 @@ def test_name_unsuitable_for_routing_key_is_rejected(name: str) -> None:
 
 
 SCRIPT = """
-from fogactors.tasks.task import task
+from fogactors import task
 @task
 def greet() -> None: ...
 print(greet.name)
@@ -422,12 +423,12 @@ def test_long_error_message_is_truncated() -> None:
 
 def test_duplicate_task_name_is_rejected() -> None:
     registry = Registry()
-    one = task_module.task(name="n", registry=registry)(module_level)
-    again = task_module.task(name="n", registry=registry)(module_level)
+    one = fogactors.task(name="n", registry=registry)(module_level)
+    again = fogactors.task(name="n", registry=registry)(module_level)
     assert registry.get("n") is again is not one
     with raises(TaskDefinitionError, "module_level", "generator_free"):
 
-        @task_module.task(name="n", registry=registry)
+        @fogactors.task(name="n", registry=registry)
         def generator_free() -> None: ...
 
     assert registry.names() == ("n",)
@@ -439,7 +440,7 @@ def test_duplicate_task_name_is_rejected() -> None:
 )
 def test_unknown_task_error_suggests_similar_names(asked: str, hint: str) -> None:
     registry = Registry()
-    task_module.task(name="app.shrink", registry=registry)(module_level)
+    fogactors.task(name="app.shrink", registry=registry)(module_level)
     with pytest.raises(UnknownTask, match="--import") as caught:
         registry.get(asked)
     assert str(caught.value) == Mentions(hint)

@@ -8,13 +8,13 @@ from collections import Counter
 import anyio
 import pytest
 
-from fogactors import QueueTask, TaskQueue
+from fogactors import QueueTask, TaskQueue, task
 from fogactors.errors import ResultTimeout
 from fogactors.store import local_store
 from fogactors.tasks.events import TaskIsolated, TaskStarted
 from fogactors.tasks.executor.crashes import SUSPECT_AFTER
 from fogactors.tasks.slot import TaskSlot
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.testing.kit import Fog
 from fogactors.testing.kit import fog as any_fog
 from fogactors.wire.messages import TaskResult

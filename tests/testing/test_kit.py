@@ -7,11 +7,13 @@ from datetime import timedelta
 import anyio
 import pytest
 
+from fogactors import task
+from fogactors.deadletters.stream import publish_update
 from fogactors.errors import ChildCrashed, TaskExpired, TaskFailed, UnknownTask, WorkerLost
-from fogactors.tasks.deadletter import publish_dead_letter, publish_update
+from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried, TaskStarted
 from fogactors.tasks.retry import Retry, RetryPolicy
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.testing import eventually, fog
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM, retry_exchange

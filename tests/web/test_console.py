@@ -20,6 +20,7 @@ from fogactors import chain, gather
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.clock import utc_now
+from fogactors.flows.submit import FlowSubmitter
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.runtime.instance import Instance
 from fogactors.store.results import duplicate_result
@@ -101,7 +102,7 @@ class Up:
 
     async def submit_flow(self, flow) -> str:
         async with shopping(self.services) as submitter:
-            submission = await submitter.submission(flow)
+            submission = await FlowSubmitter(submitter).submission(flow)
             await submission.run()
             return submission.handle(shop.shop).id
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from fogactors.features.access import redis_acl, redis_rules
 from fogactors.wire import fog_topology
 from fogactors.wire.access import (
     ACCESS_ROLES,
@@ -15,8 +16,6 @@ from fogactors.wire.access import (
     User,
     control_queue,
     permissions,
-    redis_acl,
-    redis_rules,
     tags,
     topology_for_roles,
     user_definitions,

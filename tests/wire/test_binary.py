@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
-from fogactors import Service, chain
-from fogactors.tasks.task import Registry, task
+from fogactors import Service, chain, task
+from fogactors.tasks.task import Registry
 from fogactors.wire import decode
 from fogactors.wire.binary import with_sizes, with_values
 from fogactors.wire.calls import to_json

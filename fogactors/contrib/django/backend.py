@@ -30,9 +30,10 @@ from fogactors.blocking.facade import Facade
 from fogactors.clock import utc_now
 from fogactors.config.settings import Settings
 from fogactors.contrib.django.startup import discover, install, setup
+from fogactors.deadletters.replay import Replays
 from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
 from fogactors.runtime.connect import connect
-from fogactors.store import Store
+from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.results import DJANGO_STATE
 from fogactors.tasks.client.tracker import has_expired
 from fogactors.tasks.task import TaskDef
@@ -174,7 +175,7 @@ class States:
 
     async def has_expired(self, id: str) -> bool:  # noqa: A002
         """Return whether a task's result has expired. A state that was saved after the result can outlive it."""
-        return await has_expired(self._store, id)
+        return await has_expired(self._store, [Replays(self._store, utc_now, RESULT_TTL_S)], id)
 
 
 class DjangoSite(Facade[States]):

@@ -12,9 +12,11 @@ from typing import Final
 import anyio
 from msgspec import Struct
 
+from fogactors.actors.inspection import ActorInspection
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import StoreError
+from fogactors.features.client import read_backlogs
 from fogactors.roles.base import RoleContext
 from fogactors.store.nodes import MAX_LOST
 from fogactors.wire.messages import ActorCounts, LimitBacklog, NodeState, StoreMemory
@@ -91,7 +93,6 @@ class BudgetKeeper(Actor[None]):
     def __init__(self, context: RoleContext) -> None:
         self._store = context.store
         self._budget = context.store.budget
-        self._limits = context.store.limits
         self._interval_s = context.timings.budget_s
         self._is_evicting = False
         self._has_unheld_results = False
@@ -106,9 +107,9 @@ class BudgetKeeper(Actor[None]):
                 await self._store.damage.scrub()
                 await self._budget.trim()
                 self._report(await self._budget.usage())
-                self.ctx.emit(LimitsMeasured(await self._limits.backlogs()))
+                self.ctx.emit(LimitsMeasured(await read_backlogs(self._store)))
                 await self._check_nodes()
-                types, _ = await self._store.actor_inspection.summary()
+                types, _ = await ActorInspection(self._store).summary()
                 self.ctx.emit(ActorsMeasured(dict(islice(types.items(), MAX_ACTOR_TYPES))))
         self.ctx.send_after(self._interval_s, None)
 

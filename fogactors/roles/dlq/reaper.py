@@ -29,7 +29,7 @@ result without recording any.
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
@@ -40,23 +40,21 @@ from msgspec import Struct
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
+from fogactors.deadletters.replay import Replay, replay_of
+from fogactors.deadletters.store import DeadLetterIndex
+from fogactors.deadletters.stream import publish_update
 from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
+from fogactors.features.client import CLIENT_HOOKS
+from fogactors.features.worker import UPKEEP
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.budget_keeper import BudgetKeeper
-from fogactors.roles.dlq.flow_repairer import FlowRepairer
-from fogactors.roles.dlq.indexer import DLQIndexer
 from fogactors.store import Recorded
-from fogactors.store.breaker import CircuitBreaker
+from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.budget import Backpressure, FlowBackpressure
-from fogactors.store.flows import node_of
-from fogactors.tasks.data_loss import finish_if_lost
 from fogactors.tasks.deadletter import (
     DEAD_LETTER_TYPE,
-    Replay,
     from_delivery,
     publish_dead_letter,
-    publish_update,
-    replay_of,
     result_of,
     try_decode_task,
     unhandled,
@@ -150,6 +148,8 @@ class DLQReaper(ConsumerActor):
         self._paused_until = 0.0
 
     async def run(self) -> None:
+        store, now, ttl_s = self._store, self._now, self._result_ttl_s
+        self._hooks = [each(store, now, ttl_s, self._worker, self.ctx.emit) for each in CLIENT_HOOKS.results]
         await self.consume(DLQ, lambda delivery: self.put(ReapDeadLetter(delivery)), PREFETCH)
         await self.consume(RESULTS_PENDING, self._take_result, RESULTS_PREFETCH)
         await super().run()
@@ -262,7 +262,7 @@ class DLQReaper(ConsumerActor):
                 return
             # Check whether the task has already been replayed. If the index is lagging or unavailable, this check
             # misses the replay, and the same generation of the task is published and run a second time.
-            known = await self._breaker.try_call(self._store.dlq.get, dead_letter.id)
+            known = await self._breaker.try_call(DeadLetterIndex(self._store).get, dead_letter.id)
             if known is not None and known.generation > dead_letter.generation:
                 return
             at, by = self._now(), self._worker
@@ -283,7 +283,7 @@ class DLQReaper(ConsumerActor):
                 id=dead_letter.id, generation=dead_letter.generation, state="replayed", at=at, by=by
             )
         # Update the index before publishing to the stream, so that the replay is not repeated after a crash.
-        await self._breaker.try_call(self._store.dlq.mark, held.update)
+        await self._breaker.try_call(DeadLetterIndex(self._store).mark, held.update)
         await publish_update(self._open_bus(), held.update, timeout=self._publish_s)
 
     def _replay_of(self, dead_letter: DeadLetter) -> Replay | None:
@@ -421,20 +421,13 @@ class DLQReaper(ConsumerActor):
             raise
         except Backpressure:
             return None
-        return recorded if recorded and await self._check_flow(result) else None
+        return recorded if recorded and await self._run_hooks(result) else None
 
-    async def _check_flow(self, result: TaskResult) -> bool:
-        """Finish a step's flow if the store has lost it. Return false if the store is unavailable.
-
-        No executor advances the flow after this step, and a missing flow never becomes due.
-        """
-        if (node := node_of(result.task_id)) is None:
-            return True
-        finish = partial(finish_if_lost, is_cancelled=result.code == "flow_cancelled", has_step=True)
+    async def _run_hooks(self, result: TaskResult) -> bool:
+        """Pass a recorded result to the features' hooks. Return false if the store is unavailable."""
         try:
-            await self._breaker.call(
-                finish, self._store, node[0], self._now(), self._result_ttl_s, self._worker, self.ctx.emit
-            )
+            for hooks in self._hooks:
+                await within(self._timings.store_timeout_s, hooks.recorded(result))
         except StoreError as error:
             return not isinstance(error, StoreUnavailable)  # Any other error would recur and block the queue.
         return True
@@ -479,7 +472,9 @@ def tree(context: RoleContext) -> SupervisorSpec:
     config, writer = context.history, HistoryWriter(context.store, f"{context.node}/dlq-reaper")
     keeper = (ChildSpec(id="history", factory=partial(HistoryKeeper, context, config, writer)),) if config else ()
     reaper = ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, config and writer))
-    indexer = ChildSpec(id="indexer", factory=partial(DLQIndexer, context, bus))
     budget = ChildSpec(id="budget", factory=partial(BudgetKeeper, context))
-    flows = ChildSpec(id="flows", factory=partial(FlowRepairer, context, bus, config and writer))
-    return controlled(context, "dlq-reaper", bus, *keeper, budget, reaper, indexer, flows)
+    executor = context.executor(context.tiers.lightest.name)
+    executor = replace(executor, node=context.node, tier="dlq-reaper", now=context.now, timings=context.timings)
+    arguments = bus, context.store, executor, context.dlq, config and writer
+    upkeep = (ChildSpec(id=name, factory=partial(actor, *arguments)) for name, actor in UPKEEP.items())
+    return controlled(context, "dlq-reaper", bus, *keeper, budget, reaper, *upkeep)

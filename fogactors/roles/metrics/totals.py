@@ -18,6 +18,7 @@ from fogactors.entropy import random_hex
 from fogactors.roles.dlq.budget_keeper import ActorsMeasured, LimitsMeasured, NodesMeasured, StoreMemoryMeasured
 from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
+from fogactors.schedules.rules import RunsMissed, RunsSkipped
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
@@ -31,7 +32,6 @@ from fogactors.tasks.events import (
     TaskStarted,
     WorkerCrashed,
 )
-from fogactors.tasks.schedules.rules import RunsMissed, RunsSkipped
 from fogactors.wire.messages import (
     PRIORITIES,
     ActorCounts,

@@ -24,8 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-    from fogactors.tasks.flows.define import Flow
-    from fogactors.tasks.task import TaskCall, TaskDef
+    from fogactors.tasks.task import TaskDef, Work
     from fogactors.wire.messages import TaskResult
 
 
@@ -33,7 +32,7 @@ POLL_S: Final = 1.0
 """The interval at which `progress` reads the status, in seconds."""
 
 
-R = TypeVar("R")
+R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
 
@@ -124,9 +123,7 @@ class Handle(str, Generic[R]):
         return result
 
     @overload
-    async def result(self: Handle[Flow[T]], timeout: float) -> T: ...
-    @overload
-    async def result(self: Handle[TaskCall[T]], timeout: float) -> T: ...
+    async def result(self: Handle[Work[T]], timeout: float) -> T: ...
     @overload
     async def result(self, timeout: float) -> R: ...
     @overload

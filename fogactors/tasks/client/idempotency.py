@@ -4,16 +4,14 @@ The submitter claims the key, publishes the task and then confirms the claim. A 
 unconfirmed claim, and the task may or may not have been published. The next submission with that key therefore
 publishes the task again under the claimed ID. The task may then run twice, but only one result is recorded.
 
-The key of a unique task goes through the same steps, but the task can also release it (see `fogactors.store.unique`).
+The key of a unique task goes through the same steps, but the task can also release it (see `fogactors.limits.unique`).
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
-from itertools import starmap
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from msgspec.structs import replace
@@ -22,7 +20,6 @@ from fogactors.clock import loop_time
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.store import Claim, Store
 from fogactors.store.idempotency import KeyRequest
-from fogactors.tasks.unique import deadline_of, lock_s, scoped_key, window_s
 from fogactors.timings import Timings
 from fogactors.wire.messages import TaskMessage
 
@@ -31,9 +28,6 @@ IDEMPOTENCY_TTL_S: Final = 86_400.0
 KEY_LIMIT: Final = 200
 """The maximum length of a key, in characters."""
 POLL_S: Final = 0.05
-CONCURRENT_REQUESTS: Final = 8
-
-T = TypeVar("T")
 
 
 class IdempotencyKeys:
@@ -96,9 +90,7 @@ class IdempotencyKeys:
         pending = dict(zip(reversed(keys), reversed(tasks), strict=True))  # The first task with each key claims it.
         claims, deadline = dict[str, Claim](), loop_time() + self._timings.claim_wait_s
         while True:
-            if requests := self._requests(pending.values()):
-                claims.update(zip((key for key, _, _ in requests), await self._store.claim_many(requests), strict=True))
-            claims |= await self._for_unique(self._claim_unique, pending.values())
+            claims |= await self._claim(pending.values())
             pending = {
                 key: it for key, it in pending.items() if not (claims[key].confirmed or claims[key].task_id in own)
             }
@@ -108,29 +100,17 @@ class IdempotencyKeys:
 
     async def confirm_many(self, tasks: Sequence[TaskMessage]) -> None:
         """Confirm the claims of tasks that have been published. Raises `StoreError`."""
-        if requests := self._requests(tasks):
-            await self._store.confirm_many(requests)
-        await self._for_unique(self._confirm_unique, tasks)
+        if tasks:
+            await self._store.confirm_many(self._requests(tasks))
+
+    async def _claim(self, tasks: Collection[TaskMessage]) -> dict[str, Claim]:
+        """Try once to claim each task's key, and return the claims by key."""
+        requests = self._requests(tasks)
+        claims = await self._store.claim_many(requests) if requests else []
+        return {key: claim for (key, _, _), claim in zip(requests, claims, strict=True)}
 
     def _requests(self, tasks: Iterable[TaskMessage]) -> list[KeyRequest]:
-        """Return the store requests for the tasks that have an explicit key."""
-        explicit = (task for task in tasks if task.unique_until is None)
-        return [(scoped_key(self._scope, task), task.id, task.unique_s or self._ttl_s) for task in explicit]
-
-    async def _for_unique(
-        self, request: Callable[[str, TaskMessage], Awaitable[T]], tasks: Iterable[TaskMessage]
-    ) -> dict[str, T]:
-        """Send a store request for each unique task, and return the replies by key."""
-        unique = [(scoped_key(self._scope, task), task) for task in tasks if task.unique_until is not None]
-        replies: dict[str, T] = {}
-        for start in range(0, len(unique), CONCURRENT_REQUESTS):
-            batch = unique[start : start + CONCURRENT_REQUESTS]
-            results = await asyncio.gather(*starmap(request, batch), return_exceptions=True)
-            for (key, _), result in zip(batch, results, strict=True):
-                if isinstance(result, BaseException):
-                    raise result
-                replies[key] = result
-        return replies
+        return [(scoped_key(self._scope, task), task.id, task.unique_s or self._ttl_s) for task in tasks]
 
     async def _is_finished(self, task_id: str) -> bool:
         """Return whether a task has finished, which proves that it was published even if its submitter crashed."""
@@ -153,19 +133,6 @@ class IdempotencyKeys:
                 self._has_unconfirmed = anyio.Event()
             await anyio.sleep(self._timings.retry_s)
 
-    async def _claim_unique(self, scoped: str, task: TaskMessage) -> Claim:
-        task.unique_s = task.unique_s or self._ttl_s  # Executors renew the key, and their settings may differ.
-        times = lock_s(task, task.wait_s or 0.0), window_s(task, task.created)
-        request = partial(self._store.unique.claim, scoped, task.id, *times)
-        if (claim := await request()).task_id == task.id:
-            return claim
-        # Deadlines use the store's clock, so skip the deadline check if this client does not share that clock.
-        now = task.created.timestamp() - (task.clock_offset or 0.0) if self._store.clock.is_shared else 0.0
-        return await request(holder=claim.task_id, now=now)
-
-    async def _confirm_unique(self, scoped: str, task: TaskMessage) -> None:
-        await self._store.unique.confirm(scoped, task.id, lock_s(task, task.wait_s or 0.0), deadline_of(task))
-
 
 def check_key(task: TaskMessage) -> None:
     """Raise `TaskDefinitionError` if a task's idempotency key is invalid."""
@@ -174,3 +141,9 @@ def check_key(task: TaskMessage) -> None:
         raise TaskDefinitionError(
             f"task {task.name}: idempotency_key must be a string of 1 to {KEY_LIMIT} characters, not {key!r:.60}"
         )
+
+
+def scoped_key(scope: str, task: TaskMessage) -> str:
+    """Return a task's idempotency key as it is stored, prefixed with the scope and the task name."""
+    # Task names and scopes cannot contain spaces, so joining them with spaces is unambiguous.
+    return f"{scope} {task.name} {task.idempotency_key}" if scope else f"{task.name} {task.idempotency_key}"

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from copy import copy
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -17,7 +18,7 @@ import anyio
 from msgspec import Raw
 
 from fogactors.bus import MemoryBus
-from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message
+from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message, Publishes
 from fogactors.clock import loop_time
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
@@ -33,22 +34,16 @@ from fogactors.errors import (
     TaskDefinitionError,
     WireError,
 )
-from fogactors.logs.events import log_event
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
-from fogactors.store.flows import FLOW, FlowStore
-from fogactors.store.loss import marked_flow_id
 from fogactors.store.results import DONE, duplicate_result, holder_of
 from fogactors.tasks.client.handle import Handle
-from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, IdempotencyKeys, check_key
+from fogactors.tasks.client.hooks import ClientHooks
+from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
 from fogactors.tasks.client.placements import PlacementClient
-from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker, has_expired
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.client.waiters import Waiter, Waiters
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.flows.advance import Advancer
-from fogactors.tasks.flows.define import Flow
-from fogactors.tasks.flows.returned import Replacer
-from fogactors.tasks.flows.submit import Submission
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.interception import sending
 from fogactors.tasks.placement import place
@@ -62,7 +57,7 @@ from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.ids import CUSTOM_CHANNEL, TaskIds, is_custom, is_generated
+from fogactors.wire.ids import CUSTOM_CHANNEL, FLOW, TaskIds, is_custom, is_generated
 from fogactors.wire.messages import Priority, TaskMessage, TaskResult
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 
@@ -86,19 +81,39 @@ POLL_SIZE: Final = 1000
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
 
 
+@dataclass(frozen=True, slots=True)
+class DirectRoute:
+    """The parts of a submitter that a feature needs to store tasks, and to publish them directly to their queues.
+
+    Attributes:
+        bus: The broker that has the queues. For an edge site, this is the central broker.
+        store: The store that holds the results.
+        route: A thread-safe function that checks a task's message, and fills in its tier and queue.
+        prepare: A function that creates the queues for a placement, if they do not exist.
+        is_relayed: Whether `store` is reached through an edge site, so that its clock is read only on demand.
+    """
+
+    bus: Publishes
+    store: Store
+    now: Callable[[], datetime]
+    result_ttl_s: float
+    history: HistoryWriter | None
+    timings: Timings
+    route: Callable[[TaskMessage], TaskMessage]
+    prepare: Callable[[str], Awaitable[None]]
+    is_relayed: bool = False
+
+
 class Submitter:
     """A client that submits tasks and waits for their results.
 
-    Use it as an asynchronous context manager::
-
-        async with Submitter(bus, store, tiers) as submitter:
-            handle = await submitter.submit(shrink, path)
-            thumbnail = await handle.result(timeout=30)
+    Applications use `Service` instead, which creates one. The test kit provides one as `Fog.submitter`.
 
     Args:
         bus: The broker connection.
         store: The store client.
         tiers: All resource tiers.
+        hooks: The hooks of the features.
         publish_timeout_s: The timeout for each publish, in seconds.
         max_time_limit_s: The maximum time limit that a task may have, in seconds.
         idempotency_ttl_s: How long an idempotency key is remembered, in seconds. Defaults to one day.
@@ -116,6 +131,7 @@ class Submitter:
         bus: Bus,
         store: Store,
         tiers: Tiers,
+        hooks: ClientHooks,
         *,
         publish_timeout_s: float = PUBLISH_TIMEOUT_S,
         max_time_limit_s: float = longest_s(),
@@ -131,7 +147,7 @@ class Submitter:
         self._bus = bus
         self._store = store
         self._outcomes = store
-        """The store that holds the results and flows. It differs from `_store` only at an edge site."""
+        """The store that holds the results. It differs from `_store` only at an edge site."""
         self._timings = timings
         self._routes = routes or TaskRoutes(tiers.names)
         self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
@@ -143,9 +159,11 @@ class Submitter:
         self._max_body = max_body
         self._history = HistoryWriter(store) if history else None
         self._idempotency_ttl_s = idempotency_ttl_s
-        self._keys = IdempotencyKeys(store, idempotency_ttl_s, self._routes.name, timings)
-        self._tracker = Tracker(bus, store, result_ttl_s=result_ttl_s, now=self._now)
-        self._advancer = Advancer(bus, store, self._now, result_ttl_s, "submitter", log_event, self._history, timings)
+        self._keys = hooks.keys(store, idempotency_ttl_s, self._routes.name, timings)
+        self._tracker = Tracker(bus, store, hooks, result_ttl_s=result_ttl_s, now=self._now)
+        self.direct = DirectRoute(
+            bus, store, self._now, result_ttl_s, self._history, timings, self._route_stored, self._placements.prepare
+        )
         self._waiters = Waiters()
         self._reads = asyncio.Semaphore(MAX_READS)
         self._has_custom_ids = asyncio.Event()
@@ -403,57 +421,13 @@ class Submitter:
         """
         return self._route(priority, self._select_tier(tier, cpu, memory_mb)).queue
 
-    @property
-    def flows(self) -> FlowStore:
-        """The store interface for reading and writing flows."""
-        return self._outcomes.flows
-
-    async def submission(self, flow: Flow[R]) -> Submission[R]:
-        """Prepare a flow for submission, without storing the flow or publishing anything.
-
-        Args:
-            flow: The flow to submit.
-
-        Returns:
-            An object whose `run` method submits the flow.
-
-        Raises:
-            StoreUnavailable: The store is unavailable.
-        """
-        id_ = marked_flow_id(self._ids.new(), await self._outcomes.loss.mark())
-        return Submission(flow, id_, self._route_step, self._prepare_step_queues, self._advancer)
-
-    @property
-    def replacer(self) -> Replacer:
-        """The client with which an executor stores the flows that its steps return."""
-        return Replacer(self._outcomes.flows, self._route_step, self._prepare_step_queues, self._timings)
-
-    async def _prepare_step_queues(self, placement: str) -> None:
-        await self._placements.prepare(placement)
-
-    def _route_step(self, task: TaskMessage) -> TaskMessage:
-        """Check that a step of a flow can run, and fill in its tier and queue. This method is thread-safe."""
+    def _route_stored(self, task: TaskMessage) -> TaskMessage:
+        """Check that a task that is published later can run, and fill in its tier and queue."""
         self._check_name(task.name)
-        # A step may become ready immediately, so `not_before` is measured from now.
+        # The task may be published immediately, so `not_before` is measured from now.
         delay_s = (task.not_before - self._now()).total_seconds() if task.not_before else task.wait_s
         check_deadline(task.name, delay_s, task.deadline and (task.deadline - task.created).total_seconds())
         return self._prepare(task)
-
-    async def resume_flow(self, flow_id: str) -> bool:
-        """Resume a failed flow by ID. See `FlowHandle.resume` for details.
-
-        Args:
-            flow_id: The ID of the flow.
-
-        Returns:
-            Whether this call resumed the flow.
-
-        Raises:
-            FlowNotResumable: The flow has expired or was evicted, or it was not submitted completely.
-            StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
-            StoreUnavailable: The store is unreachable.
-        """
-        return await self._advancer.resume(flow_id)
 
     async def resubmit(self, unsent: Message, *, redirect: bool = False) -> Handle[Any]:
         """Retry a submission that failed with a `BusError`.
@@ -562,7 +536,7 @@ class Submitter:
                     async with self._reads:
                         if (result := await self._tracker.result(task_id)) is not None:
                             return result
-                        if is_woken and await has_expired(self._outcomes, task_id):
+                        if is_woken and await self._tracker.has_expired(task_id):
                             raise ResultExpired(
                                 f"{task_id} has finished, but its result has expired or was evicted; read it sooner, "
                                 "increase the task's result_ttl, or check `fogactors status` for low memory or damage"

@@ -11,7 +11,7 @@ executors that start during a store outage.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, Literal, get_args
@@ -23,21 +23,17 @@ from msgspec import Struct
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
 from fogactors.clock import loop_time, utc_now
-from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, TaskResultError, WireError
-from fogactors.logs.events import log_event
+from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, WireError
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
-from fogactors.store.breaker import is_corrupt
-from fogactors.store.flows import FLOW, node_of
 from fogactors.store.results import RESULT_PREFIX, holder_of
-from fogactors.tasks.data_loss import finish_if_lost
+from fogactors.tasks.client.hooks import ClientHooks, ResultHooks
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.wire.codec import decode
+from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import UTC, Command, ControlReply, TaskResult, TaskState
 
 REREAD_S: Final = 0.2
 """How often to read the store while waiting for a task's status to appear, in seconds."""
-REMEMBERED_FLOWS: Final = 10_000
-"""The number of finished flows that a client remembers, so that it does not report them as lost after a data loss."""
 THREAD: Final = "it runs in a thread, which cannot be stopped, so it may still run (process=True allows killing it)"
 
 
@@ -98,6 +94,7 @@ class Tracker:
     Args:
         bus: The broker connection.
         store: The store client.
+        hooks: The hooks of the features.
         result_ttl_s: How long the result of a cancelled task is kept, in seconds.
         now: A function that returns the current time.
         open_bus: A function that is awaited before each command, for a bus that connects on demand.
@@ -107,6 +104,7 @@ class Tracker:
         self,
         bus: Bus,
         store: Store,
+        hooks: ClientHooks,
         *,
         result_ttl_s: float = RESULT_TTL_S,
         now: Callable[[], datetime] = utc_now,
@@ -118,30 +116,19 @@ class Tracker:
         self._commands = CommandClient(bus)
         self._result_ttl_s = result_ttl_s
         self._now = now
-        self._finished_flows: dict[str, TaskState] = {}
+        self._hooks = [each(store, now, result_ttl_s) for each in hooks.results]
 
     async def close(self) -> None:
         await self._commands.close()
 
     async def result(self, task_id: str) -> TaskResult | None:
-        """Return a task's result, or `None` if there is none. If a flow was lost, record its outcome first."""
-        result = await self._store.result(task_id)
-        if not task_id.endswith(FLOW):
-            return result
-        seen = self._finished_flows.get(task_id)
-        if result is None and seen in (None, "cancelled"):
-            store, now, ttl_s = self._store, self._now(), self._result_ttl_s
-            if await finish_if_lost(store, task_id, now, ttl_s, "submitter", log_event, is_cancelled=bool(seen)):
-                result = await store.result(task_id)
-        if result is not None:
-            self._remember(result)
-        return result
+        """Return a task's result, or `None` if there is none."""
+        return await self._with_hooks(task_id, await self._store.result(task_id))
 
-    def _remember(self, flow: TaskResult) -> None:
-        if flow.state != "failed":  # A failed flow may be resumed, and then be interrupted by a data loss.
-            self._finished_flows[flow.task_id] = flow.state
-            if len(self._finished_flows) > REMEMBERED_FLOWS:
-                del self._finished_flows[next(iter(self._finished_flows))]
+    async def _with_hooks(self, task_id: str, result: TaskResult | None) -> TaskResult | None:
+        for hooks in self._hooks:
+            result = await hooks.read(task_id, result)
+        return result
 
     async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
         """Cancel a task, as `Handle.cancel` does.
@@ -173,8 +160,6 @@ class Tracker:
         if record is None:
             note = "it had already finished, and its result has expired"
             return Cancellation(task_id=task_id, state="result_expired", found="not held", note=note)
-        if is_flow:
-            self._remember(record)
         if record.state != "cancelled":
             outcome = "failed permanently" if record.state == "worker_lost" else record.state
             return Cancellation(
@@ -236,7 +221,8 @@ class Tracker:
             record = await self.result(task_id)
             if holder := holder_of(record):
                 task_id, record = holder, await self.result(holder)
-            if record is not None and not await self._is_replayed(record):
+            # If the task was replayed after its result was recorded, it may be queued or running.
+            if record is not None and await _latest_generation(self._hooks, task_id) <= record.generation:
                 return TaskStatus(
                     task_id=task_id,
                     state=record.state,
@@ -245,20 +231,12 @@ class Tracker:
                     attempts=record.attempts,
                     since=record.finished,
                 )
-            if task_id.endswith(FLOW) and (flow := await self._store.flows.state(task_id)) is not None:
-                if flow.is_closed and flow.has_failed:  # A failed flow can outlive its result.
-                    return TaskStatus(task_id=task_id, state="failed", name=flow.head.name)
-                return TaskStatus(
-                    task_id=task_id,
-                    state="running",
-                    name=flow.head.name,
-                    since=flow.head.created,
-                    progress=flow.finished / flow.steps,
-                    note=f"{flow.finished} of {flow.steps} steps have finished",
-                )
+            for hooks in self._hooks:
+                if (status := await hooks.status(task_id)) is not None:
+                    return status
             if (body := await self._store.statuses.get(task_id)) is not None:
                 return _unfinished(task_id, decode(body, HeldTaskStatus))
-            if record is None and await has_expired(self._store, task_id):
+            if record is None and await self.has_expired(task_id):
                 return TaskStatus(task_id=task_id, state="result_expired")
             if rest_s <= 0:
                 if (held := await self._unwritten_status(task_id, wait_s)) is not None:
@@ -281,23 +259,16 @@ class Tracker:
         The result's generation number is taken from the task's dead letter, if there is one. The previous result cannot
         be used for this, because it may expire while a replay is pending.
         """
-        if task_id.endswith(FLOW) and await self._is_missing_flow(task_id) and not await self._store.expired([task_id]):
-            raise TaskResultError(f"cannot cancel flow {task_id}: it has finished and expired, or it never existed")
-        generation = await _latest_generation(self._store, task_id)
+        for hooks in self._hooks:
+            await hooks.cancelling(task_id)
+        generation = await _latest_generation(self._hooks, task_id)
         result = TaskResult(task_id=task_id, name=name, state="cancelled", generation=generation, finished=self._now())
-        return await self._store.cancel(result, ttl_s=self._result_ttl_s, keep_s=max(CANCEL_KEEP_S, self._result_ttl_s))
+        ttl_s = self._result_ttl_s
+        record = await self._store.cancel(result, ttl_s=ttl_s, keep_s=max(CANCEL_KEEP_S, ttl_s))
+        return record and await self._with_hooks(task_id, record)
 
-    async def _is_missing_flow(self, flow_id: str) -> bool:
-        try:
-            return await self._store.flows.state(flow_id) is None and await self.result(flow_id) is None
-        except (StoreError, WireError) as error:
-            if is_corrupt(error):  # A corrupt flow can still be cancelled.
-                return False
-            raise
-
-    async def _is_replayed(self, record: TaskResult) -> bool:
-        """Return whether the task was replayed after this result was recorded. If so, it may be queued or running."""
-        return await _latest_generation(self._store, record.task_id) > record.generation
+    async def has_expired(self, task_id: str) -> bool:
+        return await has_expired(self._store, self._hooks, task_id)
 
     async def ask_workers(
         self, command: Command, task_id: str, wait_s: float, generation: int = 0
@@ -315,19 +286,16 @@ class Tracker:
         return next((held for held in map(_held, replies) if held is not None), None)
 
 
-async def has_expired(store: Store, task_id: str) -> bool:
+async def has_expired(store: Store, hooks: Sequence[ResultHooks], task_id: str) -> bool:
     """Return whether a task is known to have finished, no longer has a result, and has no replay pending."""
     if not await store.expired([task_id]):
         return False
-    generation = await _latest_generation(store, task_id)
+    generation = await _latest_generation(hooks, task_id)
     return generation == 0 or bool(await store.expired([task_id], generation))
 
 
-async def _latest_generation(store: Store, task_id: str) -> int:
-    dead_letter = await store.dlq.get(task_id)
-    replayed = 0 if dead_letter is None else dead_letter.latest_generation
-    node = node_of(task_id)
-    return replayed if node is None else max(replayed, await store.flows.generation(*node))
+async def _latest_generation(hooks: Sequence[ResultHooks], task_id: str) -> int:
+    return max([await each.generation(task_id) for each in hooks], default=0)
 
 
 def _unfinished(task_id: str, held: HeldTaskStatus) -> TaskStatus:

@@ -11,7 +11,9 @@ Decisions are separate from I/O. These modules are pure, so tests and simulation
 `actor.py` feeds events to the state machine and carries out its instructions, using these modules in order:
 
 1. `placements.py` selects the queues, `intake.py` manages the consumers, and `admission.py` decodes each delivery.
-2. `preparation.py` reads a flow step's input, acquires a permit and checks for earlier runs, if necessary.
+2. `preparation.py` checks for earlier runs, and lets features prepare the task, if necessary.
 3. `attempt.py` runs the task's function.
 4. `settle.py` records the outcome, and then acknowledges the delivery.
+
+Features such as flows and limits take part in these steps only through `hooks.py`.
 """

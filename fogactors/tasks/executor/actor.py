@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, cast
 
@@ -18,10 +18,9 @@ from anyio.abc import TaskGroup
 
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery
 from fogactors.core import Actor, Exit, StopRequested
+from fogactors.errors import TaskDefinitionError
 from fogactors.store import PAUSED_QUEUES, Store
-from fogactors.store.flows import FLOW
 from fogactors.tasks.capacity import Budget
-from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.context import current_node
 from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.events import TaskIsolated, TaskStarted, ThreadAbandoned
@@ -30,19 +29,16 @@ from fogactors.tasks.executor.attempt import Attempt, intercept_task
 from fogactors.tasks.executor.cancellations import Cancellations, Loader
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import RECYCLE_AFTER, CrashCounter, possible_crashes
-from fogactors.tasks.executor.flows import FlowSteps, flow_of
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.holds import ResultHolds
+from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.inspection import Inspection, Inspector, Load
 from fogactors.tasks.executor.intake import Intake
 from fogactors.tasks.executor.jobs import Jobs
-from fogactors.tasks.executor.limiter import Limiter
 from fogactors.tasks.executor.outcomes import (
+    AttemptOutcome,
     Cancelled,
-    Crashed,
-    Duplicate,
     FailedPermanently,
-    Mismatch,
     NotRun,
     Outcome,
     Recycled,
@@ -59,12 +55,9 @@ from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.executor.stuck import StuckThreads
 from fogactors.tasks.executor.watchdog import Watchdog
-from fogactors.tasks.flows.advance import Advancer
-from fogactors.tasks.flows.results import current_results
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.middleware import installed
-from fogactors.tasks.process.lifetime import current_deadline
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.requests import (
     Cancel,
@@ -80,12 +73,11 @@ from fogactors.tasks.requests import (
 )
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.slot import TaskSlot, current
-from fogactors.tasks.steps import StepClient, current_store
-from fogactors.tasks.task import Registry
+from fogactors.tasks.task import Outline, Registry
 from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
-from fogactors.tasks.times import longest_s
 from fogactors.wire.calls import error_info
+from fogactors.wire.ids import flow_of
 from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import Topology
 
@@ -112,9 +104,6 @@ MIN_SLEEP_S: Final = 0.001
 
 PAUSED: Final = "paused"
 DRAINING: Final = "draining"
-LOST_PERMIT: Final = "its permit expired"
-NEVER_RUNS: Final = (Cancelled, Duplicate, FailedPermanently, Mismatch)
-"""The outcomes that remove a task from a limit's waiting list if the task has not started."""
 
 _TICK = object()
 """The message that triggers periodic housekeeping."""
@@ -130,6 +119,7 @@ class TierExecutor(Actor[Any]):
         registry: The tasks to run.
         tiers: All tiers.
         create_pool: Creates the process pool, which the executor closes when it exits.
+        hooks: The classes of the features' hooks, in the order in which they are called.
         pause_state: The pauses that were in effect before a restart.
         budget: The capacity to share with other executors in this process. By default, it is not shared.
     """
@@ -142,6 +132,7 @@ class TierExecutor(Actor[Any]):
         registry: Registry,
         tiers: Tiers,
         create_pool: Callable[[], ProcessPool],
+        hooks: Sequence[type[ExecutorHooks]] = (),
         pause_state: PauseState | None = None,
         budget: Budget | None = None,
     ) -> None:
@@ -152,7 +143,7 @@ class TierExecutor(Actor[Any]):
         self._tiers = tiers
         self._routes = config.routes or TaskRoutes(tiers.names)
         self._capacity = config.capacity_in(tiers)
-        self._admission = Admission(registry, tiers, config, store.clock)
+        self._hook_classes = hooks
         self._create_pool = create_pool
         self._pause_state = pause_state or PauseState()
         self._placements = Placements(bus, store, config, tiers, self._routes, self._add_sources)
@@ -186,9 +177,7 @@ class TierExecutor(Actor[Any]):
 
     async def on_start(self) -> None:
         config, emit, state = self._config, self.ctx.emit, self._state
-        self._steps = StepClient(self._store, config.step_ttl_s, config.result_inline_bytes, config.timings)
-        current_node.set(config.node)
-        current_store.set(self._steps)  # Set these context variables before creating `Jobs`, which copies the context.
+        current_node.set(config.node)  # Set this before creating `Jobs`, which copies the context.
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
         self._pool = self._create_pool()
@@ -200,34 +189,37 @@ class TierExecutor(Actor[Any]):
             time_limit_s=config.time_limit_s,
             rng=self.ctx.system.rng,
             limits=self._limits,
-            replace=lambda task, returned: self._flows.replace(task, returned),
+            replace=self._replace,
         )
         self._guarded = guarded = GuardedStore(self._store, config, emit)
         self._holds = ResultHolds(self._store, config, emit)
         self._crashes = CrashCounter(guarded, config.worker)
-        self._limiter = Limiter(
-            self._store, config, self._registry, emit=emit, wake=self._on_permit_free, stop=self._on_permit_lost
+        context = ExecutorContext(
+            config=config,
+            bus=self._bus,
+            store=self._store,
+            guarded=guarded,
+            registry=self._registry,
+            tiers=self._tiers,
+            jobs=self._jobs,
+            crashes=self._crashes,
+            history=self._history,
+            emit=emit,
+            is_cancelled=self._cancelled.has_id,
+            wake=self._wake,
+            stop=self._stop,
         )
-        ttl_s, timings = config.result_ttl_s, config.timings
-        advancer = Advancer(
-            self._bus, self._store, config.now, ttl_s, config.worker, emit, self._history, timings, config.step_ttl_s
-        )
-        longest = longest_s(config.consumer_timeout_s)
-        submitter = Submitter(
-            self._bus, self._store, self._tiers, max_time_limit_s=longest, routes=self._routes, timings=timings
-        )
-        self._flows = FlowSteps(advancer, submitter.replacer, guarded, self._jobs, self._cancelled.has_flow)
-        self._settler = Settler(
-            self._bus, guarded, self._crashes, self._flows, config, self._routes, emit, self._history
-        )
+        self._hooks = [each(context) for each in self._hook_classes]
+        self._admission = Admission(self._registry, self._tiers, config, self._store.clock, self._hooks)
+        self._settler = Settler(self._bus, guarded, self._crashes, config, self._routes, emit, self._history)
         self._loss = LossWatcher(self._store, config.worker, emit, config.timings)
-        self._preparer = Preparer(config, guarded, self._flows, self._limiter, self._crashes)
+        self._preparer = Preparer(config, guarded, self._crashes)
         self._reporter = Inspector(state, config, self._tiers, guarded, self._settler.passed_on, self.ctx.now)
         self._statuses = StatusWriter(self._reporter, self._store, config.timings)
         self._intake = Intake(
             self._bus, state, config, self._routes.topology, deliver=self._admit, changed=self._schedule_step, emit=emit
         )
-        self._stuck = StuckThreads(state, self._store, config, self._jobs, emit)
+        self._stuck = StuckThreads(state, config, emit)
         self._quarantine = Quarantine(
             state, self._bus, self._store, config, self._jobs, changed=self._schedule_step, emit=emit
         )
@@ -254,7 +246,8 @@ class TierExecutor(Actor[Any]):
                     self._timer.cancel()
                 with anyio.CancelScope(shield=True):
                     await self._jobs.close(KILL_S)
-                    await self._steps.close()
+                    for hooks in self._hooks:
+                        await hooks.flush()
             tasks.cancel_scope.cancel()
         if end is not None:
             raise end
@@ -269,7 +262,8 @@ class TierExecutor(Actor[Any]):
         tasks.start_soon(self._placements.search_broker)
         tasks.start_soon(self._follow_connection)
         tasks.start_soon(self._watchdog.run)
-        tasks.start_soon(self._limiter.run)
+        for hooks in self._hooks:
+            tasks.start_soon(hooks.run)
         tasks.start_soon(self._statuses.run)
         if self._history is not None:
             tasks.start_soon(self._history.run)
@@ -279,8 +273,8 @@ class TierExecutor(Actor[Any]):
         with anyio.move_on_after(KILL_S, shield=True):
             async with anyio.create_task_group() as cleanup:
                 cleanup.start_soon(self._pool.close)
-                cleanup.start_soon(self._limiter.close)
-                cleanup.start_soon(self._limiter.retract)
+                for hooks in self._hooks:
+                    cleanup.start_soon(hooks.close)
                 cleanup.start_soon(self._statuses.close)
                 cleanup.start_soon(self._cancelled.close)
                 if self._history is not None:
@@ -304,7 +298,8 @@ class TierExecutor(Actor[Any]):
             case Cancel(task_id, generation):
                 status = self._reporter.status_of(task_id)
                 self._cancelled.add(task_id, generation)
-                self._flows.forget(task_id)
+                for hooks in self._hooks:
+                    hooks.cancelled(task_id)
                 self._loss.touch()
                 self._cancel(lambda task: task_id in (task.id, flow_of(task)))
                 return status
@@ -341,6 +336,8 @@ class TierExecutor(Actor[Any]):
                 self._jobs.start(self._holds.hold(held, handles))
         self._state.regroup_limited(now)
         self._settler.record_running(self._state.tasks)
+        for hooks in self._hooks:
+            hooks.tick()
         self._stuck.check()
         self._quarantine.tick()
         self._flush_crashes()
@@ -439,7 +436,8 @@ class TierExecutor(Actor[Any]):
         self._state.rejected(rejection.subscription, self.ctx.now())
         self._schedule_step()
         if rejection.task is not None:
-            self._flows.on_settled(rejection.task)
+            for hooks in self._hooks:
+                hooks.rejected(rejection.task)
 
     def _start_preparing(self, held: HeldTask) -> None:
         self._jobs.start(self._prepare(held))
@@ -453,7 +451,8 @@ class TierExecutor(Actor[Any]):
         self._state.prepared(held, verdict, self.ctx.now())
         self._schedule_step()
         if held.stage == "limited":
-            self._limiter.wait(held)
+            for hooks in held.hooks:
+                hooks.wait(held)
         elif held.stage == "isolated":
             crashes = possible_crashes(held)
             self.ctx.emit(TaskIsolated(**held.event_fields(self._config.worker, self._config.now()), crashes=crashes))
@@ -465,16 +464,15 @@ class TierExecutor(Actor[Any]):
     async def _run(self, held: HeldTask) -> None:
         slot = TaskSlot(held, self._suspend, self._request_resume, self._on_abandoned, self._jobs.loop)
         current.set(slot)
-        if held.read_results is not None:
-            current_results.set(held.read_results)
-        if held.permit_deadline is not None:
-            current_deadline.set(held.permit_deadline)
+        for hooks in held.hooks:
+            hooks.enter(held)
         if self._quarantine.suspects:
             held.outcome = held.outcome or self._quarantine.check_start(held)
         outcome = held.outcome or await self._execute(held, slot)
         self._quarantine.record(held, outcome)
         if held.stuck_threads:
-            await self._stuck.add(held)
+            for hooks in held.hooks:
+                await hooks.stuck(held)
         else:
             self._release(held, slot)
         # If the job group is closed, the executor is exiting and the broker will redeliver the task.
@@ -524,10 +522,16 @@ class TierExecutor(Actor[Any]):
         # An interrupted attempt may have failed only because of the interruption.
         return outcome if held.outcome is None or isinstance(outcome, Succeeded) else held.outcome
 
+    async def _replace(self, task: TaskMessage, returned: Outline) -> AttemptOutcome:
+        for hooks in self._hooks:
+            if outcome := await hooks.replace(task, returned):
+                return outcome
+        raise TaskDefinitionError(f"task {task.name} returned a flow, but this worker does not run flows")
+
     def _release(self, held: HeldTask, slot: TaskSlot) -> None:
         slot.is_over = True
-        if held.definition.limit is not None:
-            self._limiter.release(held)
+        for hooks in held.hooks:
+            hooks.finished(held)
 
     def _start_settling(self, held: HeldTask) -> None:
         outcome = held.outcome
@@ -562,18 +566,12 @@ class TierExecutor(Actor[Any]):
         self._is_recording = False
 
     async def _settle(self, held: HeldTask) -> None:
-        outcome, limit = cast("Outcome", held.outcome), held.definition.limit
-        if limit is not None:
-            self._limiter.forget(held)
+        outcome = cast("Outcome", held.outcome)
         if held.started is not None:
             await self._crashes.recount(held)
-        if isinstance(outcome, Succeeded):
-            self._flows.on_recording(held.task)
         is_recorded = await self._settler.settle(held, outcome)
-        if limit is not None and held.started is None and isinstance(outcome, NEVER_RUNS):
-            self._jobs.start(self._limiter.withdraw(held, limit))
-        if FLOW in held.task.id and not isinstance(outcome, Returned):
-            self._flows.on_settled(held.task)
+        for hooks in held.hooks:
+            hooks.settled(held, outcome)
         self._loss.touch()
         self._state.settled(held, self.ctx.now(), is_recorded=is_recorded)
         self._schedule_step()
@@ -581,16 +579,8 @@ class TierExecutor(Actor[Any]):
     def _forget(self, held: HeldTask) -> None:
         if held.needs_preparation or held.subscription.is_lost or self._crashes.is_registered(held):
             (self._detach if held.subscription.is_lost else self._crashes.forget)(held)
-            self._limiter.forget(held)
-        if has_steps := held.task.id in self._steps.users:
-            self._steps.users.remove(held.task.id)
-        if held.result is not None:
-            must_expire = has_steps
-        else:  # A cancelled task may have run steps in an earlier attempt.
-            is_over = isinstance(held.outcome, Cancelled) and not held.outcome.may_resume
-            must_expire = is_over and (has_steps or held.may_have_run)
-        if must_expire:
-            self._jobs.start(self._steps.expire(held.task.id, self._config.result_ttl_s))
+        for hooks in held.hooks:
+            hooks.forget(held)
         if held.has_holds:
             self._jobs.start(self._holds.release(held))
 
@@ -635,7 +625,6 @@ class TierExecutor(Actor[Any]):
             # A task can keep running after it abandons a step's thread, so check that the task has finished.
             if not held.stuck_threads and held.finished is not None:
                 self._release(held, slot)
-                self._stuck.remove(held)
                 self._state.thread_exited(held)
                 self._schedule_step()
 
@@ -643,21 +632,11 @@ class TierExecutor(Actor[Any]):
         self.ctx.emit(ThreadAbandoned(**held.event_fields(self._config.worker, self._config.now())))
         return on_exit
 
-    # -- limits
+    # -- tasks that wait for something else
 
-    def _on_permit_free(self, held: HeldTask) -> None:
+    def _wake(self, held: HeldTask) -> None:
         self._state.permit_may_be_free(held, self.ctx.now())
         self._schedule_step()
-
-    def _on_permit_lost(self, held: HeldTask, is_store_failing: bool) -> None:
-        if held.started is None:
-            self._stop(held, Returned(LOST_PERMIT))
-        elif is_store_failing:
-            self._stop(held, NotRun(LOST_PERMIT))
-        else:  # A task that blocks the event loop loses its permit every time, and must not be rerun forever.
-            self._stop(held, Crashed(LOST_PERMIT))
-
-    # -- tasks that wait for something else
 
     def _suspend(self, held: HeldTask) -> None:
         self._resume(held)  # Withdraw any pending request to resume the task.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -10,22 +11,22 @@ from msgspec import Struct
 from fogactors.bus.base import Delivery
 from fogactors.errors import MessageTooLarge, TaskDefinitionError, TaskExpired, UnknownTask, WireError, WorkerLost
 from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
-from fogactors.store.flows import FLOW
 from fogactors.tasks.deadletter import DIED, from_delivery, from_task
 from fogactors.tasks.events import TaskRejected
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, is_always_registered
 from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Outcome, TooLarge
 from fogactors.tasks.executor.sources import QueueConsumer
 from fogactors.tasks.retry import close_enough
-from fogactors.tasks.task import Registry, TaskDef
-from fogactors.tasks.task import task as define
+from fogactors.tasks.task import Registry, TaskDecorator, TaskDef
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import delay_error, longest_s, time_limit_error
 from fogactors.tasks.unknown import duration
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import decode
+from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import DeadLetter, Reason, TaskMessage
 from fogactors.wire.topology import delayed_s
 
@@ -33,7 +34,7 @@ GROWTH_BYTES: Final = 1024
 """The allowance in bytes for the counters, timestamp and origin that are added to a message when it is republished."""
 
 
-@define(name="unknown", registry=Registry())
+@TaskDecorator(Registry())(name="unknown")
 async def _unknown() -> None: ...
 
 
@@ -67,7 +68,10 @@ class Rejection(Struct, frozen=True):
 class Admission:
     """The part of an executor that turns deliveries into tasks."""
 
-    def __init__(self, registry: Registry, tiers: Tiers, config: ExecutorConfig, clock: Clock) -> None:
+    def __init__(
+        self, registry: Registry, tiers: Tiers, config: ExecutorConfig, clock: Clock, hooks: Sequence[ExecutorHooks]
+    ) -> None:
+        self._hooks = hooks
         self._registry = registry
         self._tiers = tiers
         self._capacity = capacity = config.capacity_in(tiers)
@@ -122,15 +126,17 @@ class Admission:
                 outcome = TooLarge(f"the task needs {amount}, but this worker has only {capacity.size}")
         if task.not_before is not None or task.wait_s:
             outcome = self._check_start_time(task, delivery) or outcome
-        needs_lookup = delivery.redelivered or is_always_registered(task)
+        hooks = [each for each in self._hooks if each.applies_to(task, definition)]
+        is_hooked = bool(hooks) and any(each.prepares for each in hooks)
         return HeldTask(
             (task.id, task.generation, task.attempt, task.not_before),
             subscription,
             amount,
-            needs_preparation=needs_lookup or is_step or definition.limit is not None or task.unique_until is not None,
+            needs_preparation=is_hooked or delivery.redelivered or is_always_registered(task),
             outcome=outcome,
             task=task,
             definition=definition,
+            hooks=hooks,
             delivery=delivery,
             since=now,
             limit_s=limit_s,

@@ -24,7 +24,6 @@ from fogactors.errors import (
     TaskResultError,
     TimeLimitExceeded,
 )
-from fogactors.store.flows import node_of
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
@@ -44,6 +43,7 @@ from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.util.tracing import join
 from fogactors.wire.calls import error_info
+from fogactors.wire.ids import node_of
 from fogactors.wire.messages import ErrorInfo, Reason, TaskMessage
 
 _NULL: Final = Raw(b"null")

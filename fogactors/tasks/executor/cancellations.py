@@ -29,13 +29,12 @@ from fogactors.entropy import random_hex
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, StoreError, WireError
 from fogactors.store import Store
 from fogactors.store.breaker import within
-from fogactors.store.flows import FLOW
 from fogactors.store.loss import DataLoss
 from fogactors.tasks.events import CancellationsUnknown
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.flows import flow_of, is_replay
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.ids import FLOW, flow_of, is_replay
 from fogactors.wire.messages import Control, TaskMessage
 from fogactors.wire.topology import CANCELLATIONS
 
@@ -118,11 +117,11 @@ class Cancellations(Loader):
     def has_flow_of(self, task: TaskMessage) -> bool:
         """Return whether a task is a step of a cancelled flow. Replayed steps do not count as part of their flow."""
         flow_id = flow_of(task) if FLOW in task.id and not is_replay(task) else None
-        return flow_id is not None and self.has_flow(flow_id)
+        return flow_id is not None and self.has_id(flow_id)
 
-    def has_flow(self, flow_id: str) -> bool:
-        """Return whether a flow has been cancelled."""
-        return flow_id in self._recorded or flow_id in self._notified
+    def has_id(self, id_: str) -> bool:
+        """Return whether any generation of a task or a flow has been cancelled."""
+        return id_ in self._recorded or id_ in self._notified
 
     async def poll(self) -> None:
         """Reload periodically until cancelled."""

@@ -10,12 +10,11 @@ from typing import Final
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.clock import utc_now
 from fogactors.store import RESULT_TTL_S
-from fogactors.store.steps import STEP_TTL_S
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import LEASE_S
 from fogactors.tasks.tiers import Tier, Tiers
-from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S
+from fogactors.tasks.times import DRAIN_S, SETTLE_MARGIN_S, STEP_TTL_S, TIME_LIMIT_S, UNKNOWN_FOR_S
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
@@ -78,6 +77,11 @@ class ExecutorConfig:
     def worker(self) -> str:
         """The name of the executor in results and log events, as `node` or `node/tier`."""
         return f"{self.node}/{self.tier}" if self.tier else self.node
+
+    @property
+    def scope(self) -> str:
+        """The name of the executor's service or task queue, which prefixes its keys in the store."""
+        return self.routes.name if self.routes else ""
 
     def max_wait_s(self, limit_s: float) -> float:
         """Return how long a task with this time limit may wait in the executor.

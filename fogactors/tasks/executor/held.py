@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     import anyio
 
     from fogactors.tasks.client.handle import Handle
+    from fogactors.tasks.executor.hooks import ExecutorHooks
     from fogactors.tasks.interception import Interceptor
-    from fogactors.tasks.process.lifetime import PermitDeadline
     from fogactors.tasks.task import TaskDef
 
 
@@ -31,6 +31,7 @@ class HeldTask(Entry, kw_only=True):
     Attributes:
         task: The decoded message.
         definition: The task's function and options.
+        hooks: The hooks of the features that the task uses. A plain task has none.
         delivery: The most recent delivery of the message.
         since: When the task was delivered, on the event loop's clock.
         limit_s: The time limit, in seconds.
@@ -42,8 +43,6 @@ class HeldTask(Entry, kw_only=True):
         finished: When the attempt finished, or `None` if it has not.
         interceptor: The attempt's middleware, if there is any.
         result: The result of a successful attempt, once it has been sent to the store.
-        read_results: Reads the input of a flow step that takes a `Results` argument.
-        permit_deadline: When to kill the task's process unless its permit is renewed.
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
         is_in_history: Whether the history shows the task as running.
@@ -54,6 +53,7 @@ class HeldTask(Entry, kw_only=True):
 
     task: TaskMessage
     definition: TaskDef[..., Any]
+    hooks: Sequence[ExecutorHooks] = ()
     delivery: Delivery
     since: float
     limit_s: float
@@ -64,8 +64,6 @@ class HeldTask(Entry, kw_only=True):
     finished: datetime | None = None
     interceptor: Interceptor | None = None
     result: TaskResult | None = None
-    read_results: Callable[[], AsyncIterator[Any]] | None = None
-    permit_deadline: PermitDeadline | None = None
     resumed: anyio.Event | None = None
     stuck_threads: int = 0
     is_in_history: bool = False

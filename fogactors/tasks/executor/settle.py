@@ -13,7 +13,7 @@ then run twice, but it is never lost, and only one result is recorded.
 | `Duplicate`, `Recorded` | Acknowledge |
 | Any other | Publish a copy, acknowledge |
 
-A flow step may wait in the store instead of a delay queue (see `FlowStore.defer`).
+A feature may keep a task instead of a delay queue (see `ExecutorHooks.defer`).
 """
 
 from __future__ import annotations
@@ -43,7 +43,6 @@ from fogactors.tasks.executor.admission import expired_outcome, now_of
 from fogactors.tasks.executor.attempt import intercept_task
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import RECYCLE_DELAY_S, CrashCounter
-from fogactors.tasks.executor.flows import FlowSteps
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.outcomes import (
     Cancelled,
@@ -92,7 +91,6 @@ class Settler:
         bus: Bus,
         store: GuardedStore,
         crashes: CrashCounter,
-        flows: FlowSteps,
         config: ExecutorConfig,
         routes: TaskRoutes,
         emit: Callable[[object], None],
@@ -102,7 +100,6 @@ class Settler:
         self._bus = bus
         self._store = store
         self._crashes = crashes
-        self._flows = flows
         self._routes = routes
         self._emit = emit
         self._history = history
@@ -180,9 +177,8 @@ class Settler:
     # -- outcomes
 
     async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
-        if held.task.unique_until is not None and isinstance(outcome, RetryLater | Postponed | Returned):
-            delay_s = 0.0 if isinstance(outcome, Returned) else outcome.delay_s
-            await self._store.renew_unique(held.task, delay_s, has_started=held.started is not None)
+        for hooks in held.hooks:
+            await hooks.settling(held, outcome)
         match outcome:
             case Succeeded():
                 # Reuse the result that was sent earlier, because the store may have saved it without replying.
@@ -399,8 +395,9 @@ class Settler:
 
     async def _publish_delayed(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> None:
         step = step_for(delay_s, RETRY_STEPS_S)
-        if await self._flows.defer(held, changes, step):
-            return
+        for hooks in held.hooks:
+            if await hooks.defer(held, changes, step):
+                return
         # By default, the copy may start as soon as it leaves the delay queue.
         message = _copy(held, {"wait_s": step} | changes)
         await self._publish(retry_exchange(step), self._routes.retry_routing_key(held.delivery.queue), message)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Final, TypeVar
 
 import anyio
@@ -21,7 +20,6 @@ from fogactors.store.results import holder_of
 from fogactors.tasks.events import ResultsDelayed, ResultStoreRecovered, ResultStoreUnavailable
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
-from fogactors.tasks.unique import deadline_of, lock_s, scoped_key, window_s
 from fogactors.wire.messages import TaskMessage, TaskResult
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
@@ -54,7 +52,6 @@ class GuardedStore:
         self._emit = emit
         self._now = config.now
         self._result_ttl_s = config.result_ttl_s
-        self._scope = config.routes.name if config.routes else ""
         self._breaker = CircuitBreaker(
             config.timings.store_timeout_s, config.timings.retry_s, self._report, round_trip=store.round_trip
         )
@@ -76,6 +73,10 @@ class GuardedStore:
     async def read(self, function: Callable[[], Awaitable[T]]) -> T | None:
         """Send a read-only request. Return `None` if the store does not reply."""
         return await self._breaker.try_call(function, can_close=False)
+
+    async def write(self, function: Callable[[], Awaitable[T]]) -> T | None:
+        """Send a request that writes. Return `None` if the store does not reply."""
+        return await self._breaker.try_call(function)
 
     async def read_clock(self) -> None:
         """Read the store's clock. If the store does not reply, the next heartbeat retries."""
@@ -154,23 +155,6 @@ class GuardedStore:
             await self._store.release_start(start)
             return True
         return False
-
-    async def renew_unique(self, task: TaskMessage, busy_s: float, *, has_started: bool) -> None:
-        """Extend the lock of a unique task that is about to run, or to be delayed, for `busy_s` seconds."""
-        now = self._store.clock.now_for(task.clock_offset, self._now())
-        key, times = scoped_key(self._scope, task), (lock_s(task, busy_s), window_s(task, now))
-        deadline = 0.0 if has_started else deadline_of(task)
-        renew = partial(self._store.unique.renew, may_acquire=task.unique_until != "started", deadline=deadline)
-        await self._breaker.try_call(renew, key, task.id, task.generation, *times)
-
-    async def release_unique(self, task: TaskMessage) -> bool:
-        """Release the lock of a unique task that is about to run. Return whether the store replied."""
-
-        async def release() -> bool:
-            await self._store.unique.release(scoped_key(self._scope, task), task.id)
-            return True
-
-        return bool(await self._breaker.try_call(release))
 
     async def probe(self) -> None:
         """Update `is_unavailable` by testing whether the store accepts writes."""

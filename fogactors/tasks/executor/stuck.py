@@ -1,8 +1,7 @@
 """Track stuck threads. These keep running after their attempt has ended, because a thread cannot be killed.
 
-The state machine keeps their capacity reserved, and the limiter keeps their permits. This module prevents their
-schedules from starting another run, and reports when threads that are well past their time limits (*hung* threads) hold
-most of the capacity.
+The state machine keeps their capacity reserved. This module reports when threads that are well past their time limits
+(*hung* threads) hold most of the capacity.
 
 After that report, a worker process drains and exits. A process that cannot exit, such as `fogactors up`, reclaims the
 capacity instead. To limit the number of threads, it stops starting a task if that task's hung threads would fill the
@@ -11,17 +10,11 @@ worker.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Callable
 
-from fogactors.entropy import random_hex
-from fogactors.errors import StoreError
-from fogactors.store import Store
-from fogactors.store.breaker import within
 from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
-from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import TooLarge
 from fogactors.tasks.executor.state import WorkerState
 from fogactors.tasks.tiers import Amount
@@ -30,41 +23,16 @@ from fogactors.tasks.tiers import Amount
 class StuckThreads:
     """The part of an executor that monitors the tasks in `WorkerState.stuck`."""
 
-    def __init__(
-        self,
-        state: WorkerState[HeldTask],
-        store: Store,
-        config: ExecutorConfig,
-        jobs: Jobs,
-        emit: Callable[[object], None],
-    ) -> None:
+    def __init__(self, state: WorkerState[HeldTask], config: ExecutorConfig, emit: Callable[[object], None]) -> None:
         self._state = state
-        self._schedules = store.schedules
-        self._round_trip = store.round_trip
         self._config = config
-        self._jobs = jobs
         self._emit = emit
-        self._runs: dict[HeldTask, str] = {}
-        """The stuck scheduled runs, each mapped to the name under which it is recorded in the store."""
         self._is_reported = False
         self._reclaimed: dict[str, Amount] = {}
         """The capacity that has been reclaimed from hung threads, by task name."""
 
-    async def add(self, held: HeldTask) -> None:
-        """Record a stuck task. Call this before settling the task, because storing a result lets the next run start."""
-        if held.task.due is not None:
-            self._runs[held] = random_hex(16)
-            await self._renew(held)
-
-    def remove(self, held: HeldTask) -> None:
-        """Record that a task's threads have exited."""
-        if (name := self._runs.pop(held, None)) is not None and not self._jobs.is_closed:
-            self._jobs.start(self._write(self._schedules.remove_thread(held.task.id, name)))
-
     def check(self) -> None:
-        """Renew the stuck-thread records in the store, and check whether hung threads hold most of the capacity."""
-        for held in self._runs:
-            self._jobs.start(self._renew(held))
+        """Check whether hung threads hold most of the capacity."""
         # A thread that was cancelled, or that has only just exceeded its time limit, may still finish.
         config, now = self._config, self._config.now()
         hung = [
@@ -91,14 +59,6 @@ class StuckThreads:
         if reclaimed is None or self._state.budget.size.fits(reclaimed + held.amount):
             return None
         return TooLarge("too many earlier runs of this task are stuck in this worker")
-
-    async def _renew(self, held: HeldTask) -> None:
-        if (name := self._runs.get(held)) is not None:
-            await self._write(self._schedules.keep_thread(held.task.id, name, self._config.limit_lease_s))
-
-    async def _write(self, call: Awaitable[None]) -> None:
-        with suppress(StoreError):  # The next check retries a failed renewal, and leftover records expire.
-            await within(self._round_trip.extend(self._config.timings.store_timeout_s), call)
 
 
 def _total(*amounts: Amount) -> Amount:

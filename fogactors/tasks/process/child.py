@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
 from fogactors.clock import utc_now
 from fogactors.errors import StartFailed, TaskArgumentError, TaskResultError, UnknownTask
 from fogactors.logs.records import configure_logging
-from fogactors.tasks.context import Context
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.middleware import Execution, installed
 from fogactors.tasks.process.channel import channel
@@ -144,16 +143,6 @@ def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
 # -- Running tasks
 
 
-class _RelayedContext(Context):
-    """A task context that sends progress reports to the parent process."""
-
-    __slots__ = ()
-
-    def progress(self, value: float, note: str = "") -> None:
-        super().progress(value, note)
-        channel.report(self.id, float(value), self.note)
-
-
 def _handle(command: Command, resources: ProcessResources) -> Reply:
     match command:
         case RunTask():
@@ -200,7 +189,7 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
         definition = _find(job.module, job.name)
         policy = definition.settings.retry
         try:
-            args, kwargs = definition.fill(job.args, job.about, _RelayedContext)
+            args, kwargs = definition.fill(job.args, job.about, partial(channel.report, job.about.id))
         except TaskArgumentError:
             if (reason := definition.mismatch(job.args)) is None:
                 raise

@@ -47,10 +47,9 @@ from fogactors.tasks.process.frames import (
 from fogactors.tasks.process.guard import ProcessGroup
 from fogactors.tasks.process.lifetime import Guard, current_deadline
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
-from fogactors.tasks.process.relay import RelayTarget, RequestRelay
+from fogactors.tasks.process.relay import RelayTarget, RequestRelay, current_steps
 from fogactors.tasks.process.setup import preloaded
 from fogactors.tasks.resources import CLOSE_S
-from fogactors.tasks.steps import current_store
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import traceparent
 
@@ -283,7 +282,7 @@ class ProcessPool:
                 task to exceed its limit. The task is not at fault.
             TaskError: The pool is closed.
         """
-        steps = current_store.get()
+        steps = current_steps.get()
         job = RunTask(module, name, args, about, traceparent(), steps.max_bytes if steps else MAX_FRAME, delivery)
         async with self._slots:
             child = await self._lease(name, resources, memory_mb)

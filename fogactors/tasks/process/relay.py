@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable, Coroutine
+from contextvars import ContextVar
+from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from fogactors.errors import ConfigError, TaskDefinitionError
@@ -20,8 +22,23 @@ from fogactors.tasks.process.frames import (
 from fogactors.util.tracing import correlated, traced
 from fogactors.wire.calls import to_json
 
-if TYPE_CHECKING:
-    from fogactors.tasks.steps import StepClient
+T = TypeVar("T")
+
+
+class StepClient(Protocol):
+    """The interface through which a running task reads and stores step results of up to `max_bytes` bytes."""
+
+    max_bytes: int
+
+    async def get(self, task_id: str, name: str) -> str | None: ...
+
+    async def put(self, task_id: str, name: str, value: str) -> str: ...
+
+    def from_thread(self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T: ...
+
+
+current_steps: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)
+"""The step client of the current task, if the task can have steps."""
 
 
 class RelayTarget(Protocol):

@@ -10,11 +10,14 @@ import pytest
 from fogactors.bus import MemoryBus, Message
 from fogactors.bus.embedded.channel import MemoryDelivery
 from fogactors.core import ActorExited, ActorStarted
+from fogactors.deadletters.policy import DlqConfig, DlqPolicy
+from fogactors.deadletters.store import DeadLetterIndex
+from fogactors.deadletters.stream import UPDATE_TYPE
 from fogactors.errors import TaskFailed, WorkerLost
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
-from fogactors.store import Keyspace, Store, local_store
-from fogactors.tasks.deadletter import UPDATE_TYPE, DlqConfig, DlqPolicy, publish_dead_letter
+from fogactors.store import Store, local_store
+from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode, encode
@@ -22,7 +25,7 @@ from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, T
 from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, TASK_DELIVERY_LIMIT
 from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.harness import Hanging, fog, nothing_in_hand
+from tests.tasks.harness import Hanging, fog, hang, nothing_in_hand
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
@@ -278,13 +281,12 @@ async def test_unreplayable_dead_letter_is_stored_but_not_replayed(fields):
         assert (fates(system), on_the_ladder(system)) == ([], 0)
 
 
-INDEX = type(local_store(Keyspace()).dlq)
 STEPS = [
     (dlq_reaper, "publish_dead_letter"),
-    (INDEX, "get"),
+    (DeadLetterIndex, "get"),
     (Store, "result"),
     (MemoryBus, "publish"),
-    (INDEX, "mark"),
+    (DeadLetterIndex, "mark"),
     (dlq_reaper, "publish_update"),
     (MemoryDelivery, "ack"),
 ]
@@ -316,7 +318,7 @@ async def test_crash_at_any_step_neither_loses_nor_duplicates_replay(monkeypatch
         between = (step, when) in {("publish", "after"), ("mark", "before")}
         assert on_the_ladder(system) == (2 if between else 1)
         assert set(fates(system)) == {("a-1", 0, "replayed", "node/dlq-reaper")}
-        entry = await local_store(system.store).dlq.get("a-1")
+        entry = await DeadLetterIndex(local_store(system.store)).get("a-1")
         assert (entry.state, entry.by) == ("replayed", "node/dlq-reaper")
 
 
@@ -358,17 +360,12 @@ async def test_result_from_earlier_generation_does_not_block_replay():
 
 
 @pytest.mark.parametrize("how", ["away", "hangs"])
-async def test_replay_does_not_need_store(how):
-
-    class Letters(Hanging):
-        def __init__(self, store):
-            super().__init__(store, *(("result",) if how == "hangs" else ()))
-
-        dlq = property(lambda self: Hanging(self._store.dlq, *(("get", "mark") if how == "hangs" else ())))
-
+async def test_replay_does_not_need_store(how, monkeypatch):
+    if how == "hangs":
+        hang(monkeypatch, DeadLetterIndex, "get", "mark")
+        hang(monkeypatch, Store, "result")
     async with reaper_alone(
         skip_delays=False,
-        wrap_store=Letters,
         **policy(failed=DlqPolicy(replay_after_s=60)),
         timings=fast(store_timeout_s=0.05),
     ) as system:

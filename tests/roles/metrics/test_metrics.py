@@ -11,6 +11,7 @@ import anyio.to_thread
 import psutil
 import pytest
 
+from fogactors import task
 from fogactors.bus import MemoryBus, Message
 from fogactors.core import ActorExited, ActorStarted, StopChild
 from fogactors.errors import StartFailed
@@ -18,7 +19,7 @@ from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
 from fogactors.roles.metrics.reporter import MetricsLost, MetricsRecovered
 from fogactors.roles.metrics.sink import ReportRejected
 from fogactors.tasks.events import DeadLetterStored, ResultStoreRecovered, ResultStoreUnavailable
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig

@@ -10,8 +10,9 @@ import pytest
 
 from fogactors.errors import StoreUnavailable
 from fogactors.journal import NAME, Journal
+from fogactors.limits.store import LimitStore, Permit
+from fogactors.steps.store import StepStore
 from fogactors.store import Keyspace, done_channel, local_store
-from fogactors.store.limits import Permit
 from fogactors.wire.messages import Heartbeat, TaskResult
 from tests.support.notifications import token
 
@@ -87,16 +88,16 @@ async def test_full_disk_fails_only_durable_writes(tmp_path):
     permit = Permit("k", "c", "1", "1", 1, 0, 60)
     async with opened(tmp_path) as (keyspace, store):
         await store.record(RESULT)
-        await store.limits.acquire(permit)
+        await LimitStore(store).acquire(permit)
         file = keyspace.database.journal._connection
         file.execute("PRAGMA max_page_count = 1").fetchall()
         with pytest.raises(StoreUnavailable):
-            await store.steps.put("task", "large", "1" * 100_000, 60)
+            await StepStore(store).put("task", "large", "1" * 100_000, 60)
         with pytest.raises(StoreUnavailable):
             await store.history.append(b"chunk")
         assert (await store.history.read(0)).chunks == []
         assert await store.result("me-1") == RESULT
-        assert await store.limits.renew(permit)
+        assert await LimitStore(store).renew(permit)
         file.execute("PRAGMA max_page_count = 100000").fetchall()
 
 
@@ -119,6 +120,6 @@ async def test_keys_written_after_the_clock_jumps_survive_a_restart(tmp_path, mo
         tomorrow = time.time() + 86_400
         monkeypatch.setattr(time, "time", lambda: tomorrow)
         await store.record(RESULT)
-        await store.steps.put("task", "charge", "1", 600)
+        await StepStore(store).put("task", "charge", "1", 600)
     async with opened(tmp_path) as (_, store):
-        assert (await store.result("me-1"), await store.steps.get("task", "charge")) == (RESULT, "1")
+        assert (await store.result("me-1"), await StepStore(store).get("task", "charge")) == (RESULT, "1")

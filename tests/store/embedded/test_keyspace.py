@@ -8,10 +8,11 @@ from datetime import UTC, datetime
 import anyio
 import pytest
 
+from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import StoreUnavailable
-from fogactors.store import Claim, DeadLetterEntry, Keyspace, Lease, Store, done_channel, local_store
+from fogactors.limits.store import LimitStore, Permit
+from fogactors.store import Claim, Keyspace, Lease, Store, done_channel, local_store
 from fogactors.store.embedded.inbox import MAX_UNREAD
-from fogactors.store.limits import Permit
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 
@@ -31,8 +32,8 @@ STORING = {
     "acquire": lambda c: c.acquire("other", "n1", 30),
     "join": lambda c: c.join("g", "a"),
     "claim": lambda c: c.claim("k", "me-1", ttl_s=60),
-    "apply": lambda c: c.dlq.apply(None, [LETTER], 0),
-    "mark": lambda c: c.dlq.mark(FATE),
+    "apply": lambda c: DeadLetterIndex(c).apply(None, [LETTER], 0),
+    "mark": lambda c: DeadLetterIndex(c).mark(FATE),
 }
 THE_REST = {
     "cancel": lambda c: c.cancel(CANCELLED),
@@ -48,10 +49,10 @@ THE_REST = {
     "beats": lambda c: c.heartbeats(),
     "expire_members": lambda c: c.expire_members(LEASE, 0),
     "cancelled": lambda c: c.cancelled(),
-    "position": lambda c: c.dlq.position(),
-    "get": lambda c: c.dlq.get("a"),
-    "scan": lambda c: anext(c.dlq.scan(), None),
-    "sweep": lambda c: c.dlq.sweep(AT),
+    "position": lambda c: DeadLetterIndex(c).position(),
+    "get": lambda c: DeadLetterIndex(c).get("a"),
+    "scan": lambda c: anext(DeadLetterIndex(c).scan(), None),
+    "sweep": lambda c: DeadLetterIndex(c).sweep(AT),
 }
 
 
@@ -107,7 +108,7 @@ async def test_full_store_rejects_writes_that_need_memory(keyspace, store, name)
     assert await store.heartbeats() == []
     assert await store.holder("other") is None
     assert await store.cancelled() == {}
-    assert await store.dlq.position() is None
+    assert await DeadLetterIndex(store).position() is None
 
 
 @pytest.mark.parametrize("name", THE_REST)
@@ -173,12 +174,12 @@ async def test_unused_keyspace_is_garbage_collected():
 
 
 async def test_system_clock_change_affects_timestamps_but_does_not_expire_permits(store, monkeypatch):
-    assert await store.limits.acquire(Permit("k", "c", "1", "1", 1, 0, 60)) is None
+    assert await LimitStore(store).acquire(Permit("k", "c", "1", "1", 1, 0, 60)) is None
     tomorrow = int(time.time()) + 86_400
     monkeypatch.setattr(time, "time", lambda: tomorrow)
     await store.history.append(b"chunk")
     assert (await store.history.read(0)).first == tomorrow * 1_000_000
-    assert await store.limits.acquire(Permit("k", "c", "2", "2", 1, 0, 60)) is not None
+    assert await LimitStore(store).acquire(Permit("k", "c", "2", "2", 1, 0, 60)) is not None
 
 
 async def test_expired_results_are_freed():

@@ -3,6 +3,7 @@
 import pytest
 
 from fogactors.errors import StoreRejected, StoreUnavailable
+from fogactors.features.access import redis_selectors
 from fogactors.store import Keyspace, local_store
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.transport import Operations
@@ -33,7 +34,7 @@ async def test_adding_an_operation_requires_only_a_script_and_a_method(store):
 
 
 async def test_every_data_command_in_acls_is_implemented():
-    selectors = [selector for grant in GRANTS.values() for selector in grant.redis if "~" in selector]
+    selectors = [selector for role in GRANTS for selector in redis_selectors(role) if "~" in selector]
     allowed = {word[1:] for selector in selectors for word in selector.split() if word[0] == "+" and "|" not in word}
     assert allowed - {name.decode().lower() for name in COMMANDS} == {
         "evalsha",

@@ -5,6 +5,7 @@ import pytest
 
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.store import Keyspace, done_channel, local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskFinished
@@ -48,7 +49,9 @@ class Shops:
         bus = MemoryBus(self.broker)
         await bus.open()
         store = wrap(local_store(self.store))
-        submitter = Submitter(bus, store, Tiers(TIERS), publish_timeout_s=0.1, idempotency_ttl_s=100, timings=TIMINGS)
+        submitter = Submitter(
+            bus, store, Tiers(TIERS), CLIENT_HOOKS, publish_timeout_s=0.1, idempotency_ttl_s=100, timings=TIMINGS
+        )
         self.open.append(await submitter.__aenter__())
         return submitter
 
@@ -118,7 +121,10 @@ async def test_submit_reuses_id_after_crash_before_publish():
 async def test_crash_before_key_confirmation_may_rerun_task_but_records_one_result():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm_many")
-        async with Submitter(system.bus, store, system.tiers) as dying, anyio.create_task_group() as group:
+        async with (
+            Submitter(system.bus, store, system.tiers, CLIENT_HOOKS) as dying,
+            anyio.create_task_group() as group,
+        ):
             group.start_soon(dying.submit, tasks.hold.options(idempotency_key="order-7"), "a")
             await eventually(lambda: store.asked, "the attempt to confirm the key")
             group.cancel_scope.cancel()
@@ -137,7 +143,7 @@ async def test_crash_before_key_confirmation_may_rerun_task_but_records_one_resu
 async def test_finished_task_with_unconfirmed_key_is_not_republished():
     async with fog(timings=TIMINGS) as system:
         store = Hanging(local_store(system.store), "confirm_many")
-        async with Submitter(system.bus, store, system.tiers) as dying:
+        async with Submitter(system.bus, store, system.tiers, CLIENT_HOOKS) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(ORDER_7, "a")
         await eventually(lambda: system.store.keys("fog:result:*"), "it has ended")
@@ -198,7 +204,7 @@ async def test_task_with_unconfirmed_key_runs_again_once_it_is_forgotten():
         store = Hanging(local_store(system.store), "confirm_many")
         system.fail_next(tasks.note, ValueError("no"))
         again = ORDER_7.options(retry=RetryPolicy(attempts=3))
-        async with Submitter(system.bus, store, system.tiers) as dying:
+        async with Submitter(system.bus, store, system.tiers, CLIENT_HOOKS) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(again, "a")
         await system.recorder.wait_for(TaskFinished, state="succeeded", attempt=2)
@@ -211,7 +217,9 @@ async def test_task_with_unconfirmed_key_runs_again_once_it_is_forgotten():
 @virtual
 async def test_task_with_unconfirmed_key_is_not_republished_after_its_result_expires():
     async with fog(timings=TIMINGS) as system:
-        async with Submitter(system.bus, Hanging(local_store(system.store), "confirm_many"), system.tiers) as dying:
+        async with Submitter(
+            system.bus, Hanging(local_store(system.store), "confirm_many"), system.tiers, CLIENT_HOOKS
+        ) as dying:
             with anyio.move_on_after(0.05):
                 await dying.submit(ORDER_7, "a")
         await system.recorder.wait_for(TaskFinished, state="succeeded")

@@ -6,6 +6,7 @@ import anyio
 import msgspec
 import pytest
 
+from fogactors import task
 from fogactors.bus import MemoryBroker, MemoryBus, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import (
@@ -21,11 +22,12 @@ from fogactors.errors import (
     TaskFailed,
     WorkerLost,
 )
+from fogactors.features.client import CLIENT_HOOKS
 from fogactors.store import Clock, Keyspace, done_channel, local_store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.tasks.task import Registry, task
+from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import DEFAULT_TIERS as TIERS
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing.kit import eventually
@@ -68,7 +70,9 @@ class alone:  # noqa: N801
         self.broker.declare(fog_topology())
         bus, store = MemoryBus(self.broker), Keyspace()
         await bus.open()
-        self.submitter = Submitter(bus, self.wrap(local_store(store)), Tiers(TIERS), publish_timeout_s=0.1)
+        self.submitter = Submitter(
+            bus, self.wrap(local_store(store)), Tiers(TIERS), CLIENT_HOOKS, publish_timeout_s=0.1
+        )
         await self.submitter.__aenter__()
         return Alone(self.broker, store, self.submitter)
 
@@ -220,7 +224,7 @@ async def test_submitter_resubscribes_after_store_recovers():
     async with fog() as system:
         system.store.unavailable = True
         async with Submitter(
-            system.bus, local_store(system.store), system.tiers, timings=fast(result_poll_s=60)
+            system.bus, local_store(system.store), system.tiers, CLIENT_HOOKS, timings=fast(result_poll_s=60)
         ) as submitter:
             handle = await submitter.submit(tasks.hold, "a")
             await eventually(lambda: tasks.runs["a"] == 1, "it runs")
@@ -235,7 +239,7 @@ async def test_task_defined_in_repl_is_rejected():
     @task(name="__main__.greet", registry=Registry())
     def greet() -> None: ...
 
-    submitter = Submitter(AmqpBus("amqp://nowhere"), local_store(Keyspace()), Tiers(TIERS))
+    submitter = Submitter(AmqpBus("amqp://nowhere"), local_store(Keyspace()), Tiers(TIERS), CLIENT_HOOKS)
     with raises(TaskDefinitionError, "greet", "@task(name=...)"):
         await submitter.submit(greet)
 

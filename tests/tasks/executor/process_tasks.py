@@ -4,7 +4,8 @@ import os
 import time
 from pathlib import Path
 
-from fogactors.tasks.task import Registry, task
+from fogactors import task
+from fogactors.tasks.task import Registry
 
 registry = Registry()
 

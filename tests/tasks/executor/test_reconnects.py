@@ -10,10 +10,10 @@ import pytest
 from fogactors import Service, gather
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import Intensity
+from fogactors.limits.limiter import LimitsUnavailable
 from fogactors.store import Keyspace, Store, local_store
 from fogactors.tasks.events import (
     DuplicateResult,
-    LimitsUnavailable,
     ResultStoreUnavailable,
     TaskFinished,
     TaskIsolated,

@@ -171,7 +171,7 @@ async def test_one_mebibyte_arguments_and_results_are_supported() -> None:
 
 async def test_child_can_import_same_modules_as_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "only_here.py").write_text(
-        "import os\nfrom fogactors.tasks.task import task\n"
+        "import os\nfrom fogactors import task\n"
         "@task(process=True)\ndef path() -> str | None: return os.environ.get('PYTHONPATH')\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
@@ -184,7 +184,7 @@ async def test_child_can_import_same_modules_as_parent(tmp_path: Path, monkeypat
 
 
 async def test_slow_import_does_not_count_toward_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    source = "import time; time.sleep({})\nfrom fogactors.tasks.task import task\n"
+    source = "import time; time.sleep({})\nfrom fogactors import task\n"
     source += "@task(process=True)\ndef one() -> int: return 1\n"
     (tmp_path / "slow_to_import.py").write_text(source.format(1.0))
     (tmp_path / "never_imported.py").write_text(source.format(60))

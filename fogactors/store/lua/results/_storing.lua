@@ -2,7 +2,7 @@
 
 --- @include budget/_core
 --- @include holds/_retain
---- @include flows/_on_recorded
+--- @include results/_hooks
 --- @include results/_finished
 --- @import fogactors.store.results: DJANGO_STATE
 

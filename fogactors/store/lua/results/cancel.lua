@@ -5,7 +5,6 @@
 -- because it may stay in the broker and need to be cancelled again.
 
 --- @include results/_storing
---- @include unique/_locks
 --- @import fogactors.store.budget: CANCELLATION_BYTES
 --- @keys result_key, cancelled, attempt_key
 --- @args body, generation:number, ttl_ms, notification, task_id, keep_ms:number, chunk:list
@@ -27,7 +26,7 @@ if stored and not keep then
 end
 local most = share_of('cancellations')
 if not keep then
-  if budget.cancellations >= most and not is_open_flow(task_id) then
+  if budget.cancellations >= most and not hooks.is_open_flow(task_id) then
     return out_of_memory('cancellations have reached their limit of ' .. mib(most))
   end
   stored = body
@@ -35,8 +34,8 @@ if not keep then
   retain(task_id, keys_of(result_key, attempt_key), #stored, ttl_ms)
   announce(notification)
 end
-flow_on_recorded(result_key, stored)
-unique_on_recorded(task_id, stored)
+hooks.flow_on_recorded(result_key, stored)
+hooks.unique_on_recorded(task_id, stored)
 local kind, now = redis.call('TYPE', cancelled).ok, now_ms()
 if kind ~= 'zset' and kind ~= 'none' then redis.call('DEL', cancelled) end
 redis.call('ZADD', cancelled, now + keep_ms, generation .. ':' .. task_id)

@@ -5,8 +5,6 @@
 -- treated as a duplicate.
 
 --- @include results/_recording
---- @include flows/_backpressure
---- @include unique/_locks
 --- @import fogactors.store.results: FLOW_MUST_WAIT
 --- @keys result_key, attempt_key, starts_key
 --- @args body, generation:number, ttl_ms, notification, task_id, can_wait:boolean, is_provisional:boolean, chunks:list
@@ -21,15 +19,16 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
     local rest = redis.call('PTTL', result_key)
     if rest > 0 then redis.call('PEXPIRE', attempt_key, rest) end
     add_finished(chunks)
-    flow_on_recorded(result_key, known) -- Redis has no rollback, and an earlier call may have failed after its SET.
-    unique_on_recorded(task_id, known)
+    -- Redis has no rollback, and an earlier call may have failed after its SET.
+    hooks.flow_on_recorded(result_key, known)
+    hooks.unique_on_recorded(task_id, known)
     return known == body and 1 or 0
   end
 end
-if is_open_flow(task_id) then
-  if is_resumed_since(task_id, generation) then return 0 end
+if hooks.is_open_flow(task_id) then
+  if hooks.is_resumed_since(task_id, generation) then return 0 end
   ignore_memory_limit() -- Finishing a flow frees its memory.
-elseif can_wait and flow_must_wait(task_id, body) then
+elseif can_wait and hooks.flow_must_wait(task_id, body) then
   return FLOW_MUST_WAIT
 else
   local refused = refusal(can_wait)
@@ -39,7 +38,7 @@ add_finished(chunks)
 redis.call('SET', result_key, body, 'PX', ttl_ms)
 redis.call('UNLINK', starts_key)
 if not is_provisional then retain(task_id, keys_of(result_key, attempt_key), #body, ttl_ms) end
-flow_on_recorded(result_key, body)
-unique_on_recorded(task_id, body)
+hooks.flow_on_recorded(result_key, body)
+hooks.unique_on_recorded(task_id, body)
 announce(notification)
 return 1

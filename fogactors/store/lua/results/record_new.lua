@@ -27,7 +27,7 @@ for i = 1, count do
     else
       keys[#keys + 1], bytes = result_keys[i], bytes + #body
     end
-    flow_on_recorded(result_keys[i], body)
+    hooks.flow_on_recorded(result_keys[i], body)
   else
     others[#others + 1] = i
   end

@@ -1,0 +1,338 @@
+"""The mailboxes, states and timers of durable actors.
+
+An actor's *address* is `<service>/<class>/<key>`, and its *type* is `<service>/<class>`. An actor that has messages is
+in exactly one of four states: ready, suspect (involved in two crashes), paused, or held by a worker. A message stays in
+its mailbox until its turn commits. Senders append with `post`, and workers do everything else with `step`.
+
+| Key, after `fog:actor:` | Type | Content |
+|---|---|---|
+| `box:<address>` | list | The unhandled messages |
+| `state:<type>` | hash | The record (state and timers) of each key |
+| `ready:<type>` | list | The addresses that workers may claim |
+| `suspects:<type>` | list | The addresses that were held in two crashes. A worker claims only one at a time |
+| `types` | set | The types that have ever received a message |
+| `timers:<service>` | sorted set | The timers, named `<address>\\n<method>\\n<id>` and scored by due time |
+| `wakeups:<service>` | sorted set | When to resume `paused <address>`, check `worker <id>` or release batches |
+| `problems:<service>` | hash | The reason why each address was last paused |
+| `crashes:<service>` | hash | The crash count of each address, and the turns left in its `probation <address>` |
+| `fence:<service>` | hash | The fencing token of each worker that holds actors |
+| `holders:<service>` | hash | The worker that holds each address |
+| `held:<worker>` | sorted set | The addresses that a worker holds, scored by the step that claimed them |
+| `lease:<worker>` | string | A key that expires if the worker stops renewing it |
+| `sender:<id>` | hash | The number of a sender's `last` batch, and any `skipped` numbers |
+| `early:<id>` | sorted set | A sender's batches that have overtaken an earlier one in the broker |
+| `replies:<id>` | hash | The replies that a sender has not acknowledged, with one field for each step |
+| `reply:<id>` | string | The reply to a message that has an idempotency key. It is empty until the turn commits |
+
+Fencing tokens are described in Martin Kleppmann's "How to do distributed locking" (2016). Times are in milliseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain, starmap
+from typing import Final, Literal, NamedTuple
+
+from msgspec import Struct, json
+from msgspec.structs import asdict
+
+from fogactors.errors import LeaseLost
+from fogactors.store.budget import KEY_BYTES
+from fogactors.store.client import FeatureStore
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import BlockingTransport, transient
+from fogactors.wire.access import RedisGrants
+
+PREFIX: Final = "fog:actor:"
+_LEASE: Final = transient(f"{PREFIX}lease:")
+
+LEASE_S: Final = 5
+CLAIM_MESSAGES: Final = 100
+"""The maximum number of messages that a worker receives when it claims an actor."""
+STEP_BYTES: Final = 1 << 20
+"""The size at which a step stops claiming actors, and at which a worker stops adding turns to its next commit."""
+MAX_CRASHES: Final = 4
+"""The number of crashes after which an actor's first message fails permanently."""
+ALONE_CRASHES: Final = MAX_CRASHES - 1
+"""The crash count at which a suspect starts to run alone, so that it is not blamed for another actor's crash."""
+MAILBOX_LIMIT: Final = 10_000
+MAILBOX_SHARE: Final = 0.02
+"""The size limit of one mailbox, as a fraction of the available memory.
+
+The limit applies only while all mailboxes together use more than half of their share of the memory.
+"""
+IDEMPOTENCY_S: Final = 86_400
+SENDER_S: Final = 7 * 86_400
+"""The store's retention period for the number of a sender's last batch, in seconds."""
+GAP_S: Final = 600
+"""The timeout in seconds for a sender's previous batch to arrive. It may have been purged from the broker."""
+EARLY_BATCHES: Final = 100
+"""The maximum number of batches that one request appends after their predecessor has arrived."""
+MAX_SKIPPED_BYTES: Final = 16_000
+"""The size limit for a sender's skipped numbers, which fits about a thousand ranges. The oldest ones are forgotten."""
+OVERDRAFT: Final = 0.1
+"""The share of the available memory by which messages between actors may exceed the budget to let a backlog drain."""
+RECORD_BYTES: Final = 60
+"""The approximate memory that Redis needs for a record, in addition to its key and value."""
+OUTBOX: Final = "$outbox."
+"""The key prefix of the mailboxes in which tasks, events and dead letters wait for the broker.
+
+They are mailboxes like any other, so they commit with the turn. This is the transactional outbox pattern.
+"""
+DELETE: Final = "-"
+"""The value of `TurnReport.record` or `TurnReport.problem` that deletes the stored value."""
+MAYBE_LOST: Final = "?"
+"""The value of `ActorClaim.record` if the actor has no record, but may have lost it. See `fogactors.store.damage`."""
+BLOCKED: Final = '"waited_s":'
+"""A substring that occurs in an encoded `Problem` only if the actor is blocked, rather than waiting for a retry."""
+NOT_KEPT: Final = "-"
+"""The placeholder that replaces a large reply when idempotency keys have reached their share of the memory."""
+SMALL_REPLY_BYTES: Final = 256
+"""The maximum size of a reply that is always kept, in bytes, excluding its ID.
+
+Removing the handled message from the mailbox frees about as much memory as such a reply uses.
+"""
+
+
+ACTOR_GRANTS: Final[RedisGrants] = {
+    ("task-submitter", "site", "operator"): (
+        # Senders can read neither states nor messages.
+        "~fog:actor:box:* ~fog:actor:ready:* +llen +rpush",
+        "~fog:actor:types +sadd",
+        "~fog:actor:sender:* +hget +hset +pexpire",
+        "~fog:actor:reply:* +mget +set",
+        "~fog:actor:replies:* +hdel +hgetall",
+        "~fog:actor:problems:* +hget",
+        "&fog:actor:wake:* +publish",
+        "&fog:actor:replies:* +subscribe",
+    ),
+    ("task-worker",): (
+        "~fog:actor:* +exists +mget +pexpire +pttl +set +unlink +hdel +hget +hincrby +hset +sadd",
+        "~fog:actor:* +llen +lrange +ltrim +rpush +zadd +zrange +zrem +zremrangebyrank",
+        "~fog:actor:replies:* +hgetall",
+        "~fog:actor:wakeups:* ~fog:actor:held:* +zscore",
+        "~fog:damage:classes +exists +sadd +sismember",
+        "&fog:actor:* +publish +subscribe",
+        "~fog:actor:sender:* +hsetnx",  # `fogactors migrate` copies these keys.
+    ),
+}
+
+_POST: Final = LuaScript("actors/post")
+_POST_QUEUED: Final = LuaScript("actors/post_queued")
+_READ_REPLIES: Final = LuaScript("actors/read_replies")
+STEP: Final = LuaScript("actors/step")
+
+
+def wake_channel(service: str) -> str:
+    """Return the channel that notifies a service's workers of ready actors and of offers (see `HostStep.offers`)."""
+    return f"{PREFIX}wake:{service}"
+
+
+def reply_channel(sender: str) -> str:
+    """Return the channel that carries a sender's replies. The key that stores them has the same name."""
+    return f"{PREFIX}replies:{sender}"
+
+
+def is_outbox(address: str) -> bool:
+    """Return whether an address belongs to an outbox."""
+    return address.split("/", 2)[-1].startswith(OUTBOX)
+
+
+def timer_name(address: str, method: str, timer_id: str) -> str:
+    """Return the name of a timer in its service's sorted set."""
+    return f"{address}\n{method}\n{timer_id}"
+
+
+def record_bytes(address: str, record: bytes, timers: int) -> int:
+    """Estimate the memory that an actor's record and its timers use in the store, in bytes."""
+    if not record:
+        return 0
+    return RECORD_BYTES + len(address.split("/", 2)[2]) + len(record) + timers * (KEY_BYTES + len(address))
+
+
+class Batch(Struct, array_like=True):
+    """Messages from one sender. The store appends a batch only once, and only after the batch numbered `after`.
+
+    Attributes:
+        items: The address, the body and the reply ID of each message. The ID is empty without an idempotency key.
+    """
+
+    sender: str
+    number: int
+    after: int
+    items: list[tuple[str, str, str]]
+
+
+class Posted(NamedTuple):
+    """The outcome of `ActorStore.post`.
+
+    Attributes:
+        status: `stored` if the batch was appended, or `duplicates` if it was appended without the messages whose
+            idempotency keys were in use. Nothing was appended if the status is `full`, `keys_full` or `early` (the
+            previous batch has not arrived).
+        full: The addresses whose mailboxes are full, or the new idempotency keys if the status is `keys_full`.
+    """
+
+    status: Literal["stored", "duplicates", "early", "full", "keys_full"]
+    full: frozenset[str]
+
+
+class TurnReport(Struct, omit_defaults=True):
+    """The combined effects of one actor's finished turns.
+
+    Attributes:
+        done, done_bytes: The number and total size of the messages to remove from the mailbox.
+        record, problem: The new value, `DELETE`, or an empty string to keep the stored value.
+        growth: The change in the memory that the record and its timers use, in bytes.
+        tells: The address and the body of each message to append.
+        timers: The name, the delay (negative to cancel) and the start time of each timer. If the timer would already
+            be due, the delay starts now instead.
+        replies: The ID and the body of each reply to a message that has an idempotency key.
+        is_released: Whether the worker stops holding the actor. It must do so when it has handled all claimed messages.
+        pause_ms: How long a released actor must wait before it is claimed again.
+    """
+
+    address: str
+    done: int = 0
+    done_bytes: int = 0
+    record: str = ""
+    growth: int = 0
+    tells: list[tuple[str, str]] = []
+    timers: list[tuple[str, int, int]] = []
+    replies: list[tuple[str, str]] = []
+    problem: str = ""
+    is_released: bool = False
+    pause_ms: int = 0
+
+
+class HostStep(Struct):
+    """A worker's request to commit turns, renew its lease and claim actors.
+
+    Attributes:
+        token: The fencing token from the previous step, or 0 if the worker holds no actors.
+        number: A number that increases with each step. It becomes the next token.
+        types: The actor types that the worker runs.
+        slots: The maximum number of ready and offered actors to claim.
+        takes_suspect: Whether to claim a suspect too.
+        former: The IDs of workers whose actors to release without counting a crash.
+        pardoned: The addresses for which a crash was counted although the worker had only lost its connection.
+        offers: The encoded offers for the blocked actors that this step pauses, or an empty string if there are none.
+        wanted: The addresses of offered actors to claim if they are still blocked and paused.
+    """
+
+    service: str
+    worker: str
+    token: int
+    number: int
+    reports: list[TurnReport]
+    types: list[str]
+    slots: int
+    takes_suspect: bool
+    former: list[str] = []
+    pardoned: list[str] = []
+    offers: str = ""
+    wanted: list[str] = []
+
+
+class Replies(NamedTuple):
+    """The replies of one step to one sender. `body` is a JSON array of `id` and a list of `ActorReply` objects."""
+
+    channel: str
+    id: str
+    ttl_ms: int
+    body: str
+
+
+class ActorClaim(NamedTuple):
+    """An actor that a worker now holds.
+
+    Attributes:
+        record, problem: The actor's encoded record and problem. Each is empty if it is not stored.
+        early_ms: The time remaining in the actor's pause if the actor was claimed through an offer, or 0 otherwise.
+    """
+
+    address: bytes
+    record: bytes
+    problem: bytes
+    crashes: int
+    bodies: list[bytes]
+    early_ms: int = 0
+
+
+class Stepped(NamedTuple):
+    """The outcome of a step.
+
+    Attributes:
+        wait_ms: The time until a timer or another wakeup is due.
+        gaps: The number of senders whose batches were appended although an earlier batch never arrived.
+        checked: The number of addresses in `HostStep.wanted` that were checked. The others did not fit in the step.
+        spare: The unused memory for live data in bytes. It is negative if the `overdraft` is in use.
+        accepts_state, fires_timers: Whether the memory budget allows states to grow, and timers to add messages.
+        is_full: Whether the store has reached its memory limit.
+    """
+
+    token: int
+    claims: list[ActorClaim]
+    wait_ms: int
+    gaps: int
+    checked: int
+    spare: int
+    overdraft: int
+    accepts_state: bool
+    fires_timers: bool
+    is_full: bool
+
+
+class ActorStore(FeatureStore):
+    """The store operations that senders and workers of durable actors use."""
+
+    async def post(self, batch: Batch, received: Sequence[str] = ()) -> Posted:
+        """Append all of a batch or none of it, and delete the `Replies` that were `received`. Raises `StoreFull`."""
+        status, *full = await _POST.run(self.transport, "send to actors", batch=batch, received=received)
+        return Posted(status.decode(), frozenset(each.decode() for each in full))
+
+    async def post_queued(self, service: str, batch: Batch) -> None:
+        """Append a batch that the broker has confirmed, even to full mailboxes, or keep it if it is early."""
+        await _POST_QUEUED.run(
+            self.transport, "send queued messages to actors", service=service, batch=json.encode(batch)
+        )
+
+    async def step(self, step: HostStep, replies: Iterable[Replies] = (), *, publishes: bool = False) -> Stepped:
+        """Run a step. Raises `LeaseLost`, and commits nothing, if the worker's actors have been taken from it.
+
+        The commit includes `replies`. If `publishes` is true, the script also notifies their senders.
+        """
+        reply = await STEP.run(
+            self.transport,
+            "commit actor turns",
+            sender_replies=chain.from_iterable(replies),
+            publishes=publishes,
+            **asdict(step),
+        )
+        if reply is None:
+            raise LeaseLost("the lease on this worker's actors has expired; their uncommitted turns will run again")
+        token, claims, wait_ms, gaps, checked, spare, overdraft, flags = reply
+        claims = list(starmap(ActorClaim, claims))
+        return Stepped(token, claims, wait_ms, gaps, checked, spare, overdraft, *map(bool, flags))
+
+    async def replies(self, sender: str, received: Sequence[str] = ()) -> list[bytes]:
+        """Delete the `Replies` that a sender has `received`, and return the bodies of the remaining ones."""
+        return await _READ_REPLIES.run(
+            self.transport, "read actor replies", key=reply_channel(sender), received=received
+        )
+
+    async def kept_replies(self, ids: Sequence[str]) -> dict[str, bytes]:
+        """Return the committed replies to messages that have an idempotency key, by ID. A reply may be `NOT_KEPT`."""
+        keys = [f"{PREFIX}reply:{each}" for each in ids]
+        bodies = await self.transport.command("read actor replies", "MGET", *keys)
+        return {id_: body for id_, body in zip(ids, bodies, strict=True) if body}
+
+    async def problem(self, address: str) -> bytes | None:
+        """Return the reason why an actor was last paused, if its first message is still unhandled."""
+        key = f"{PREFIX}problems:{address.partition('/')[0]}"
+        return await self.transport.command("read an actor's problem", "HGET", key, address, durable=False)
+
+
+def renew_lease(transport: BlockingTransport, worker: str) -> None:
+    """Renew a worker's lease from a thread. This does not restore actors that have already been taken from it."""
+    transport.transact("renew the lease on actors", [("SET", _LEASE + worker, "", "PX", LEASE_S * 1000)])

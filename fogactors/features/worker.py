@@ -1,0 +1,25 @@
+"""The features' parts of workers and reapers."""
+
+from typing import Final
+
+from fogactors.deadletters.indexer import DLQIndexer
+from fogactors.flows.hooks import FlowHooks
+from fogactors.flows.repairer import FlowRepairer
+from fogactors.limits.limiter import Limiter
+from fogactors.limits.unique import UniqueHooks
+from fogactors.schedules.hooks import StuckRuns
+from fogactors.steps.hooks import StepHooks
+
+EXECUTOR_HOOKS: Final = (
+    FlowHooks,
+    Limiter,
+    UniqueHooks,
+    StepHooks,
+    StuckRuns,
+)
+"""The hooks of every executor, in the order in which they are called."""
+UPKEEP: Final = {
+    "indexer": DLQIndexer,
+    "flows": FlowRepairer,
+}
+"""The actors that `dlq-reaper` supervises, by child ID."""

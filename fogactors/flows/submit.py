@@ -1,0 +1,217 @@
+"""Submit a flow in batches, so that its first steps can run while later steps are still being generated."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+import anyio
+from msgspec import Raw
+from msgspec.structs import replace
+
+from fogactors.clock import loop_time, monotonic
+from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
+from fogactors.flows.advance import Advancer, as_task, failure_of
+from fogactors.flows.define import Flow, Plan, Planned
+from fogactors.flows.handle import FlowClient, FlowHandle
+from fogactors.flows.model import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
+from fogactors.flows.store import FlowStore
+from fogactors.logs.events import log_event
+from fogactors.store.loss import marked_flow_id
+from fogactors.tasks.interception import sending
+from fogactors.util.tracing import causation_id, correlation_id
+from fogactors.wire.calls import error_info
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import TaskMessage
+
+if TYPE_CHECKING:
+    from fogactors.tasks.client.submitter import DirectRoute, Submitter
+
+R = TypeVar("R")
+
+ABORT_S: Final = 3.0
+MAX_STEP_BYTES: Final = 512 * 1024
+"""The maximum size of a step, in bytes. This limit ensures that a batch fits in one request to the embedded store."""
+
+
+class FlowSubmitter:
+    """A client that submits, resumes and reads flows over the connections of a task submitter."""
+
+    def __init__(self, submitter: Submitter) -> None:
+        self._direct = direct = submitter.direct
+        self._new_id = submitter.new_id
+        bus, store, now, ttl_s = direct.bus, direct.store, direct.now, direct.result_ttl_s
+        self.advancer = Advancer(bus, store, now, ttl_s, "submitter", log_event, direct.history, direct.timings)
+
+    async def submission(self, flow: Flow[R]) -> Submission[R]:
+        """Prepare a flow for submission, without storing it or publishing anything. Raises `StoreUnavailable`."""
+        if self._direct.is_relayed:
+            await self._direct.store.read_clock()
+        id_ = marked_flow_id(self._new_id(), await self._direct.store.loss.mark())
+        return Submission(flow, id_, self._direct, self.advancer)
+
+
+class Submission(Generic[R]):
+    """A flow submission that is in progress.
+
+    Inside `with submission.hooks`, call `add` for each batch that `batches` yields, and `abort` if an error occurs.
+
+    `batches` does not need an event loop, so a blocking caller can consume the flow's generators in its own thread.
+
+    Args:
+        flow: The flow to submit.
+        id_: The flow's ID.
+        direct: The route to the steps' queues.
+        advancer: The advancer that publishes the first steps.
+    """
+
+    def __init__(self, flow: Flow[R], id_: str, direct: DirectRoute, advancer: Advancer) -> None:
+        head = FlowHead(
+            id=id_,
+            name=flow.name,
+            created=advancer.now(),
+            correlation_id=correlation_id() or id_,
+            causation_id=causation_id(),
+        )
+        self._head, self._whole = head, as_task(head)
+        self.hooks = sending(self._whole, flow.name, is_flow=True)
+        """The submit middleware. It runs once for the whole flow, because workers publish most of the steps."""
+        self._flow = flow
+        self._plan = Plan(flow)
+        self._nodes: Iterable[Planned] = self._plan
+        self._direct = direct
+        self._new_placements: set[str] = set()
+        self._advancer = advancer
+        self._has_started = False
+        self._is_finished = False
+
+    async def run(self, batch_size: int = PAGE) -> None:
+        """Submit the whole flow. Raises the same errors as `Flow.submit`."""
+        async with self.hooks:
+            try:
+                for batch in self.batches(batch_size):
+                    await self.add(batch)
+            except BaseException as error:
+                await self.abort(error)
+                raise
+
+    def load(self) -> None:
+        """Read the whole flow into memory and check every step now, instead of during the submission."""
+        self._nodes = list(self._plan)
+        for planned in self._nodes:
+            self._with_task(planned)
+
+    def batches(self, batch_size: int = PAGE) -> Iterator[list[FlowNode]]:
+        """Yield the flow's nodes in batches. Stop early if the flow has finished and cannot be resumed."""
+        self._head = replace(self._head, traceparent=self._whole.traceparent, headers=self._whole.headers)
+        for _ in Plan(self._flow, is_trial=True):
+            pass
+        batch, size, until = list[FlowNode](), 0, monotonic() + self._advancer.timings.flow_batch_s
+        has_step = False  # The first step creates the flow.
+        for node in map(self._with_task, self._nodes):
+            has_step = has_step or node.number > 0
+            batch.append(node)
+            size += len(node.task)
+            if has_step and (len(batch) >= batch_size or size >= PAGE_BYTES or monotonic() > until):
+                yield batch
+                if self._is_finished:
+                    return
+                batch, size, until = list[FlowNode](), 0, monotonic() + self._advancer.timings.flow_batch_s
+        if batch:
+            yield batch
+
+    async def add(self, batch: list[FlowNode]) -> None:
+        """Store a batch of nodes, and publish the steps that are ready. Raises `StoreError` if the store fails."""
+        advancer, head = self._advancer, self._head
+        while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
+            await self._direct.prepare(self._new_placements.pop())
+        is_first, self._has_started = not self._has_started, True
+        self._is_finished = not await self._store(batch)
+        if is_first and advancer.history is not None:
+            advancer.history.add(as_task(head), None, "running", head.created, head.created)
+        await advancer.advance(head.id)
+
+    async def _store(self, batch: list[FlowNode]) -> bool:
+        """Call `FlowStore.add`, and retry while it is unknown whether the store has the batch.
+
+        The caller cannot retry safely, because a new submission has a new ID. An outage that started before the
+        submission causes no retries here, because creating the flow's ID requires the store and fails first.
+        """
+        head, timings = self._head, self._advancer.timings
+        deadline, is_in_doubt = loop_time() + timings.flow_submit_s, False
+        while True:
+            try:
+                return await FlowStore(self._advancer.store).add(head, batch, timings.flow_abandoned_s)
+            except StoreError as error:
+                is_rejected = isinstance(error, StoreFull) or not isinstance(error, StoreUnavailable)
+                if is_rejected and not is_in_doubt:
+                    raise
+                if is_rejected or loop_time() >= deadline:
+                    raise StoreUnavailable(
+                        f"the store did not confirm flow {head.id}, but the flow may run; "
+                        f"check its status or cancel it before you submit it again ({error})"
+                    ) from error
+            is_in_doubt = True
+            await anyio.sleep(timings.retry_s)
+
+    async def abort(self, error: BaseException) -> None:
+        """Mark the flow as failed.
+
+        If the store is unavailable, an incomplete flow fails later, when it is detected as abandoned. A complete flow
+        runs.
+        """
+        advancer = self._advancer
+        if self._has_started:
+            with anyio.move_on_after(ABORT_S, shield=True), suppress(StoreError):
+                failure = failure_of(self._head, error_info(error), advancer.now())
+                await advancer.store.record(failure, ttl_s=advancer.result_ttl_s)
+
+    def handle(self, service: FlowClient) -> FlowHandle[R]:
+        """Return the handle of the submitted flow."""
+        return FlowHandle(self._head.id, service, name=self._head.name, returns=self._plan.returns)
+
+    def _with_task(self, planned: Planned) -> FlowNode:
+        if (task := draft(planned, self._advancer.now())) is None:
+            return planned.node
+        self._new_placements.add(self._direct.route(task).tier)
+        if planned.node.slot == END:
+            self._head = replace(self._head, result_ttl=task.result_ttl)
+        return with_task(planned.node, task, self._head)
+
+
+def draft(planned: Planned, now: datetime) -> TaskMessage | None:
+    """Return the part of a node's message that does not depend on its flow or its queue, or `None` for a gather."""
+    if planned.call is None:
+        return decode(bytes(planned.node.task), TaskMessage) if planned.node.name else None
+    settings = planned.call.task.settings
+    fields = settings.message_fields()
+    fields["tier"] = settings.placement or ""
+    return TaskMessage(
+        id="",
+        name=planned.call.task.name,
+        args=planned.call.args,
+        created=now,
+        not_before=settings.not_before,
+        wait_s=settings.delay_s,
+        deadline=now + timedelta(seconds=settings.deadline_s) if settings.deadline_s else None,
+        after=planned.node.after or None,
+        parameter=planned.parameter,
+        binary=planned.call.task.binary,
+        **fields,
+    )
+
+
+def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
+    """Complete a node's message, and add it to the node. `Advancer` publishes the message when the node is ready."""
+    task.id, task.causation_id = f"{head.id}.{node.number}", head.id
+    task.correlation_id, task.traceparent, task.headers = head.correlation_id, head.traceparent, head.headers
+    task.is_optional = node.error_slot != END
+    body = encode(task)
+    if len(body) > MAX_STEP_BYTES:
+        raise MessageTooLarge(
+            f"the message for step {task.name} is {len(body)} bytes, over the limit of {MAX_STEP_BYTES}; "
+            "pass a reference to the data instead"
+        )
+    return replace(node, queue=task.origin or "", task=Raw(body))

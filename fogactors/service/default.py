@@ -1,0 +1,29 @@
+"""The service of the tasks that are defined with a bare `@task`."""
+
+import re
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+from fogactors.errors import TaskDefinitionError
+from fogactors.service.service import Service
+from fogactors.tasks.task import TaskDecorator, default_registry
+
+
+class _DefaultService(Service):
+    """The service without a name. Its workers are plain executors, so it can have only tasks."""
+
+    _name_pattern = re.compile("")
+
+    def __init__(self) -> None:
+        super().__init__("")
+        self.registry, self.origin = default_registry, Path()
+        self.task = TaskDecorator(default_registry, lambda: self)
+
+    def _unsupported(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise TaskDefinitionError("the default service can only run tasks; create a `Service` for this feature")
+
+    resource = every = on = rpc = background = actor = nodes = _unsupported
+
+
+default_service: Final[Service] = _DefaultService()
+"""The service that `@task` functions belong to. Its tasks wait in the tiers' own queues, such as `tasks.normal`."""

@@ -1,0 +1,78 @@
+"""Storage for the results of `ctx.step` calls.
+
+A task's steps are stored in the hash `fog:steps:<task id>`. The key does not include the generation, so that a replayed
+dead letter skips the steps that have already finished. The field with the empty name holds the size of the hash.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from fogactors.errors import TaskResultError
+from fogactors.store.client import FeatureStore
+from fogactors.store.holds import HoldStore, holder_key
+from fogactors.store.scripts import LuaScript
+from fogactors.wire.access import EXECUTORS, RedisGrants
+
+TASK_SHARE: Final = 0.1
+"""The share of the store's memory limit that the steps of one task may use."""
+
+
+STEP_GRANTS: Final[RedisGrants] = {
+    EXECUTORS: ("~fog:steps:* +exists +hget +hdel +hset +hsetnx +pexpire",),
+    # Purging a dead letter expires its task's steps, and releases the results that they hold.
+    ("dlq-reaper", "operator"): (
+        "~fog:steps:* +hget +pttl +hdel +pexpire",
+        "~fog:hold:* +exists +smembers +lpop +srem +unlink",
+    ),
+}
+
+_GET: Final = LuaScript("steps/get")
+_PUT: Final = LuaScript("steps/put")
+_EXPIRE: Final = LuaScript("steps/expire")
+
+
+class StepStore(FeatureStore):
+    """The store operations for step results, which are stored as JSON."""
+
+    async def get(self, task_id: str, name: str) -> str | None:
+        """Return the value of a step, or `None` if it has not finished.
+
+        Raises:
+            StoreFull: The task has no steps yet, and steps have reached their share of the memory.
+        """
+        value = await _GET.run(self.transport, "read a step", steps=_key(task_id), name=name)
+        return None if value is None else value.decode()
+
+    async def put(self, task_id: str, name: str, value: str, ttl_s: float) -> str:
+        """Store a step's value unless it already has one, and return the stored value.
+
+        This also resets the expiry of all the task's steps to `ttl_s` seconds.
+
+        Raises:
+            TaskResultError: The task's steps would exceed `TASK_SHARE` of the memory.
+        """
+        stored = await _PUT.run(
+            self.transport, "store a step", steps=_key(task_id), name=name, value=value, ttl_ms=math.ceil(ttl_s * 1000)
+        )
+        if isinstance(stored, int):
+            raise TaskResultError(
+                f"step {name!r} ran, but its result cannot be stored: the task's steps would exceed "
+                f"{stored / (1 << 20):.1f} MiB ({TASK_SHARE:.0%} of the store's memory); store references to large "
+                "values, or split the task"
+            )
+        return stored.decode()
+
+    async def expire(self, task_id: str, ttl_s: float) -> None:
+        """Make a finished task's steps evictable, like results, and expire them in `ttl_s` seconds.
+
+        This also releases the results that the steps hold. See `fogactors.store.holds`.
+        """
+        keys = {"steps": _key(task_id), "held_list": holder_key(task_id)}
+        if await _EXPIRE.run(self.transport, "expire steps", ttl_ms=math.ceil(ttl_s * 1000), durable=True, **keys):
+            await HoldStore(self.transport).release(task_id, ttl_s)
+
+
+def _key(task_id: str) -> str:
+    return f"fog:steps:{task_id}"

@@ -1,6 +1,0 @@
--- Changes the state of a dead letter.
-
---- @include dlq/_index
---- @args id, generation:number, state, body, age
-
-mark(id, generation, state, body, age)

@@ -1,0 +1,63 @@
+"""The hooks through which a feature takes part in submitting and tracking tasks. See `fogactors.features.client`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from fogactors.logs.events import log_event
+from fogactors.store import Store
+from fogactors.tasks.client.idempotency import IdempotencyKeys
+from fogactors.wire.messages import TaskResult
+
+if TYPE_CHECKING:
+    from fogactors.tasks.client.tracker import TaskStatus
+
+
+@dataclass(eq=False)
+class ResultHooks:
+    """A feature's part of a client that reads or records results. By default, every hook does nothing.
+
+    The hooks are called for every task, and raise `StoreError` if a store request fails.
+
+    Attributes:
+        worker: The client's name in log events.
+    """
+
+    store: Store
+    now: Callable[[], datetime]
+    result_ttl_s: float
+    worker: str = "submitter"
+    emit: Callable[[object], None] = log_event
+
+    async def read(self, task_id: str, stored: TaskResult | None) -> TaskResult | None:
+        """Return a task's result, given the one that was found in the store."""
+        return stored
+
+    async def status(self, task_id: str) -> TaskStatus | None:
+        """Return the status of unfinished work that no executor reports."""
+
+    async def generation(self, task_id: str) -> int:
+        """Return the latest generation in which the feature has restarted a task, or 0 if it has not."""
+        return 0
+
+    async def cancelling(self, task_id: str) -> None:
+        """Raise an error if a task cannot be cancelled."""
+
+    async def recorded(self, result: TaskResult) -> None:
+        """React to a result that was recorded after its executor had settled the task."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClientHooks:
+    """The classes that features add to submitters and trackers.
+
+    Attributes:
+        results: The hooks for results, in the order in which they are called.
+        keys: The class that claims idempotency keys.
+    """
+
+    results: tuple[type[ResultHooks], ...] = ()
+    keys: type[IdempotencyKeys] = IdempotencyKeys

@@ -1,0 +1,131 @@
+"""The hooks through which a feature takes part in running tasks. `fogactors.features.worker` lists their classes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from fogactors.bus.base import Bus
+from fogactors.store import Store
+from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.executor.state import Verdict
+from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.tiers import Tiers
+from fogactors.wire.messages import TaskMessage
+
+if TYPE_CHECKING:
+    from fogactors.tasks.executor.crashes import CrashCounter
+    from fogactors.tasks.executor.held import HeldTask
+    from fogactors.tasks.executor.store import GuardedStore
+
+from fogactors.tasks.executor.outcomes import AttemptOutcome, Outcome
+from fogactors.tasks.task import Outline, Registry, TaskDef
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExecutorContext:
+    """The parts of an executor that hooks may use.
+
+    Attributes:
+        guarded: The store, protected by the executor's circuit breaker.
+        is_cancelled: Returns whether the task or flow with a given ID is known to be cancelled.
+        wake: Prepares a task again after `acquire` has told it to await a permit.
+        stop: Stops a task, and settles it with the given outcome.
+    """
+
+    config: ExecutorConfig
+    bus: Bus
+    store: Store
+    guarded: GuardedStore
+    registry: Registry
+    tiers: Tiers
+    jobs: Jobs
+    crashes: CrashCounter
+    history: HistoryWriter | None
+    emit: Callable[[object], None]
+    is_cancelled: Callable[[str], bool]
+    wake: Callable[[HeldTask], None]
+    stop: Callable[[HeldTask, Outcome], None]
+
+
+class ExecutorHooks:
+    """A feature's part of one executor. By default, every hook does nothing.
+
+    The hooks that take a `HeldTask` are listed in the order in which they are called, and are called only if
+    `applies_to` selected the task. If a hook returns an outcome, the task is settled with it instead of running.
+    """
+
+    prepares: ClassVar[bool] = True
+    """Whether the task needs preparation. If not, only `enter`, `stuck`, `finished` and `forget` are always called."""
+    postpones: ClassVar[bool] = False
+    """Whether `acquire` may postpone a task many times. Its result is then looked up after `acquire`, not before."""
+
+    def __init__(self, executor: ExecutorContext) -> None:
+        self._executor = executor
+
+    def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
+        """Return whether a delivered task uses this feature."""
+        raise NotImplementedError
+
+    # -- the path of a task
+
+    async def prepare(self, held: HeldTask) -> Outcome | None:
+        """Complete the task's message, before its deadline is checked."""
+
+    async def acquire(self, held: HeldTask) -> Verdict | Outcome | None:
+        """Acquire anything that the task needs in order to run, after its deadline is checked."""
+
+    def wait(self, held: HeldTask) -> None:
+        """Arrange to wake a task that has started to await a permit."""
+
+    async def start(self, held: HeldTask) -> Outcome | None:
+        """Make any change that must happen only once the task has passed all other checks."""
+
+    def enter(self, held: HeldTask) -> None:
+        """Set the context variables that the task's function needs."""
+
+    async def stuck(self, held: HeldTask) -> None:
+        """React to an attempt that is over although one of its threads is still running."""
+
+    def finished(self, held: HeldTask) -> None:
+        """Release anything that the attempt held, now that its function and all its threads have exited."""
+
+    async def settling(self, held: HeldTask, outcome: Outcome) -> None:
+        """React to an outcome before it is recorded or published. This is repeated if a publish fails."""
+
+    async def defer(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> bool:
+        """Keep an updated copy of the task for `delay_s` seconds, or return false to use a delay queue."""
+        return False
+
+    def settled(self, held: HeldTask, outcome: Outcome) -> None:
+        """React to an outcome that is now safe."""
+
+    def forget(self, held: HeldTask) -> None:
+        """Discard the state of a task that the executor no longer holds."""
+
+    # -- events that concern any task
+
+    async def replace(self, task: TaskMessage, returned: Outline) -> AttemptOutcome | None:
+        """Run the work that a task has returned, and return the outcome of the task's attempt."""
+
+    def rejected(self, task: TaskMessage) -> None:
+        """React to a task that was dead-lettered on delivery."""
+
+    def cancelled(self, task_id: str) -> None:
+        """React to a command that cancels a task or a flow."""
+
+    # -- the executor's lifecycle
+
+    async def run(self) -> None:
+        """Do background work until cancelled."""
+
+    def tick(self) -> None:
+        """Do periodic housekeeping."""
+
+    async def flush(self) -> None:
+        """Finish any writes that must precede the redelivery of the executor's tasks. This needs a timeout."""
+
+    async def close(self) -> None:
+        """Release all resources when the executor exits."""

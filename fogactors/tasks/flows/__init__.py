@@ -1,6 +1,0 @@
-"""Flows: tasks that run in sequence or in parallel and pass their results to later steps.
-
-A flow passes through the modules in this order: `define` (`chain`, `gather` and `on_error`), `typecheck`, `submit`,
-`advance` (which publishes the steps that are ready), `results` and `handle`. A flow that a step returns passes through
-`returned` instead of `submit`. The state transitions are in `store/flows`.
-"""

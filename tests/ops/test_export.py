@@ -1,0 +1,146 @@
+"""Copying an embedded store to Redis, as a user with the roles of an application."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+
+import pytest
+import pytest_asyncio
+import redis
+
+from fogactors.actors.store import ActorStore, Batch, HostStep, TurnReport, wake_channel
+from fogactors.errors import FogError
+from fogactors.features.access import redis_rules
+from fogactors.ops.export import copy_plan
+from fogactors.schedules.store import ScheduleStore
+from fogactors.steps.store import StepStore
+from fogactors.store import Claim, Keyspace, Store, local_store
+from fogactors.store.connect import create_store
+from fogactors.wire.access import User
+from fogactors.wire.messages import TaskResult
+from tests.schedules.test_store import stored
+from tests.support.errors import raises
+
+pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+
+
+@pytest.fixture
+def raw(server):
+    with redis.Redis.from_url(server.url) as client:
+        client.flushall()
+        yield client
+
+
+@pytest_asyncio.fixture
+async def target(server, raw) -> AsyncIterator[Store]:
+    user = User("app", ("task-worker", "task-submitter"), password="secret")
+    raw.execute_command("ACL SETUSER", user.name, *redis_rules(user).split())
+    store = create_store(server.url_for(user.name, user.password), "test")
+    yield store
+    await store.close()
+
+
+async def fill(store: Store, label: str, ttl_s: float, generation: int = 0) -> None:
+    result = TaskResult(task_id="a-1", name=label, state="cancelled", generation=generation, finished=datetime.now(UTC))
+    await store.cancel(result, ttl_s=ttl_s)
+    await store.confirm("key", label, ttl_s=ttl_s)
+    await StepStore(store).put("a-1", "step", label, ttl_s)
+    await ScheduleStore(store).swap("s/a", "", stored("s/a", label))
+
+
+async def copy_to(target: Store, generation: int = 0) -> None:
+    source = Keyspace()
+    await fill(local_store(source), "source", 1000, generation)
+    for copy, items in copy_plan(source, target).values():
+        for item in items:
+            await copy(item)
+
+
+async def assert_filled(store: Store, raw: redis.Redis, label: str, ttl_s: float) -> None:
+    assert (await store.result("a-1")).name == label
+    assert await store.cancelled() == {"a-1": 0}
+    assert await store.claim("key", "other", ttl_s=1) == Claim(label, confirmed=True)
+    assert await StepStore(store).get("a-1", "step") == label
+    assert await ScheduleStore(store).get("s/a") == stored("s/a", label)
+    for key in ("fog:result:a-1", "fog:once:key", "fog:steps:a-1"):
+        assert ttl_s - 90 < raw.ttl(key) <= ttl_s
+
+
+async def test_values_are_copied_with_their_remaining_ttl(target, raw):
+    await copy_to(target)
+    await assert_filled(target, raw, "source", 1000)
+
+
+async def test_existing_values_and_their_ttl_take_precedence(target, raw):
+    await fill(target, "target", 5000)
+    await copy_to(target)
+    await assert_filled(target, raw, "target", 5000)
+
+
+async def test_result_of_later_generation_replaces_earlier_one(target):
+    await fill(target, "target", 5000)
+    await copy_to(target, generation=1)
+    assert (await target.result("a-1")).name == "source"
+
+
+# -- Durable actors
+
+CART, OUTBOX = "s/Cart/a", "s/Cart/$outbox.1"
+
+
+async def with_actors() -> Keyspace:
+    """Return a store with an actor, an outbox, an idempotency key and an early batch."""
+    source = Keyspace()
+    actors = ActorStore(local_store(source))
+    await actors.post(Batch("x", 1, 0, [(CART, "1", "once"), (CART, "2", ""), (OUTBOX, "3", "")]))
+    await actors.post_queued("s", Batch("x", 3, 2, [(CART, "5", "")]))
+    await actors.step(HostStep("s", "w", 0, 1, [], ["s/Cart"], 1, False))
+    report = TurnReport(CART, record="[1,{}]", growth=67, timers=[(f"{CART}\ntick\nt", 60_000, 0)])
+    await actors.step(HostStep("s", "w", 1, 2, [report], [], 0, False))  # The worker still holds the actor.
+    return source
+
+
+async def copy_actors(source: Keyspace, target: Store) -> list[str]:
+    conflicts: list[str] = []
+    for copy, items in copy_plan(source, target, conflicts).values():
+        for item in items:
+            await copy(item)
+    return conflicts
+
+
+async def test_actors_are_copied_once_with_their_memory_usage(target, raw):
+    source = await with_actors()
+    assert await copy_actors(source, target) == await copy_actors(source, target) == []
+    for command in (
+        ("HMGET", "fog:budget:usage", "actor_states", "actor_messages"),
+        ("HGET", "fog:actor:state:s/Cart", "a"),
+        ("LRANGE", f"fog:actor:box:{OUTBOX}", 0, -1),
+        ("GET", "fog:actor:reply:once"),
+    ):
+        assert raw.execute_command(*command) == source.execute(*command)
+    timer = ("fog:actor:timers:s", f"{CART}\ntick\nt")
+    assert raw.zscore(*timer) == float(source.execute("ZSCORE", *timer))
+    assert sorted(raw.lrange("fog:actor:ready:s/Cart", 0, -1)) == [OUTBOX.encode(), CART.encode()]
+    await ActorStore(target).post_queued("s", Batch("x", 2, 1, [(CART, "4", "")]))
+    assert raw.lrange(f"fog:actor:box:{CART}", 0, -1) == [b"1", b"2", b"4", b"5"]
+
+
+async def test_existing_actor_is_reported_instead_of_overwritten(target, raw):
+    raw.hset("fog:actor:state:s/Cart", "a", "target")
+    assert await copy_actors(await with_actors(), target) == [CART]
+    assert (raw.hget("fog:actor:state:s/Cart", "a"), raw.llen(f"fog:actor:box:{CART}")) == (b"target", 0)
+
+
+async def test_actor_that_changed_after_its_copy_is_reported(target):
+    source = await with_actors()
+    await copy_actors(source, target)
+    await ActorStore(local_store(source)).post(Batch("y", 1, 0, [(OUTBOX, "6", "")]))
+    assert await copy_actors(source, target) == [OUTBOX]
+
+
+async def test_actors_are_not_copied_while_worker_runs(target):
+    source = await with_actors()
+    async with local_store(source).listen(wake_channel("s")):
+        with raises(FogError, "stop `fogactors up`"):
+            copy_plan(source, target)
