@@ -2,8 +2,6 @@
 
 from fogactors.actors.events import (
     ActorBlocked,
-    ActorCommitsFailing,
-    ActorCommitsRecovered,
     ActorMessagesMissing,
     ActorTimersDelayed,
     AskFailed,
@@ -12,9 +10,10 @@ from fogactors.actors.events import (
     TurnsCommitted,
 )
 from fogactors.flows.events import FlowDelayed, FlowLost
-from fogactors.limits.limiter import LimitsUnavailable, PermitLost
+from fogactors.limits.limiter import PermitLost
 from fogactors.logs.events import Log
 from fogactors.logs.records import JsonFormatter, TextFormatter, add_ids
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
     CancellationsUnknown,
     ConsumerStalled,
@@ -25,8 +24,6 @@ from fogactors.tasks.events import (
     QueueUnavailable,
     ResultsDelayed,
     ResultsNotHeld,
-    ResultStoreRecovered,
-    ResultStoreUnavailable,
     StoreDataLost,
     TaskDeadLettered,
     TaskEvent,
@@ -59,13 +56,12 @@ __all__ = [
     "FlowDelayed",
     "FlowLost",
     "StoreDataLost",
-    "LimitsUnavailable",
+    "StoreOutageEnded",
+    "StoreOutageStarted",
     "PermitLost",
     "QueueUnavailable",
     "ResultsDelayed",
     "ResultsNotHeld",
-    "ResultStoreRecovered",
-    "ResultStoreUnavailable",
     "TaskDeadLettered",
     "TaskEvent",
     "TaskFinished",
@@ -83,8 +79,6 @@ __all__ = [
     "WorkerStuck",
     # durable actor events
     "ActorBlocked",
-    "ActorCommitsFailing",
-    "ActorCommitsRecovered",
     "ActorMessagesMissing",
     "ActorTimersDelayed",
     "AskFailed",

@@ -74,21 +74,3 @@ class ActorTimersDelayed(Struct, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
-
-
-class ActorCommitsFailing(Struct, frozen=True, kw_only=True):
-    """Turns cannot be committed. Finished turns are kept, and are committed when the store recovers."""
-
-    service: str
-    error: str
-
-    level = "warning"
-    store_component = "actors"
-
-
-class ActorCommitsRecovered(Struct, frozen=True, kw_only=True):
-    """Turns are being committed again."""
-
-    service: str
-
-    store_component = "actors"

@@ -23,14 +23,7 @@ import anyio
 
 from fogactors.actors.activation import Activation
 from fogactors.actors.define import ActorType
-from fogactors.actors.events import (
-    ActorBlocked,
-    ActorCommitsFailing,
-    ActorCommitsRecovered,
-    ActorMessagesMissing,
-    ActorTimersDelayed,
-    TurnsCommitted,
-)
+from fogactors.actors.events import ActorBlocked, ActorMessagesMissing, ActorTimersDelayed, TurnsCommitted
 from fogactors.actors.handoff import Handoff
 from fogactors.actors.store import (
     GAP_S,
@@ -53,6 +46,7 @@ from fogactors.entropy import random_hex
 from fogactors.errors import LeaseLost, StoreError
 from fogactors.logs.events import REPEAT_S
 from fogactors.store import Store
+from fogactors.store.outage import ComponentOutage
 from fogactors.store.transport import ttl_ms
 from fogactors.tasks.data_loss import LossWatcher
 from fogactors.tasks.invoke import TimeLimits
@@ -282,25 +276,22 @@ class Host(Actor[Any]):
         return replies
 
     async def _until_stored(self, step: HostStep, replies: list[Replies]) -> Stepped:
-        store, service, has_failed = self.config.store, self.config.service, False
+        store, outage = self.config.store, ComponentOutage("actors", self.config.service, self.ctx.emit)
         while True:
             try:
                 stepped = await ActorStore(store).step(step, replies, publishes=store.transport.publishes_after_commit)
             except LeaseLost:
-                if has_failed:  # Another worker has counted a crash, but only the connection was lost.
+                if outage.is_active:  # Another worker has counted a crash, but only the connection was lost.
                     held = {each.address for each in (*self._running.values(), *step.reports, *self._reports.values())}
                     self.config.pardoned = sorted(held)
                 raise
             except StoreError as error:
-                if not has_failed:
-                    self.ctx.emit(ActorCommitsFailing(service=service, error=str(error)))
-                has_failed = True
+                outage.update(str(error))
                 if self.ctx.stop_requested and not step.token:  # There is nothing to commit or release.
                     raise StopRequested from None
                 await anyio.sleep(RETRY_S)
             else:
-                if has_failed:
-                    self.ctx.emit(ActorCommitsRecovered(service=service))
+                outage.update("")
                 return stepped
 
     def _emit(self, reports: list[TurnReport], stepped: Stepped) -> None:

@@ -30,6 +30,7 @@ from fogactors.deadletters.stream import UPDATE_TYPE, entry_of, mark_purged, pub
 from fogactors.errors import ActorError, BusError, StoreError, StoreFull, WireError
 from fogactors.store import Store
 from fogactors.store.breaker import within
+from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryWriter
 from fogactors.wire.codec import decode
@@ -59,26 +60,6 @@ class DeadLetterIndexReset(Struct, frozen=True, kw_only=True):
     previous: int | None
 
     level = "warning"
-
-
-class DeadLetterIndexUnavailable(Struct, frozen=True, kw_only=True):
-    """The index is unavailable. Dead letters are still stored in the stream."""
-
-    at: datetime
-    worker: str
-    error: str
-
-    level = "warning"
-    store_component = "index"
-
-
-class DeadLetterIndexRecovered(Struct, frozen=True, kw_only=True):
-    """The index is available again."""
-
-    at: datetime
-    worker: str
-
-    store_component = "index"
 
 
 class DeadLetterRecordSkipped(Struct, frozen=True, kw_only=True):
@@ -169,7 +150,7 @@ class DLQIndexer(Actor[IndexerMessage]):
         In that case, incoming offsets may be lower than `_position`.
         """
         self._lookahead: _Lookahead | None = None
-        self._unavailable = False
+        self._outage = ComponentOutage("dead-letter index", config.worker, lambda event: self.ctx.emit(event))
         self._skipped = 0
 
     async def run(self) -> None:
@@ -188,9 +169,7 @@ class DLQIndexer(Actor[IndexerMessage]):
             try:
                 await self._dispatch(message)
             except StoreError as error:
-                if not self._unavailable:
-                    self._unavailable = True
-                    self.ctx.emit(DeadLetterIndexUnavailable(at=self._now(), worker=self._worker, error=str(error)))
+                self._outage.update(str(error))
 
     async def _dispatch(self, message: IndexerMessage) -> None:
         match message:
@@ -419,9 +398,8 @@ class DLQIndexer(Actor[IndexerMessage]):
     async def _call_store(self, call: Awaitable[T]) -> T:
         """Run an index operation with a timeout. Raises `StoreError`."""
         result = await within(self._timings.index_timeout_s, call)
-        if self._unavailable and self._lookahead is None:  # A full index still accepts reads and updates.
-            self._unavailable = False
-            self.ctx.emit(DeadLetterIndexRecovered(at=self._now(), worker=self._worker))
+        if self._lookahead is None:  # A full index still accepts reads and updates.
+            self._outage.update("")
         return result
 
     def _emit_reset(self, position: int | None) -> None:

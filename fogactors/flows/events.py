@@ -10,7 +10,7 @@ class FlowDelayed(WorkerEvent, frozen=True, kw_only=True):
     error: str
 
     level = "warning"
-    store_component = "flows"
+    component = "flows"
 
 
 class FlowLost(WorkerEvent, frozen=True, kw_only=True):

@@ -32,7 +32,8 @@ from fogactors.entropy import random_hex
 from fogactors.errors import StoreError, TaskArgumentError
 from fogactors.limits.store import FRONT, RENEW_WITHIN_S, SKIP_NEXT_S, SMOOTHING, LimitStore, Permit, PermitWait
 from fogactors.store.breaker import CircuitBreaker, within
-from fogactors.tasks.events import TaskEvent, WorkerEvent
+from fogactors.store.outage import ComponentOutage
+from fogactors.tasks.events import TaskEvent
 from fogactors.tasks.executor.admission import now_of
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
@@ -109,18 +110,6 @@ class PermitLost(TaskEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
-class LimitsUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """The store cannot issue permits, so tasks with a concurrency or rate limit must wait.
-
-    This event is emitted once per outage.
-    """
-
-    error: str
-
-    level = "warning"
-    store_component = "limits"
-
-
 def delay_for(permit: Permit, wait: PermitWait) -> float:
     """Return how many seconds a waiting task can spend in a delay queue, or 0 if its turn is imminent."""
     by_rate_s = wait.rate_s + wait.position * wait.interval_s
@@ -180,7 +169,8 @@ class Limiter(ExecutorHooks):
         self._is_redefined = anyio.Event()
         """Set when a task's limit differs from the announced `_rules`, because its module was loaded or reloaded."""
         timeout_s = min(STORE_TIMEOUT_S, config.limit_lease_s / 2)
-        self._breaker = CircuitBreaker(timeout_s, config.timings.limit_poll_s / 2, self._report)
+        outage = ComponentOutage("limits", config.worker, executor.emit)
+        self._breaker = CircuitBreaker(timeout_s, config.timings.limit_poll_s / 2, outage.update)
 
     def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
         return definition.limit is not None
@@ -276,10 +266,6 @@ class Limiter(ExecutorHooks):
             lease_s=self._config.limit_lease_s,
             level=PRIORITIES.index(task.priority),
         )
-
-    def _report(self, error: str) -> None:
-        if error:
-            self._executor.emit(LimitsUnavailable(at=self._config.now(), worker=self._config.worker, error=error))
 
     # -- waiting
 

@@ -5,7 +5,7 @@ An event is a `Struct` or a dataclass. These optional class attributes control h
 - `level`: `debug`, `info` (the default), `warning` or `error`.
 - `logger`: the name of the logger, by default `fogactors.actors`.
 - `logged_at_source`: if true, the code that emits the event calls `log_event` itself, so `Log` skips the event.
-- `store_component`: the component whose store failure or recovery the event reports. If a store outage explains the
+- `component`: the component whose store failure or recovery the event reports. If a store outage explains the
   failure, both are logged at debug level.
 """
 
@@ -99,7 +99,7 @@ class Log:
             return not (kind in exclude or hasattr(kind, "logged_at_source"))
 
         def may_be_outage(kind: type) -> bool:
-            return hasattr(kind, "store_component") or issubclass(kind, ActorEvent)
+            return hasattr(kind, "component") or issubclass(kind, ActorEvent)
 
         # Every task emits events that cannot be part of an outage, so these bypass `_on_event`. `partial` keeps this
         # subscription distinct from that of another log.
@@ -120,7 +120,7 @@ class Log:
 
     def _is_explained(self, event: object) -> bool:
         """Return whether an event reports a failure caused by a store outage, or a recovery from such a failure."""
-        if (component := getattr(event, "store_component", None)) is None:
+        if (component := getattr(event, "component", None)) is None:
             return False
         key = component, getattr(event, "worker", "")
         if hasattr(event, "error"):

@@ -33,6 +33,7 @@ from fogactors.roles.background import FailingJobs
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
+from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined, WorkerStuck
 from fogactors.tasks.executor.inspection import Load
 from fogactors.wire.messages import Heartbeat, UplinkReport
@@ -63,26 +64,6 @@ class LoopBlocked(Struct, frozen=True, kw_only=True):
 
     level = "error"
     logged_at_source = True
-
-
-class HeartbeatLost(Struct, frozen=True, kw_only=True):
-    """Heartbeats cannot be written to the store."""
-
-    at: datetime
-    node: str
-    error: str
-
-    level = "warning"
-    store_component = "heartbeat"
-
-
-class HeartbeatRecovered(Struct, frozen=True, kw_only=True):
-    """Heartbeats are being written again."""
-
-    at: datetime
-    node: str
-
-    store_component = "heartbeat"
 
 
 class ClockSkewed(Struct, frozen=True, kw_only=True):
@@ -131,7 +112,7 @@ class _HeartbeatThread:
         self._has_record = not context.store.transport.is_local
         self._uplink = UplinkReport()
         self._alarmed = False
-        self._unavailable = False
+        self._outage = ComponentOutage("heartbeat", context.node, emit)
         self._skewed = False
         self._reconnects = 0
 
@@ -224,12 +205,7 @@ class _HeartbeatThread:
                 self._writer.broker_heartbeat(broker, ttl_s)
         except StoreError as failure:
             error = str(failure)
-        if bool(error) != self._unavailable:
-            self._unavailable = bool(error)
-            if error:
-                self._emit(HeartbeatLost(at=beat.at, node=node, error=error))
-            else:
-                self._emit(HeartbeatRecovered(at=beat.at, node=node))
+        self._outage.update(error)
         if (abs(beat.clock_skew_s) >= SKEW_WARNING_S) != self._skewed:
             self._skewed = not self._skewed
             if self._skewed:
@@ -241,7 +217,7 @@ class _HeartbeatThread:
 
     def _read_clock(self) -> None:
         """Read the store's clock, and measure the round trip."""
-        if self._written is None or self._unavailable:
+        if self._written is None or self._outage.is_active:
             self._writer.read_clock()  # Connect first, so that the measurement excludes the handshake.
         started = time.monotonic()
         self._writer.read_clock()

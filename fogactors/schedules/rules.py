@@ -110,7 +110,7 @@ class ScheduleFailed(ScheduleEvent, frozen=True, kw_only=True):
     error: str
 
     @property
-    def store_component(self) -> str | None:
+    def component(self) -> str | None:
         """The component name if the store failed. `None` if one schedule failed, as the cause may lie elsewhere."""
         return "schedules" if self.schedule.endswith("/*") else None
 

@@ -1,6 +1,7 @@
 """Detection of store outages, shared by all the store clients in a process.
 
-An outage is a period in which the store does not reply. An error reply, such as from a full store, is not an outage.
+An outage of the connection is a period in which the store does not reply. An error reply, such as from a full store,
+is an outage only for the components that receive it.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import math
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar, Final
 
@@ -28,20 +30,48 @@ EXPLAINS_S: Final = 1.0
 
 
 class StoreOutageStarted(Struct, frozen=True):
-    """The store is unreachable or is not replying."""
+    """The store is not replying or, if `component` is set, that component's requests are failing.
+
+    Attributes:
+        component: `results`, `limits`, `actors`, `dead-letter index`, `heartbeat` or `leases`. It is `None` for the
+            connection that all components share.
+        worker: The worker, node or service to which the component belongs.
+    """
 
     error: str
+    component: str | None = None
+    worker: str | None = None
 
     level = "warning"
     logger = "fogactors.connection"
 
 
 class StoreOutageEnded(Struct, frozen=True):
-    """The store is replying again."""
+    """The outage that `StoreOutageStarted` reported for the same `component` and `worker` is over."""
 
     downtime_s: float
+    component: str | None = None
+    worker: str | None = None
 
     logger = "fogactors.connection"
+
+
+@dataclass(slots=True)
+class ComponentOutage:
+    """The state of one component's access to the store, which passes each change to `emit`."""
+
+    component: str
+    worker: str
+    emit: Callable[[object], None]
+    is_active: bool = False
+    _since: float = 0.0
+
+    def update(self, error: str) -> None:
+        """Record the error of a request, or an empty string if the request succeeded."""
+        if self.is_active != bool(error):
+            now, source = monotonic(), (self.component, self.worker)
+            downtime_s, self.is_active, self._since = round(now - self._since, 1), bool(error), now
+            self.emit(StoreOutageStarted(error, *source) if error else StoreOutageEnded(downtime_s, *source))
 
 
 class StoreRequestFailed(Struct, frozen=True):

@@ -237,27 +237,6 @@ class ResultsDelayed(WorkerEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
-class ResultStoreUnavailable(WorkerEvent, frozen=True, kw_only=True):
-    """The store is unavailable, so results are being sent to the `results.pending` queue.
-
-    `unrecorded` is the number of results sent to that queue so far.
-    """
-
-    unrecorded: int = 0
-    error: str
-
-    level = "warning"
-    store_component = "results"
-
-
-class ResultStoreRecovered(WorkerEvent, frozen=True, kw_only=True):
-    """The store has recovered. `unrecorded` is the number of results that this worker sent to `results.pending`."""
-
-    unrecorded: int = 0
-
-    store_component = "results"
-
-
 class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
     """A message was dead-lettered. `task_id` and `name` are empty if the message could not be decoded."""
 

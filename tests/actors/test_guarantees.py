@@ -6,11 +6,12 @@ import time
 import pytest
 
 from fogactors import Durable, Event, RetryPolicy, Service
-from fogactors.actors.events import ActorBlocked, ActorCommitsFailing, TurnRetried, TurnsCommitted
+from fogactors.actors.events import ActorBlocked, TurnRetried, TurnsCommitted
 from fogactors.actors.store import MAILBOX_LIMIT, ActorStore
 from fogactors.errors import ActorError, AskTimeout, MailboxFull, RemoteError, StoreUnavailable
 from fogactors.ops.actors import skip
 from fogactors.service.connection import hosting
+from fogactors.store.outage import StoreOutageStarted
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 from fogactors.wire.work import actor_queue
 from tests.support.polling import eventually
@@ -447,7 +448,7 @@ async def test_tell_works_without_the_store_and_keeps_its_order(open_system, sho
         system.cut(system.store_proxy)
         for line in range(1, 60):
             await Log.ref("a").tell(Log.add, line)
-        await system.recorder.wait_for(ActorCommitsFailing, timeout=30)
+        await system.recorder.wait_for(StoreOutageStarted, component="actors", timeout=30)
         assert len(system.recorder.of(TurnsCommitted)) == 1
         system.store_proxy.refusing = False
         for line in range(60, 120):
@@ -486,7 +487,7 @@ async def test_running_turn_survives_a_store_outage(open_system, shop):
         await eventually(lambda: runs)
         system.cut(system.store_proxy)
         resume.set()
-        await system.recorder.wait_for(ActorCommitsFailing, timeout=30)
+        await system.recorder.wait_for(StoreOutageStarted, component="actors", timeout=30)
         system.store_proxy.refusing = False
         assert await asked == 1
 

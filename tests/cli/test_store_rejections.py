@@ -18,10 +18,10 @@ from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.core import Events
 from fogactors.errors import StoppedAtBoot, StoreRejected
-from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
-from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, ShutdownStep, StoreLost
+from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, ShutdownStep
 from fogactors.runtime.connect import connect, wait_for_servers
 from fogactors.runtime.program import Program
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.testing import EventRecorder
 from fogactors.wire import Topology
 from tests.store.answering import Answering
@@ -78,12 +78,12 @@ async def test_sentinel_starts_broker_and_retries_when_store_rejects_login(tmp_p
         async with Program.start(settings(redis, cluster=cluster), ("node-sentinel",), events=events):
             await recorder.wait_for(BrokerStarted, broker=NODE)
             await recorder.wait_for(ClusterSettled, members=(NODE,))
-            lost = await recorder.wait_for(HeartbeatLost)
+            lost = await recorder.wait_for(StoreOutageStarted, component="heartbeat")
             assert lost.error == Mentions("Redis", "invalid username-password pair")
-            away = await recorder.wait_for(StoreLost)
+            away = await recorder.wait_for(StoreOutageStarted, component="leases")
             assert away.error == Mentions("Redis", "invalid username-password pair")
             redis.answer = takes
-            await recorder.wait_for(HeartbeatRecovered)
+            await recorder.wait_for(StoreOutageEnded, component="heartbeat")
         assert recorder.of(ShutdownStep)[-1].outcome == "done"
 
 

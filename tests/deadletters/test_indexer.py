@@ -7,23 +7,19 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.deadletters.indexer import (
-    PREFETCH,
-    DeadLetterIndexRecovered,
-    DeadLetterIndexReset,
-    DeadLetterIndexUnavailable,
-    DeadLetterRecordSkipped,
-)
+from fogactors.deadletters.indexer import PREFETCH, DeadLetterIndexReset, DeadLetterRecordSkipped
 from fogactors.deadletters.policy import DlqConfig, DlqPolicy
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.deadletters.stream import entry_of, publish_update
 from fogactors.steps.store import StepStore
 from fogactors.store import RESULT_TTL_S, local_store
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, publish_dead_letter
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import DLQ_STREAM, DLX
+from tests.support.outages import outages
 from tests.tasks.harness import fog, hang
 
 pytestmark = pytest.mark.asyncio
@@ -180,7 +176,7 @@ async def test_dead_letters_are_stored_during_store_outage_and_indexed_later(how
         hang(monkeypatch, DeadLetterIndex, "apply", "position")
     async with reaper(timings=timings(index_timeout_s=0.05)) as system:
         system.store.unavailable = how == "away"
-        away = await system.recorder.wait_for(DeadLetterIndexUnavailable)
+        away = await system.recorder.wait_for(StoreOutageStarted, component="dead-letter index")
         assert away.error
         await park(system, *(letter(f"a-{n}") for n in range(5)), exchange=DLX)
         await eventually(lambda: system.ready(DLQ_STREAM) == 5, "parked all the same")
@@ -189,8 +185,8 @@ async def test_dead_letters_are_stored_during_store_outage_and_indexed_later(how
         await indexed(system, 4)
         assert len(await table(system)) == 5
         assert (
-            len(system.recorder.of(DeadLetterIndexUnavailable))
-            == len(system.recorder.of(DeadLetterIndexRecovered))
+            len(outages(system.recorder, "dead-letter index"))
+            == len(outages(system.recorder, "dead-letter index", StoreOutageEnded))
             == 1
         )
         assert not system.recorder.of(ActorExited)
@@ -202,7 +198,7 @@ async def test_reading_pauses_while_batch_cannot_be_applied():
         await indexed(system, 0)
         system.store.unavailable = True
         await park(system, *(letter(f"b-{n}") for n in range(3 * PREFETCH)))
-        await system.recorder.wait_for(DeadLetterIndexUnavailable)
+        await system.recorder.wait_for(StoreOutageStarted, component="dead-letter index")
         assert system.broker.depths()[DLQ_STREAM].unsettled == PREFETCH
         system.store.unavailable = False
         await indexed(system, 3 * PREFETCH)
@@ -234,7 +230,7 @@ async def rebuild_beyond_share(system, state, handled):
     await indexed(system, 199 + handled)
     system.store.max_memory = 256 << 10
     system.store.delete("fog:dlq:*")
-    await system.recorder.wait_for(DeadLetterIndexUnavailable)
+    await system.recorder.wait_for(StoreOutageStarted, component="dead-letter index")
 
 
 async def test_purged_dead_letters_do_not_fill_a_rebuilt_index():
@@ -252,7 +248,7 @@ async def test_replayed_dead_letters_stay_replayed_in_a_full_rebuilt_index():
 
         await eventually(are_all_replayed, "the replays")
         await eventually(lambda: system.broker.depths()[DLQ_STREAM].unsettled == PREFETCH, "the end of the stream")
-        assert not system.recorder.of(DeadLetterIndexRecovered)
+        assert not outages(system.recorder, "dead-letter index", StoreOutageEnded)
         # The dead letters that fit after a purge are never listed as parked.
         for id_ in await table(system):
             await DeadLetterIndex(local_store(system.store)).mark(DeadLetterUpdate(id=id_, state="purged", at=NOW))

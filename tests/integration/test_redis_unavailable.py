@@ -36,6 +36,10 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 OUTAGE_EVENT = re.compile("Store|Heartbeat|Unavailable|Recovered")
 
 
+def outages(process, change: str, component: str | None = None) -> list[dict]:
+    return [each for each in process.logged(f"StoreOutage{change}") if each.get("component") == component]
+
+
 @asynccontextmanager
 async def own_redis(fog: Fog, config: Mapping[str, str] | None = None) -> AsyncIterator[RedisServer]:
     """Provide a Redis server that the test may stop, and make the commands of `fog` use it."""
@@ -151,11 +155,10 @@ async def test_results_survive_long_redis_outage_and_executor_crash(fog, tmp_pat
         # Each second's tasks were consumed within the next second, except while there was no executor.
         assert max(late[: len(late) // 2 - 1]) <= 2 * per_s
         (first, second), in_hand = executors, 3 * 5
-        assert len(first.logged("StoreOutageStarted")) == 1
-        assert not first.logged("StoreOutageEnded")
-        await eventually(lambda: second.logged("ResultStoreRecovered"), "it is over")
-        assert len(second.logged("StoreOutageStarted")) == len(second.logged("StoreOutageEnded")) == 1
-        assert second.logged("ResultStoreRecovered")[-1]["unrecorded"] >= len(handles) // 8, "counted"
+        assert len(outages(first, "Started")) == 1
+        assert not outages(first, "Ended")
+        await eventually(lambda: outages(second, "Ended", "results"), "it is over")
+        assert len(outages(second, "Started")) == len(outages(second, "Ended")) == 1
         # The store was unavailable for deduplication, so the dead executor's unacked tasks may have run twice.
         # Those whose results it had already published are counted as duplicates.
         twice = lines(trace) - 1 - len(handles)
@@ -269,7 +272,7 @@ async def test_no_result_is_lost_while_redis_rejects_writes(fog, trouble, says, 
                 results = [await handle.outcome(DEADLINE_S) for handle in handles]
                 assert {each.state for each in results} == {"succeeded"}
                 await eventually(lambda: redis_is() == "ok", f"it is ready again, and not: {redis_is()}")
-                assert executor.logged("ResultStoreUnavailable"), "all results could be recorded"
+                assert outages(executor, "Started", "results"), "all results could be recorded"
                 assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]
 
 
@@ -284,8 +287,8 @@ async def test_revoked_redis_permission_does_not_fail_tasks(fog):
             executor = await fog.executor(STORE__URL=url)
             admin.execute_command("ACL", "SETUSER", name, "-@write", "-@scripting")
             submit = fog.start_submit("add", "a=1")
-            told = await executor.line("ResultStoreUnavailable")
-            assert told == Mentions("no permissions")
+            await eventually(lambda: outages(executor, "Started", "results"), "the warning")
+            assert outages(executor, "Started", "results")[0]["error"] == Mentions("no permissions")
             admin.execute_command("ACL", "SETUSER", name, *everything)
             assert (await submit.wait()).out == "2\n"
             assert [(await each.stop()).code for each in (reaper, executor)] == [0, 0]

@@ -12,7 +12,7 @@ from fogactors import Service
 from fogactors.bus.commands import CommandClient
 from fogactors.errors import TaskArgumentError, TaskDefinitionError, WorkerLost
 from fogactors.limits import limiter
-from fogactors.limits.limiter import LimitsUnavailable, PermitLost
+from fogactors.limits.limiter import PermitLost
 from fogactors.limits.store import LimitStore, Permit, PermitWait
 from fogactors.ops.queues import set_paused
 from fogactors.store import local_store
@@ -22,6 +22,7 @@ from fogactors.tasks.requests import Pause
 from fogactors.tasks.retry import step_for
 from fogactors.wire.topology import RETRY_STEPS_S
 from tests.support.errors import Mentions, raises
+from tests.support.outages import outages
 from tests.support.polling import eventually
 from tests.support.timings import fast
 from tests.tasks.harness import message, publish, settled
@@ -256,7 +257,7 @@ async def test_store_outage_blocks_only_limited_tasks():
         assert not shop.started
         fog.store.unavailable = False
         await shop.finish(handles)
-        assert len(fog.recorder.of(LimitsUnavailable)) == 1
+        assert len(outages(fog.recorder, "limits")) == 1
 
 
 async def test_task_is_stopped_and_rerun_when_permit_renewal_fails():

@@ -12,8 +12,9 @@ from fogactors.deadletters.replay import replay_of
 from fogactors.errors import QueueFull, TaskDefinitionError
 from fogactors.limits.unique import QUEUED_S
 from fogactors.store import AttemptStart
+from fogactors.store.outage import StoreOutageStarted
 from fogactors.store.results import attempt_key
-from fogactors.tasks.events import ResultStoreUnavailable, TaskRetried
+from fogactors.tasks.events import TaskRetried
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire.calls import fingerprint
@@ -333,7 +334,7 @@ async def test_until_started_does_not_start_while_key_cannot_be_released():
         await export.task.options(delay_s=4).submit(7)
         fog.store.unavailable = True
         fog.advance(4)
-        await fog.recorder.wait_for(ResultStoreUnavailable)
+        await fog.recorder.wait_for(StoreOutageStarted, component="results")
         await fog.wait_idle()
         assert export.started == []
         fog.store.unavailable = False

@@ -13,7 +13,8 @@ from fogactors import RetryPolicy, task
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.errors import StoreUnavailable
 from fogactors.roles.base import RoleContext, UplinkState
-from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, HeartbeatLost, HeartbeatRecovered, LoopBlocked
+from fogactors.roles.heartbeat import ClockSkewed, ClockSynchronized, LoopBlocked
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
@@ -22,6 +23,7 @@ from fogactors.util.role_config import HeartbeatConfig
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import Heartbeat, UplinkReport
 from tests.support.errors import Mentions
+from tests.support.outages import outages
 
 pytestmark = pytest.mark.asyncio
 
@@ -285,13 +287,17 @@ async def test_store_outage_and_recovery_are_each_reported_once():
     async with fog(roles=("heartbeat",)) as (system, watched):
         await eventually(lambda: watched.beats, "a beat")
         system.store.unavailable = True
-        event = await system.recorder.wait_for(HeartbeatLost)
+        event = await system.recorder.wait_for(StoreOutageStarted, component="heartbeat")
         assert event.error == Mentions("store")
         count = len(watched.beats)
         system.store.unavailable = False
-        await system.recorder.wait_for(HeartbeatRecovered)
+        await system.recorder.wait_for(StoreOutageEnded, component="heartbeat")
         await eventually(lambda: len(watched.beats) > count + 2, "it beats again")
-        assert len(system.recorder.of(HeartbeatLost)) == len(system.recorder.of(HeartbeatRecovered)) == 1
+        assert (
+            len(outages(system.recorder, "heartbeat"))
+            == len(outages(system.recorder, "heartbeat", StoreOutageEnded))
+            == 1
+        )
 
 
 async def test_clock_skew_and_correction_are_each_reported_once():
@@ -323,8 +329,12 @@ async def test_heartbeat_is_restored_when_broker_link_reconnects():
 async def test_consecutive_heartbeat_failures_are_reported_once():
     async with fog(roles=("heartbeat",)) as (system, watched):
         watched.fail = [StoreUnavailable(f"{n}") for n in range(4)]
-        await system.recorder.wait_for(HeartbeatRecovered)
-        assert len(system.recorder.of(HeartbeatLost)) == len(system.recorder.of(HeartbeatRecovered)) == 1
+        await system.recorder.wait_for(StoreOutageEnded, component="heartbeat")
+        assert (
+            len(outages(system.recorder, "heartbeat"))
+            == len(outages(system.recorder, "heartbeat", StoreOutageEnded))
+            == 1
+        )
 
 
 async def test_crashed_heartbeat_thread_is_replaced():

@@ -7,22 +7,20 @@ import math
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
 
 import pytest
 
 from fogactors.core import Events
 from fogactors.errors import StoreError, StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.logs.events import Log
-from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
 from fogactors.store.breaker import within
 from fogactors.store.connect import close_store, create_store
 from fogactors.store.embedded.uplink import IsForwarded, ask_relay
-from fogactors.store.outage import OutageMonitor, monitor_of
+from fogactors.store.outage import OutageMonitor, StoreOutageEnded, StoreOutageStarted, monitor_of
 from tests.store.embedded.test_server import client, serving
 
-LOST = HeartbeatLost(at=datetime.now(UTC), node="n", error="failed")
-RECOVERED = HeartbeatRecovered(at=datetime.now(UTC), node="n")
+LOST = StoreOutageStarted("failed", "heartbeat", "n")
+RECOVERED = StoreOutageEnded(1.0, "heartbeat", "n")
 STARTED, ENDED = ("WARNING", "StoreOutageStarted"), ("INFO", "StoreOutageEnded")
 
 
@@ -57,11 +55,12 @@ def test_outage_logs_one_warning_and_one_info_line(events, logged):
 
 
 @pytest.mark.parametrize("error", [StoreUnavailable("full"), StoreRejected("no permission")])
-def test_error_reply_from_store_is_not_treated_as_an_outage(events, logged, error):
+def test_error_reply_from_store_is_an_outage_only_for_its_component(events, logged, error):
     request(OutageMonitor(), error)
+    assert logged() == []
     events.emit(LOST)
     events.emit(RECOVERED)
-    assert logged() == [("WARNING", "HeartbeatLost"), ("INFO", "HeartbeatRecovered")]
+    assert logged() == [STARTED, ENDED]
 
 
 def test_error_reply_after_an_outage_is_logged_as_a_warning(logged):

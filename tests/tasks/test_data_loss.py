@@ -21,7 +21,7 @@ from fogactors.store import local_store
 from fogactors.store.connect import create_store
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client.submitter import Submitter
-from fogactors.tasks.events import ResultStoreUnavailable, StoreDataLost, TaskFinished
+from fogactors.tasks.events import StoreDataLost, TaskFinished
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire import decode, encode
@@ -30,6 +30,7 @@ from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, RETRY_STEPS_S
 from tests.flows.shop import Size, alone, hold, note, paged_total, seen, shop, times, total
 from tests.support.backup import backup
 from tests.support.errors import raises
+from tests.support.outages import outages
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
@@ -403,7 +404,7 @@ async def test_corrupt_flow_fails(suffix):
         seen.append("open a")
         with raises(TaskFailed, "corrupt", type="FlowLost"):
             await handle.result(10)
-        assert not fog.recorder.of(ResultStoreUnavailable)
+        assert not outages(fog.recorder, "results")
 
 
 async def test_corrupt_limit_does_not_block_its_tasks():

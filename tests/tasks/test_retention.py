@@ -10,19 +10,13 @@ from fogactors.errors import ResultExpired, ResultTimeout, StoreFull, TaskDefini
 from fogactors.roles.dlq.budget_keeper import HeldResultsAtLimit
 from fogactors.store import local_store
 from fogactors.store.budget import LIVE_SHARE
-from fogactors.tasks.events import (
-    ResultsDelayed,
-    ResultsNotHeld,
-    ResultStoreUnavailable,
-    TaskFinished,
-    TaskRetried,
-    TaskStarted,
-)
+from fogactors.tasks.events import ResultsDelayed, ResultsNotHeld, TaskFinished, TaskRetried, TaskStarted
 from fogactors.testing import eventually
 from fogactors.timings import Timings
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING
+from tests.support.outages import outages
 from tests.support.timings import fast
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
@@ -60,7 +54,7 @@ async def test_result_ttl_applies_to_result_delayed_by_store_outage():
     async with shop.testing(timings=fast()) as fog:
         fog.store.unavailable = True
         handle = await report.submit()
-        await eventually(lambda: fog.recorder.of(ResultStoreUnavailable), "the outage", 30)
+        await eventually(lambda: outages(fog.recorder, "results"), "the outage", 30)
         fog.store.unavailable = False
         await handle.result(timeout=30)
         assert ttl_s(fog, handle) > 900
@@ -263,7 +257,7 @@ async def test_worker_stops_taking_tasks_until_the_store_has_memory():
         fog.store.max_memory = 100 << 20
         for handle in handles:
             await handle.result(timeout=30)
-        assert not fog.recorder.of(ResultStoreUnavailable)
+        assert not outages(fog.recorder, "results")
         assert fog.recorder.of(ResultsDelayed)
 
 

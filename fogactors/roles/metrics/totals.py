@@ -12,18 +12,19 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
 from fogactors.actors.events import TurnDeadLettered, TurnRetried, TurnsCommitted
 from fogactors.core import ActorExited, ActorStarted
 from fogactors.entropy import random_hex
 from fogactors.roles.dlq.budget_keeper import ActorsMeasured, LimitsMeasured, NodesMeasured, StoreMemoryMeasured
-from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
+from fogactors.roles.heartbeat import LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.schedules.rules import RunsMissed, RunsSkipped
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
-    ResultStoreRecovered,
-    ResultStoreUnavailable,
     TaskEvent,
     TaskFinished,
     TaskRejected,
@@ -34,16 +35,11 @@ from fogactors.tasks.events import (
 )
 from fogactors.wire.messages import (
     PRIORITIES,
-    ActorCounts,
     ClusterCondition,
     Histogram,
-    LimitBacklog,
-    NodeState,
     Priority,
     ProcessTotals,
     QueueTotals,
-    Reason,
-    StoreMemory,
 )
 
 BOUNDS_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
@@ -70,59 +66,27 @@ class Totals:
         self.queue_totals: dict[tuple[str, Priority], QueueTotals] = {
             (tier, priority): _no_tasks(tier, priority) for tier in tiers for priority in PRIORITIES
         }
-        self.dead_letters: Counter[Reason] = Counter()
-        self.duplicates = 0
-        self.restarts = 0
-        """The number of actor restarts."""
-        self.loop_blocks = 0
-        self.runs_missed = 0
-        self.runs_skipped = 0
-        self.turns = 0
-        self.turns_retried = 0
-        self.turns_dead_lettered = 0
+        self._counts = ProcessTotals(id=os.getpid(), incarnation=random_hex(4), seq=0, bounds_s=list(BOUNDS_S))
         self.store_unavailable: set[str] = set()
         """The workers that currently cannot record results. The set also contains `_HEARTBEAT` if heartbeats fail."""
-        self._incarnation = random_hex(4)
         self._cluster: set[tuple[ClusterCondition, str, str]] = set()
-        self._broker_exits = 0
-        self._store_memory: StoreMemory | None = None
-        self._limits: tuple[LimitBacklog, ...] = ()
-        self._nodes: tuple[NodeState, ...] = ()
-        self._actors: dict[str, ActorCounts] = {}
-        self._seq = 0
 
     def next(self) -> ProcessTotals:
         """Return the totals for the next report.
 
         The result refers to the live counters instead of copying them, so the caller must encode it immediately.
         """
-        self._seq += 1
-        return ProcessTotals(
-            id=os.getpid(),
-            incarnation=self._incarnation,
-            seq=self._seq,
+        self._counts.seq += 1
+        return replace(
+            self._counts,
             store_unavailable=bool(self.store_unavailable),
-            restarts=self.restarts,
-            loop_blocks=self.loop_blocks,
-            runs_missed=self.runs_missed,
-            runs_skipped=self.runs_skipped,
-            turns=self.turns,
-            turns_retried=self.turns_retried,
-            turns_dead_lettered=self.turns_dead_lettered,
-            actors=self._actors,
-            duplicates=self.duplicates,
-            dead_letters=self.dead_letters,
             cluster=dict(Counter(what for what, _, _ in self._cluster)),
-            broker_exits=self._broker_exits,
-            store_memory=self._store_memory,
-            limits=self._limits,
-            nodes=self._nodes,
-            bounds_s=list(BOUNDS_S),
             queue_totals=list(self.queue_totals.values()),
         )
 
     def count(self, event: object) -> None:
         """Update the totals for an event. Unrelated events are ignored."""
+        counts = self._counts
         match event:
             case TaskStarted():
                 queue = self._totals_for(event)
@@ -142,45 +106,41 @@ class Totals:
             case WorkerCrashed():
                 self._totals_for(event).crashed += 1
             case TurnsCommitted():
-                self.turns += sum(event.turns.values())
+                counts.turns += sum(event.turns.values())
             case TurnRetried():
-                self.turns_retried += 1
+                counts.turns_retried += 1
             case TurnDeadLettered():
-                self.turns_dead_lettered += 1
+                counts.turns_dead_lettered += 1
             case ActorsMeasured():
-                self._actors = event.types
+                counts.actors = event.types
             case DeadLetterStored():
                 # Dead letters are counted by the reaper, because event subscribers and task queues do not send reports.
-                self.dead_letters[event.reason] += 1
+                counts.dead_letters[event.reason] = counts.dead_letters.get(event.reason, 0) + 1
             case DuplicateResult():
-                self.duplicates += 1
-            case ResultStoreUnavailable():
-                self.store_unavailable.add(event.worker)
-            case ResultStoreRecovered():
-                self.store_unavailable.discard(event.worker)
-            case HeartbeatLost():  # An idle process detects a store outage only through its heartbeat.
-                self.store_unavailable.add(_HEARTBEAT)
-            case HeartbeatRecovered():
-                self.store_unavailable.discard(_HEARTBEAT)
+                counts.duplicates += 1
+            case StoreOutageStarted(component="results" | "heartbeat"):  # An idle process has only its heartbeat.
+                self.store_unavailable.add(_source_of(event))
+            case StoreOutageEnded(component="results" | "heartbeat"):
+                self.store_unavailable.discard(_source_of(event))
             case StoreMemoryMeasured():
-                self._store_memory = event.memory
+                counts.store_memory = event.memory
             case LimitsMeasured():
-                self._limits = event.backlogs
+                counts.limits = event.backlogs
             case NodesMeasured():
-                self._nodes = event.nodes
+                counts.nodes = event.nodes
             case LoopBlocked():
-                self.loop_blocks += 1
+                counts.loop_blocks += 1
             case RunsMissed():
-                self.runs_missed += event.dropped
+                counts.runs_missed += event.dropped
             case RunsSkipped():
-                self.runs_skipped += event.dropped
+                counts.runs_skipped += event.dropped
             case ClusterChanged():
                 condition = (event.condition, event.member, event.detail)
                 (self._cluster.add if event.active else self._cluster.discard)(condition)
             case BrokerExited():
-                self._broker_exits += 1
+                counts.broker_exits += 1
             case ActorStarted(incarnation=number) if number > 1:
-                self.restarts += 1
+                counts.restarts += 1
             case ActorExited(path=path) if path.endswith(_EXECUTOR):
                 # The restarted executor does not know about the outage, so it would never report the recovery.
                 tier = path.removesuffix(_EXECUTOR).rpartition("tier-executor-")[2]
@@ -198,6 +158,10 @@ class Totals:
         if key not in self.queue_totals:
             self.queue_totals[key] = _no_tasks(*key)
         return self.queue_totals[key]
+
+
+def _source_of(event: StoreOutageStarted | StoreOutageEnded) -> str:
+    return _HEARTBEAT if event.component == "heartbeat" else event.worker or ""
 
 
 def _no_tasks(tier: str, priority: Priority) -> QueueTotals:

@@ -12,8 +12,9 @@ import anyio
 
 from fogactors.core import Exit
 from fogactors.errors import LeaseLost, StoreError
-from fogactors.roles.sentinel.state import SentinelActor, SentinelState, StoreLost, StoreRecovered
+from fogactors.roles.sentinel.state import SentinelActor, SentinelState
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
+from fogactors.store.outage import ComponentOutage
 
 STORE_S: Final = 5.0
 RETRY_S: Final = 1.0
@@ -32,7 +33,7 @@ class LeaseKeeper(SentinelActor):
     def __init__(self, state: SentinelState, beats_s: float) -> None:
         super().__init__(state)
         self._beats_s = beats_s
-        self._unavailable = False
+        self._outage = ComponentOutage("leases", state.node, lambda event: self.ctx.emit(event))
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         state = self._state
@@ -53,14 +54,9 @@ class LeaseKeeper(SentinelActor):
             self._drop()
         except (StoreError, TimeoutError) as failure:
             error = str(failure) or "timed out"
-        if bool(error) != self._unavailable:
-            self._unavailable = bool(error)
-            if error:
-                self.ctx.emit(StoreLost(at=state.now(), broker=state.node, error=error))
-            else:
-                self.ctx.emit(StoreRecovered(at=state.now(), broker=state.node))
+        self._outage.update(error)
         rest_s = state.config.lease_s / 3
-        return min(rest_s, RETRY_S) if self._unavailable else rest_s
+        return min(rest_s, RETRY_S) if self._outage.is_active else rest_s
 
     async def _renew(self) -> None:
         state = self._state

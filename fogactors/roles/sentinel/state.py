@@ -107,21 +107,6 @@ class ClusterChanged(_NodeEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
-class StoreLost(_NodeEvent, frozen=True, kw_only=True):
-    """Redis is unavailable for cluster coordination. The broker keeps running."""
-
-    error: str
-
-    level = "warning"
-    store_component = "leases"
-
-
-class StoreRecovered(_NodeEvent, frozen=True, kw_only=True):
-    """Redis is available for cluster coordination again."""
-
-    store_component = "leases"
-
-
 @dataclass(slots=True)
 class SentinelState:
     """The state shared by a sentinel's actors. It is created once per process and survives actor restarts.

@@ -16,8 +16,9 @@ from fogactors.store.attempts import Starts
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.budget import MIN_RETENTION_S, Backpressure, FlowBackpressure
 from fogactors.store.clock import Clock
+from fogactors.store.outage import ComponentOutage
 from fogactors.store.results import holder_of
-from fogactors.tasks.events import ResultsDelayed, ResultStoreRecovered, ResultStoreUnavailable
+from fogactors.tasks.events import ResultsDelayed
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
 from fogactors.wire.messages import TaskMessage, TaskResult
@@ -39,8 +40,6 @@ T = TypeVar("T")
 class GuardedStore:
     """A store wrapper whose methods return a fallback value instead of raising an error during an outage.
 
-    It emits `ResultStoreUnavailable` when an outage starts, and `ResultStoreRecovered` when the store recovers.
-
     Attributes:
         unrecorded: The number of results that the `Settler` has published to `results.pending` instead of storing them.
         is_draining: Whether the executor is shutting down, and therefore cannot wait for memory.
@@ -52,8 +51,9 @@ class GuardedStore:
         self._emit = emit
         self._now = config.now
         self._result_ttl_s = config.result_ttl_s
+        outage = ComponentOutage("results", config.worker, emit)
         self._breaker = CircuitBreaker(
-            config.timings.store_timeout_s, config.timings.retry_s, self._report, round_trip=store.round_trip
+            config.timings.store_timeout_s, config.timings.retry_s, outage.update, round_trip=store.round_trip
         )
         self._waiting_line = anyio.Lock()
         self._warn_at = -math.inf
@@ -159,10 +159,3 @@ class GuardedStore:
     async def probe(self) -> None:
         """Update `is_unavailable` by testing whether the store accepts writes."""
         await self._breaker.try_call(lambda: self._store.start_attempt(_PROBE, ttl_s=1.0))
-
-    def _report(self, error: str) -> None:
-        at, count = self._now(), self.unrecorded
-        if error:
-            self._emit(ResultStoreUnavailable(at=at, worker=self._worker, unrecorded=count, error=error))
-        else:
-            self._emit(ResultStoreRecovered(at=at, worker=self._worker, unrecorded=count))

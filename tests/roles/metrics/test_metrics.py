@@ -15,10 +15,10 @@ from fogactors import task
 from fogactors.bus import MemoryBus, Message
 from fogactors.core import ActorExited, ActorStarted, StopChild
 from fogactors.errors import StartFailed
-from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered
 from fogactors.roles.metrics.reporter import MetricsLost, MetricsRecovered
 from fogactors.roles.metrics.sink import ReportRejected
-from fogactors.tasks.events import DeadLetterStored, ResultStoreRecovered, ResultStoreUnavailable
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
+from fogactors.tasks.events import DeadLetterStored
 from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
@@ -136,10 +136,10 @@ async def test_process_that_runs_no_tasks_still_reports_a_redis_outage():
     heartbeat = HeartbeatConfig(interval_s=0.05, ttl_s=1.0)
     async with fog(("heartbeat", "dlq-reaper"), heartbeat=heartbeat) as system:
         system.store.unavailable = True
-        await system.recorder.wait_for(HeartbeatLost)
+        await system.recorder.wait_for(StoreOutageStarted, component="heartbeat")
         assert (await fresh(system)).process.store_unavailable
         system.store.unavailable = False
-        await system.recorder.wait_for(HeartbeatRecovered)
+        await system.recorder.wait_for(StoreOutageEnded, component="heartbeat")
         assert not (await fresh(system)).process.store_unavailable
 
 
@@ -172,10 +172,10 @@ async def test_report_shows_redis_availability():
     async with fog(("tier-executor",)) as system:
         system.store.unavailable = True
         await system.submit(add, 1)
-        await system.recorder.wait_for(ResultStoreUnavailable)
+        await system.recorder.wait_for(StoreOutageStarted, component="results")
         assert (await fresh(system)).process.store_unavailable
         system.store.unavailable = False
-        await system.recorder.wait_for(ResultStoreRecovered)
+        await system.recorder.wait_for(StoreOutageEnded, component="results")
         assert not (await fresh(system)).process.store_unavailable
 
 

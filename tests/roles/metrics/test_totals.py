@@ -6,14 +6,13 @@ from datetime import UTC, datetime
 import pytest
 
 from fogactors.core import ActorExited, ActorStarted, Exit
-from fogactors.roles.heartbeat import HeartbeatLost, HeartbeatRecovered, LoopBlocked
+from fogactors.roles.heartbeat import LoopBlocked
 from fogactors.roles.metrics.totals import BOUNDS_S, Totals
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
-    ResultStoreRecovered,
-    ResultStoreUnavailable,
     TaskFinished,
     TaskRejected,
     TaskRequeued,
@@ -77,11 +76,11 @@ def test_dead_letters_are_counted_by_reason():
 
 
 def unavailable(worker):
-    return ResultStoreUnavailable(at=AT, worker=worker, error="timeout")
+    return StoreOutageStarted("timeout", "results", worker)
 
 
 def recovered(worker):
-    return ResultStoreRecovered(at=AT, worker=worker)
+    return StoreOutageEnded(1.0, "results", worker)
 
 
 def test_store_is_unavailable_if_any_executor_reports_it():
@@ -96,13 +95,13 @@ def test_executor_exit_clears_its_store_status():
     assert counted(unavailable("n/heavy"), ended).store_unavailable
 
 
-HEARTBEAT_LOST = HeartbeatLost(at=AT, node="n", error="timeout")
+HEARTBEAT_LOST = StoreOutageStarted("timeout", "heartbeat", "n")
 
 
 def test_store_is_unavailable_while_heartbeats_fail():
     assert counted(HEARTBEAT_LOST).store_unavailable
     assert counted(HEARTBEAT_LOST, unavailable("n/light"), recovered("n/light")).store_unavailable
-    assert not counted(HEARTBEAT_LOST, HeartbeatRecovered(at=AT, node="n")).store_unavailable
+    assert not counted(HEARTBEAT_LOST, StoreOutageEnded(1.0, "heartbeat", "n")).store_unavailable
     ended = ActorExited(path="fogactors/heartbeat/beat", at=0.0, incarnation=1, exit=Exit("killed"))
     assert not counted(HEARTBEAT_LOST, ended).store_unavailable
 

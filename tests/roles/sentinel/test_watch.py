@@ -10,15 +10,8 @@ import anyio
 import pytest
 
 from fogactors.roles.sentinel import actor
-from fogactors.roles.sentinel.state import (
-    ClusterChanged,
-    ClusterPlanned,
-    ClusterSettled,
-    SentinelState,
-    SetupDone,
-    StoreLost,
-    StoreRecovered,
-)
+from fogactors.roles.sentinel.state import ClusterChanged, ClusterPlanned, ClusterSettled, SentinelState, SetupDone
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
 from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
@@ -145,10 +138,10 @@ async def test_master_lease_is_reacquired_soon_after_store_recovers(tmp_path):
             await recorder.wait_for(SetupDone, step=Mentions("topology", "feature flags", "leaders"))
             here.store.unavailable = True
             here.sentinel.notify_changed()  # Otherwise the sentinel would notice only after 20 s.
-            await recorder.wait_for(StoreLost)
+            await recorder.wait_for(StoreOutageStarted, component="leases")
             assert here.store.execute("DEL", "rabbitmq:cluster:master") == 1
             here.store.unavailable = False
-            await recorder.wait_for(StoreRecovered, timeout=8)
+            await recorder.wait_for(StoreOutageEnded, component="leases", timeout=8)
             assert await here.sentinel.store.holder("rabbitmq:cluster:master") == A
 
 

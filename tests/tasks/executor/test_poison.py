@@ -7,8 +7,9 @@ import pytest
 
 from fogactors.errors import WorkerLost
 from fogactors.store import AttemptStart, Store, local_store
+from fogactors.store.outage import StoreOutageEnded
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
-from fogactors.tasks.events import DuplicateResult, ResultStoreRecovered, TaskIsolated, TaskRequeued, TaskStarted
+from fogactors.tasks.events import DuplicateResult, TaskIsolated, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.crashes import BACKGROUND_REQUESTS, CRASHES_ALLOWED, RECHECK_S, RECYCLE_AFTER
 from fogactors.tasks.requests import Pause, Resume
 from fogactors.tasks.tiers import Tier
@@ -169,7 +170,7 @@ async def test_registration_that_arrives_after_its_release_is_not_a_crash():
     async with fog() as system:
         with patch.object(Store, "start_attempt", stall_first):
             handle = await system.submit(tasks.hold, "a")
-            await system.recorder.wait_for(ResultStoreRecovered)
+            await system.recorder.wait_for(StoreOutageEnded, component="results")
         for _ in range(2):  # RabbitMQ can count a single lost connection this many times.
             await reconnect(system)
         await anyio.sleep(1)

@@ -10,16 +10,9 @@ import pytest
 from fogactors import Service, gather
 from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.core import Intensity
-from fogactors.limits.limiter import LimitsUnavailable
 from fogactors.store import Keyspace, Store, local_store
-from fogactors.tasks.events import (
-    DuplicateResult,
-    ResultStoreUnavailable,
-    TaskFinished,
-    TaskIsolated,
-    TaskRequeued,
-    TaskStarted,
-)
+from fogactors.store.outage import StoreOutageStarted
+from fogactors.tasks.events import DuplicateResult, TaskFinished, TaskIsolated, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.cancellations import POLL_BACKOFF, Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.store import GuardedStore
@@ -74,7 +67,7 @@ async def test_task_that_finishes_during_broker_outage_is_not_rerun_on_redeliver
         system.store.unavailable = store_is_down
         system.broker.faults.down()
         tasks.gate("a").set()
-        await system.recorder.wait_for(ResultStoreUnavailable if store_is_down else TaskFinished)
+        await system.recorder.wait_for(StoreOutageStarted if store_is_down else TaskFinished)
         await anyio.sleep(0.2)  # This exceeds the publish timeout.
         assert system.ready("tasks.normal") == 1
         system.store.unavailable = False
@@ -242,7 +235,7 @@ async def test_task_needing_a_permit_is_delayed_while_worker_cannot_reach_store(
     async with shop.testing(serve=("light",), skip_delays=False, timings=FAST) as system:
         system.store.unavailable = True
         handle = await work.submit()
-        await system.recorder.wait_for(LimitsUnavailable)
+        await system.recorder.wait_for(StoreOutageStarted, component="limits")
         await eventually(lambda: system.ready("retry.1") == 1, "the task in a delay queue")
         await system.wait_idle()
         assert not system.recorder.of(TaskStarted)

@@ -6,7 +6,7 @@ import pytest
 from fogactors import Service, chain
 from fogactors.core import RestartFailed
 from fogactors.store.embedded.local import LocalTransport
-from fogactors.tasks.events import ResultStoreUnavailable
+from tests.support.outages import outages
 from tests.tasks.harness import virtual
 
 remote = Service("remote")
@@ -71,7 +71,7 @@ async def test_store_timeout_adapts_to_round_trip(delay_store):
         for round_trip_s in (0.5, 1.5):
             delay_store(round_trip_s)
             await duration_of(1, 0)
-        assert not system.recorder.of(ResultStoreUnavailable)
+        assert not outages(system.recorder, "results")
 
 
 @virtual

@@ -8,13 +8,8 @@ import pytest
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
 from fogactors.store import AttemptStart, Keyspace, local_store
-from fogactors.tasks.events import (
-    DuplicateResult,
-    ResultStoreRecovered,
-    ResultStoreUnavailable,
-    TaskDeadLettered,
-    TaskFinished,
-)
+from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
+from fogactors.tasks.events import DuplicateResult, TaskDeadLettered, TaskFinished
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.executor.store import GuardedStore
@@ -22,6 +17,7 @@ from fogactors.testing.kit import eventually
 from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import RESULTS
 from tests.support.errors import Mentions, raises
+from tests.support.outages import outages
 from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import Hanging, fog, message, nothing_in_hand, publish, settled
@@ -41,24 +37,26 @@ async def test_results_wait_in_broker_until_store_recovers(switch):
         await system.recorder.wait_for(TaskFinished, count=6)
         await system.wait_idle()
         await anyio.sleep(0.4)  # Allow time for recovery checks, which must not be misled by a full but readable store.
-        assert len(system.recorder.of(ResultStoreUnavailable)) == 1
-        assert not system.recorder.of(ResultStoreRecovered)
+        assert len(outages(system.recorder, "results")) == 1
+        assert not outages(system.recorder, "results", StoreOutageEnded)
         setattr(system.store, switch, False)
         assert [await handle.result(5) for handle in handles] == [1, 2, 3, 4, 5]
         with raises(TaskFailed, type="ValueError", detail="nope"):
             await failing.result(5)
         await nothing_in_hand(system)
-        await system.recorder.wait_for(ResultStoreRecovered)  # Recovery is detected without a new result.
-        [recovered] = system.recorder.of(ResultStoreRecovered)
-        assert len(system.recorder.of(ResultStoreUnavailable)) == 1
-        assert recovered.unrecorded == (await system.load()).unrecorded >= 6
+        # Recovery is detected without a new result.
+        await system.recorder.wait_for(StoreOutageEnded, component="results")
+        assert (
+            len(outages(system.recorder, "results")) == len(outages(system.recorder, "results", StoreOutageEnded)) == 1
+        )
+        assert (await system.load()).unrecorded >= 6
         assert not system.recorder.of(ActorExited)
 
 
 async def test_hanging_store_counts_as_unavailable():
     async with fog(wrap_store=lambda store: Hanging(store, "record_new", "record"), roles=("tier-executor",)) as system:
         handle = await system.submit(tasks.add, 1, 2)
-        event = await system.recorder.wait_for(ResultStoreUnavailable, timeout=3)
+        event = await system.recorder.wait_for(StoreOutageStarted, component="results", timeout=3)
         assert "0.2 s" in event.error
         await system.wait_idle()
         assert system.ready("results.pending") == 1
@@ -72,9 +70,9 @@ async def test_full_store_is_not_reported_as_recovered():
         for count in range(1, 4):
             await system.submit(tasks.nap, 0.01)
             await system.recorder.wait_for(TaskFinished, count=count)
-        assert not system.recorder.of(ResultStoreRecovered)
+        assert not outages(system.recorder, "results", StoreOutageEnded)
         system.store.full = False
-        await system.recorder.wait_for(ResultStoreRecovered)
+        await system.recorder.wait_for(StoreOutageEnded, component="results")
 
 
 async def test_hanging_store_delays_only_a_few_tasks():
@@ -125,11 +123,11 @@ async def test_continuous_reads_do_not_delay_detection_of_store_recovery():
     memory.unavailable = False
     task = TaskMessage(id="a-1", name="t", created=datetime.now(UTC))
     with anyio.fail_after(8):
-        while isinstance(told[-1], ResultStoreUnavailable):  # Perform lookups continuously.
+        while isinstance(told[-1], StoreOutageStarted):  # Perform lookups continuously.
             await its.earlier_outcome(task)
             await its.start_attempt(AttemptStart(task.id, 0, 1, "", 0), 1.0)
             await anyio.sleep(0.01)
-    assert [type(each) for each in told] == [ResultStoreUnavailable, ResultStoreRecovered]
+    assert [type(each) for each in told] == [StoreOutageStarted, StoreOutageEnded]
 
 
 async def test_rejected_result_is_republished_before_task_is_requeued():
