@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Annotated, Final
 
 import typer
+from msgspec.structs import asdict
 from rich.text import Text
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
@@ -45,7 +46,7 @@ async def _list(json: bool) -> int:
         if not json and (states := await read_nodes(store, beats)):
             create_console().print(node_table(states, now), "")
     if json:
-        print_json(beats)
+        print_json(list(map(asdict, beats)))  # Include the fields that have their default values.
     elif beats:
         print_heartbeats(beats, now)
     else:
@@ -122,10 +123,9 @@ def heartbeat_table(beats: Sequence[Heartbeat], now: datetime) -> PlainTable:
     table = PlainTable(*headers, numbers=("running",))
     for beat in beats:
         ago_s = max(0.0, (now - beat.at).total_seconds())
-        has = beat.cpu is not None
-        cpu = f"{beat.cpu_used or 0:g}/{beat.cpu:g}" if has else ""
-        memory = f"{beat.memory_used_mb or 0}/{beat.memory_mb} MiB" if has else ""
-        running = str(beat.running or 0) if has else ""
+        cpu = f"{beat.cpu_used:g}/{beat.cpu:g}" if beat.cpu else ""
+        memory = f"{beat.memory_used_mb}/{beat.memory_mb} MiB" if beat.cpu else ""
+        running = str(beat.running) if beat.cpu else ""
         labels = ",".join(beat.labels)
         cells = (beat.node, beat.role, f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s", cpu, memory, running, labels)
         table.add_row(*cells[: len(headers)])

@@ -21,13 +21,13 @@ from fogactors.wire.messages import (
     ClusterCondition,
     Histogram,
     LimitBacklog,
+    Load,
     NodeMetrics,
     NodeState,
     ProcessTotals,
     Reason,
     StoreMemory,
     TaskState,
-    TierLoad,
     UplinkReport,
 )
 
@@ -44,7 +44,7 @@ _NODE_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]]
     ("memory_bytes", "Total memory of the node", lambda report: report.memory_total_mb * MIB),
     ("memory_used_bytes", "Memory in use (total minus available)", lambda report: report.memory_used_mb * MIB),
 )
-_TIER_GAUGES: Final[tuple[tuple[str, str, Callable[[TierLoad], float]], ...]] = (
+_TIER_GAUGES: Final[tuple[tuple[str, str, Callable[[Load], float]], ...]] = (
     ("cpu_cores", "CPU cores available to the worker's tasks", lambda load: load.cpu),
     ("cpu_used_cores", "CPU cores reserved by the worker's running tasks", lambda load: load.cpu_used),
     ("memory_bytes", "Memory available to the worker's tasks", lambda load: load.memory_mb * MIB),

@@ -62,19 +62,19 @@ class Fleet:
         return any(beat.running for beat in workers)
 
     def _tiers_of(self, beat: Heartbeat) -> tuple[str, ...]:
-        own = (beat.tier or "").split(",")
+        own = beat.tier.split(",")
         return self.tiers[: max((at + 1 for at, tier in enumerate(self.tiers) if tier in own), default=0)]
 
 
 def _is_named_after(beat: Heartbeat, service: str) -> bool:
-    tiers = ("", *(beat.tier or "").split(","))
+    tiers = ("", *beat.tier.split(","))
     executors = ("-".join(filter(None, ("tier-executor", tier, service))) for tier in tiers)
     return beat.role == f"{WORKER}{service}" or beat.role in executors
 
 
 def size_of(beat: Heartbeat) -> Amount:
     """Return the capacity that a process reports."""
-    return Amount(beat.cpu or 0, beat.memory_mb or 0)
+    return Amount(beat.cpu, beat.memory_mb)
 
 
 def service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | None:

@@ -666,7 +666,7 @@ def _lacks_eligible_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
 def _why_ineligible(workers: list[Heartbeat], label: str) -> str:
     """Explain why none of a service's workers can run the queued tasks. `label` is empty if the tasks have no label."""
     labeled = [beat for beat in workers if not label or label in (beat.node, *beat.labels)]
-    if sized := [beat for beat in labeled if beat.cpu is not None]:
+    if sized := [beat for beat in labeled if beat.cpu]:
         largest = max(sized, key=lambda beat: (beat.cpu, beat.memory_mb))
         which = f"worker with the label {label}" if label else "worker"
         return f"No running {which} is large enough; {largest.node} has {size_of(largest)}."

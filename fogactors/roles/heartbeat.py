@@ -24,19 +24,18 @@ import anyio
 import anyio.to_thread
 import psutil
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from fogactors.core import Actor, ActorStarted, ChildSpec, Exit, StopRequested, SupervisorPaused, SupervisorSpec
 from fogactors.errors import ActorError, StoreError
 from fogactors.logs.events import log_event
 from fogactors.roles.background import FailingJobs
 from fogactors.roles.base import RoleContext
-from fogactors.roles.metrics.loads import loads_of
+from fogactors.roles.metrics.loads import loads_of, total
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined, WorkerStuck
-from fogactors.tasks.executor.inspection import Load
-from fogactors.wire.messages import Heartbeat, UplinkReport
+from fogactors.wire.messages import Heartbeat, Load, UplinkReport
 
 TICK_S: Final = 0.2
 """The interval in seconds at which the event loop signals that it is responsive."""
@@ -151,7 +150,7 @@ class _HeartbeatThread:
             silent_s = now - self.last_tick
             self._check_loop(silent_s)
             # Send a heartbeat as soon as the node's capacity is known, and whenever its problems change.
-            problems = [load.quarantined + load.stuck for load in self.loads]
+            problems = [(*load.quarantined, *Counter(load.stuck).elements()) for load in self.loads]
             if (uplink := self._context.uplink.report) is not None:
                 # A local heartbeat causes no network traffic, so it is also updated whenever the report changes.
                 backlog = str(uplink) if self._context.store.transport.is_local else ""
@@ -172,21 +171,11 @@ class _HeartbeatThread:
     def _beat(self, lag_s: float) -> bool:
         """Write a heartbeat. Return whether that succeeded."""
         node, ttl_s = self._context.node, self._context.heartbeat.ttl_s
-        beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3))
+        load = asdict(total(self.loads))
+        beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3), **load)
         beat.interval_s, beat.failing_jobs = self._context.heartbeat.interval_s, self.failing_jobs.names()
         beat.services, beat.labels = self._context.services, self._context.labels
         beat.instance, beat.uplink = self._context.instance, self._context.uplink.report
-        if loads := self.loads:
-            beat.tier = ",".join(load.tier for load in loads)
-            beat.cpu = round(sum(load.size.cpu for load in loads), 3)
-            beat.memory_mb = int(sum(load.size.memory_mb for load in loads))
-            beat.cpu_used = round(beat.cpu - sum(load.free.cpu for load in loads), 3)
-            beat.memory_used_mb = beat.memory_mb - int(sum(load.free.memory_mb for load in loads))
-            beat.running = sum(load.running for load in loads)
-            beat.unknown = tuple(sorted({name for load in loads for name in load.unknown}))
-            beat.stuck = dict(Counter(name for load in loads for name in load.stuck))
-            beat.quarantined = tuple(sorted({queue for load in loads for queue in load.quarantined}))
-            beat.too_large = {name: (need.cpu, need.memory_mb) for load in loads for name, need in load.too_large}
         # Each call measures the time since this thread's previous call, so the first value is meaningless.
         cpu_percent = round(psutil.cpu_percent())
         beat.cpu_percent = cpu_percent if self._written else None

@@ -36,7 +36,9 @@ async def live_nodes(store: Store, service: str, label: str | None) -> list[Node
         raise StoreUnavailable(f"the nodes of {service} cannot be listed: {error}") from error
     nodes: dict[str, Node] = {}
     beats = (beat for beat in await store.heartbeats(prune=False) if service in beat.services)
-    for beat in sorted(beats, key=lambda beat: (beat.node, beat.cpu or 0, beat.memory_mb or 0)):
+    for beat in sorted(beats, key=lambda beat: (beat.node, beat.cpu, beat.memory_mb)):
         labels = {*nodes.get(beat.node, Node(beat.node)).labels, *beat.labels}
-        nodes[beat.node] = Node(beat.node, tuple(sorted(labels)), beat.cpu, beat.memory_mb, beat.uplink is not None)
+        nodes[beat.node] = Node(
+            beat.node, tuple(sorted(labels)), beat.cpu or None, beat.memory_mb or None, beat.uplink is not None
+        )
     return [node for node in nodes.values() if label in (None, node.name, *node.labels)]

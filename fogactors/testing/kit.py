@@ -60,7 +60,6 @@ from fogactors.store import Store
 from fogactors.store.connect import register_keyspace
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.inspection import Load
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.routes import TaskRoutes
@@ -73,7 +72,7 @@ from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.store import KitKeyspace
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
-from fogactors.wire.messages import TaskResult
+from fogactors.wire.messages import Load, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TIER_MAX_LENGTH
 
 P = ParamSpec("P")
@@ -276,7 +275,7 @@ class Fog:
             tier: The name of the executor's tier. Defaults to `light`.
 
         Returns:
-            The executor's running and waiting task counts, and its total and free capacity.
+            The executor's running and waiting task counts, and its total and reserved capacity.
         """
         return await self.executor(tier).ask(GetLoad())
 
@@ -293,7 +292,7 @@ class Fog:
 
         async def idle() -> bool:
             load = await self.load(tier)
-            return load.running == load.waiting == 0 and load.free == load.size
+            return load.running == load.waiting == load.cpu_used == load.memory_used_mb == 0
 
         with anyio.move_on_after(timeout):
             while not await idle():  # noqa: ASYNC110 - executors emit no event when their load changes

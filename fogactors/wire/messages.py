@@ -337,8 +337,41 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
     overflowed_at: UTC | None = None
 
 
-class Heartbeat(Struct, kw_only=True, omit_defaults=True):
-    """A message that each process sends periodically to show that it is alive.
+class Load(Struct, kw_only=True, omit_defaults=True):
+    """The load of a worker. Heartbeats, metric reports and the replies to `inspect` all contain this report.
+
+    Attributes:
+        tier: The largest tier that the worker serves. For several capacities, this is a comma-separated list.
+        cpu, memory_mb: The resources available to tasks.
+        cpu_used, memory_used_mb: The resources reserved by running tasks.
+        running: The number of tasks that have started and are not yet settled, or that have a stuck thread.
+        waiting: The number of delivered tasks that have not started.
+        limited: The number of waiting tasks that are waiting for a permit rather than for capacity.
+        unrecorded: The number of results that were sent to `results.pending` because the store was unavailable.
+        unknown: The names of tasks that this worker could not run because it did not recognize the name or signature.
+            These tasks are left for other workers.
+        stuck: The number of tasks whose threads are still running although their attempts have ended, by task name.
+        quarantined: The queues whose tasks keep failing on this worker but succeed on another.
+        too_large: The cores and MiB needed by tasks that this worker left for larger workers, by task name.
+    """
+
+    tier: Text = ""
+    cpu: Number = 0.0
+    memory_mb: Count = 0
+    cpu_used: Number = 0.0
+    memory_used_mb: Count = 0
+    running: Count = 0
+    waiting: Count = 0
+    limited: Count = 0
+    unrecorded: Count = 0
+    unknown: tuple[Text, ...] = ()
+    stuck: dict[Text, Count] = {}
+    quarantined: tuple[Text, ...] = ()
+    too_large: dict[Text, tuple[Number, Number]] = {}
+
+
+class Heartbeat(Load, kw_only=True, omit_defaults=True):
+    """A message that each process sends periodically to show that it is alive. Only a worker reports a load.
 
     Attributes:
         at: The current time, according to the store's clock.
@@ -348,15 +381,6 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
         cpu_percent: The machine's CPU usage across all cores since the previous heartbeat.
         memory_percent: The share of the machine's memory that is in use.
         round_trip_s: The duration of a request to the store, in seconds.
-        tier: A comma-separated list of the tiers that the process serves. This field and the following ones are set
-            only by processes that run tasks.
-        cpu, memory_mb: The resources available to tasks.
-        cpu_used, memory_used_mb: The resources reserved by running tasks.
-        unknown: The names of tasks that this worker could not run because it did not recognize the name or signature.
-            These tasks are left for other workers.
-        stuck: The number of tasks whose threads are still running although their attempts have ended, by task name.
-        quarantined: The queues whose tasks keep failing on this worker but succeed on another.
-        too_large: The cores and MiB needed by tasks that this worker left for larger workers, by task name.
         services: The services whose tasks the process runs.
         labels: The worker's labels, apart from the name of its node.
         instance: A random ID that distinguishes workers with the same node and role. It is empty for other processes.
@@ -374,16 +398,6 @@ class Heartbeat(Struct, kw_only=True, omit_defaults=True):
     cpu_percent: Count | None = None
     memory_percent: Count | None = None
     round_trip_s: Seconds | None = None
-    tier: Text | None = None
-    cpu: Number | None = None
-    memory_mb: Count | None = None
-    cpu_used: Number | None = None
-    memory_used_mb: Count | None = None
-    running: Count | None = None
-    unknown: tuple[Text, ...] = ()
-    stuck: dict[Text, Count] = {}
-    quarantined: tuple[Text, ...] = ()
-    too_large: dict[Text, tuple[Number, Number]] = {}
     services: tuple[Text, ...] = ()
     labels: tuple[Text, ...] = ()
     instance: Text = ""
@@ -424,18 +438,6 @@ ClusterCondition = Literal[
     "quorum_critical",  # Stopping this node would cause a queue to lose its quorum.
     "quorum_lost",  # A majority of the nodes are down, so no publish can be confirmed.
 ]
-
-
-class TierLoad(Struct, kw_only=True, omit_defaults=True):
-    """The current load on an executor. See `QueueTotals` for cumulative counts."""
-
-    tier: Text
-    cpu: Number
-    memory_mb: Count
-    cpu_used: Number = 0.0
-    memory_used_mb: Count = 0
-    running: Count = 0
-    waiting: Count = 0
 
 
 class Histogram(Struct, kw_only=True, omit_defaults=True):
@@ -622,7 +624,7 @@ class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
     memory_total_mb: Count = 0
     load1: Number = 0.0
     clock_skew_s: Number = 0.0
-    tiers: list[TierLoad] = []
+    tiers: list[Load] = []
     process: ProcessTotals | None = None
     interval_s: Number = 0.0
 

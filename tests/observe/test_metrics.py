@@ -19,12 +19,12 @@ from fogactors.wire.messages import (
     ClusterCondition,
     Histogram,
     LimitBacklog,
+    Load,
     NodeMetrics,
     NodeState,
     ProcessTotals,
     QueueTotals,
     StoreMemory,
-    TierLoad,
     UplinkReport,
 )
 from tests.support.errors import raises
@@ -42,7 +42,7 @@ FULL = NodeMetrics(
     memory_total_mb=1000,
     load1=0.75,
     clock_skew_s=3600.5,
-    tiers=[TierLoad(tier="light", cpu=0.5, memory_mb=512, cpu_used=0.25, memory_used_mb=64, running=1, waiting=2)],
+    tiers=[Load(tier="light", cpu=0.5, memory_mb=512, cpu_used=0.25, memory_used_mb=64, running=1, waiting=2)],
     process=ProcessTotals(
         id=7,
         incarnation="a",

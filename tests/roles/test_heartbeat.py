@@ -118,7 +118,6 @@ async def test_node_writes_heartbeats():
         await eventually(lambda: len(watched.beats) >= 3, "three beats")
         [beat] = stored_heartbeats(system)
         assert (beat.node, beat.role) == ("node", "tier-executor-light")
-        assert beat.lag_s < 1
 
 
 async def test_workers_with_same_node_and_role_have_separate_heartbeats():
@@ -221,7 +220,7 @@ async def test_stuck_thread_is_reported_before_next_interval():
 async def test_node_without_executors_reports_no_capacity():
     async with fog(roles=("heartbeat",)) as (_, watched):
         await eventually(lambda: len(watched.beats) >= 3, "three beats")
-        assert {(beat.tier, beat.cpu, beat.running) for beat in watched.beats} == {(None, None, None)}
+        assert {(beat.tier, beat.cpu, beat.running) for beat in watched.beats} == {("", 0, 0)}
 
 
 async def test_broker_heartbeat_is_written_while_broker_runs():

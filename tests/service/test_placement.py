@@ -137,7 +137,7 @@ async def test_oversized_task_appears_in_worker_load_report():
 
         async def is_reported() -> bool:
             load = await fog.actors.ref("almost/executor").ask(GetLoad())
-            return load.too_large == ((where.name, Amount(1, 8000)),)
+            return load.too_large == {where.name: (1, 8000)}
 
         await eventually(is_reported, "the report")
 

@@ -27,6 +27,7 @@ from fogactors.wire.messages import (
     Heartbeat,
     Histogram,
     LimitBacklog,
+    Load,
     NodeMetrics,
     NodeState,
     ProcessTotals,
@@ -36,7 +37,6 @@ from fogactors.wire.messages import (
     StoreMemory,
     TaskMessage,
     TaskResult,
-    TierLoad,
     UplinkReport,
 )
 
@@ -165,7 +165,7 @@ MESSAGES = {
         memory_used_mb=100,
         memory_total_mb=1000,
         load1=0.75,
-        tiers=[TierLoad(tier="light", cpu=0.5, memory_mb=512)],
+        tiers=[Load(tier="light", cpu=0.5, memory_mb=512)],
     ),
     "metrics-process": NodeMetrics(
         node="edge-1",
@@ -280,8 +280,8 @@ MESSAGES = {
     "store-memory": StoreMemory(
         used=5, limit=10, pressure=0.5, kinds={"flows": 1}, limits={"flows": 4}, retention_s=31.0, has_backpressure=True
     ),
-    "load-minimal": TierLoad(tier="light", cpu=0.5, memory_mb=512),
-    "load-full": TierLoad(
+    "load-minimal": Load(tier="light", cpu=0.5, memory_mb=512),
+    "load-full": Load(
         tier="light",
         cpu=0.5,
         memory_mb=512,
@@ -372,9 +372,8 @@ GOLDEN_JSON = {
     ),
     "beat-minimal": b'{"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:05Z"}',
     "beat-full": (
-        b'{"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:06.250000Z",'
-        b'"lag_s":0.25,"tier":"medium","cpu":0.75,"memory_mb":768,"cpu_used":0.5,"memory_used_mb":256,'
-        b'"running":2}'
+        b'{"tier":"medium","cpu":0.75,"memory_mb":768,"cpu_used":0.5,"memory_used_mb":256,"running":2,'
+        b'"schema":"beat/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:06.250000Z","lag_s":0.25}'
     ),
     "metrics-minimal": (
         b'{"schema":"metrics/1","node":"edge-1","role":"executor","at":"2026-01-02T03:04:05Z","window_s":5.0}'
@@ -564,10 +563,10 @@ GOLDEN_MSGPACK = {
         "de0004a6736368656d61a6626561742f31a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d6ff695735a5"
     ),
     "beat-full": (
-        "de000ba6736368656d61a6626561742f31a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d7ff3b9a"
-        "ca00695735a6a56c61675f73cb3fd0000000000000a474696572a66d656469756da3637075cb3fe8000000000000a96d"
-        "656d6f72795f6d62cd0300a86370755f75736564cb3fe0000000000000ae6d656d6f72795f757365645f6d62cd0100a7"
-        "72756e6e696e6702"
+        "de000ba474696572a66d656469756da3637075cb3fe8000000000000a96d656d6f72795f6d62cd0300a86370755f75736564"
+        "cb3fe0000000000000ae6d656d6f72795f757365645f6d62cd0100a772756e6e696e6702a6736368656d61a6626561742f31"
+        "a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d7ff3b9aca00695735a6a56c61675f73cb3fd00000"
+        "00000000"
     ),
     "metrics-minimal": (
         "85a6736368656d61a96d6574726963732f31a46e6f6465a6656467652d31a4726f6c65a86578656375746f72a26174d6"

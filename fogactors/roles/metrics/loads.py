@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections import Counter
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Any, Final
 
 import anyio
 
 from fogactors.core import ActorSystem
 from fogactors.errors import FogError
-from fogactors.tasks.executor.inspection import Load
 from fogactors.tasks.requests import GetLoad
+from fogactors.wire.messages import Load
 
 LOAD_S: Final = 0.5
 """The timeout in seconds for an executor's reply."""
+_RESOURCES: Final = ("cpu", "memory_mb", "cpu_used", "memory_used_mb")
+_COUNTS: Final = ("running", "waiting", "limited", "unrecorded")
 
 
 async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load]:
@@ -31,7 +36,20 @@ async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load
     async with anyio.create_task_group() as asking:
         for path in executors:
             asking.start_soon(ask, path)
-    by_tier: dict[str, Load] = {}
-    for load in (loads[path] for path in executors if path in loads):
-        by_tier[load.tier] = by_tier[load.tier].combined_with(load) if load.tier in by_tier else load
-    return list(by_tier.values())
+    found = [loads[path] for path in executors if path in loads]
+    return [total([each for each in found if each.tier == tier]) for tier in {each.tier: None for each in found}]
+
+
+def total(loads: Sequence[Load]) -> Load:
+    """Add up loads. Those of the same tier share their capacity, so it is counted once."""
+    sizes = {each.tier: each for each in loads}.values()
+    amounts: dict[str, Any] = {name: round(sum(map(attrgetter(name), sizes)), 3) for name in _RESOURCES}
+    amounts |= {name: sum(map(attrgetter(name), loads)) for name in _COUNTS}
+    return Load(
+        tier=",".join(each.tier for each in sizes),
+        **amounts,
+        unknown=tuple(sorted({name for each in loads for name in each.unknown})),
+        stuck=dict(sum((Counter(each.stuck) for each in loads), Counter[str]())),
+        quarantined=tuple(sorted({queue for each in loads for queue in each.quarantined})),
+        too_large={name: need for each in loads for name, need in each.too_large.items()},
+    )

@@ -24,10 +24,9 @@ from fogactors.roles.metrics.loads import loads_of
 from fogactors.roles.metrics.reports import ALL_ROLES, REPORTING
 from fogactors.roles.metrics.totals import Totals
 from fogactors.store.clock import Clock
-from fogactors.tasks.executor.inspection import Load
 from fogactors.util.role_config import MetricsConfig
 from fogactors.wire.codec import encode
-from fogactors.wire.messages import NodeMetrics, TierLoad
+from fogactors.wire.messages import NodeMetrics
 from fogactors.wire.topology import DLQ, METRICS, RESULTS_PENDING
 
 FIRST_S: Final = 1.0
@@ -135,7 +134,7 @@ class Reporter(Actor[Any]):
             memory_used_mb=(memory.total - memory.available) >> 20,
             memory_total_mb=memory.total >> 20,
             load1=round(psutil.getloadavg()[0], 2),
-            tiers=[_tier_load(load) for load in await loads_of(self.ctx.system, self._executors)],
+            tiers=await loads_of(self.ctx.system, self._executors),
             process=process,
             interval_s=0.0 if process.stopped else self._config.interval_s,
         )
@@ -171,18 +170,6 @@ class Reporter(Actor[Any]):
             except QueueMissing:
                 continue  # Skip the missing queue and report the others.
         return depths
-
-
-def _tier_load(load: Load) -> TierLoad:
-    return TierLoad(
-        tier=load.tier,
-        cpu=load.size.cpu,
-        memory_mb=int(load.size.memory_mb),
-        cpu_used=round(load.size.cpu - load.free.cpu, 3),
-        memory_used_mb=int(load.size.memory_mb - load.free.memory_mb),
-        running=load.running,
-        waiting=load.waiting,
-    )
 
 
 def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) -> tuple[SupervisorSpec, ...]:

@@ -6,8 +6,8 @@ The console requests them with the `inspect` and `describe` commands, so it does
 from __future__ import annotations
 
 import inspect
+from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final, Literal
 
@@ -22,59 +22,12 @@ from fogactors.tasks.executor.state import WAITING, WorkerState
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import TaskDef
-from fogactors.tasks.tiers import Amount, Tiers
-from fogactors.wire.messages import AttemptCount, Count, Number, Priority, Seconds, Text
+from fogactors.tasks.tiers import Tiers
+from fogactors.wire.messages import AttemptCount, Count, Load, Number, Priority, Seconds, Text
 
 _LIMITED: Final = "waiting for a limit permit"
 MAX_REPORTED_RUNNING: Final = 100
 """The maximum number of running tasks to list in an `Inspection`."""
-
-
-@dataclass(frozen=True, slots=True)
-class Load:
-    """The load of one executor.
-
-    Attributes:
-        tier: The largest tier that it serves.
-        size: Its capacity.
-        free: The capacity that no task has reserved.
-        running: The number of tasks that have started and are not yet settled, or that have a stuck thread.
-        waiting: The number of delivered tasks that have not started.
-        helping: Whether it also serves smaller tiers.
-        unrecorded: The number of results that it has sent to `results.pending` because the store was unavailable.
-        limited: The number of waiting tasks that are waiting for a permit rather than for capacity.
-        unknown: The names of the tasks that it has delayed because it does not know their name or signature.
-        stuck: The name of each task whose thread is still running although its attempt has ended.
-        quarantined: The queues for which it is quarantined.
-        too_large: The name and requirements of each task that it has delayed because the task exceeds its capacity.
-    """
-
-    tier: str
-    size: Amount
-    free: Amount
-    running: Count
-    waiting: Count
-    helping: bool
-    unrecorded: int = 0
-    limited: Count = 0
-    unknown: tuple[str, ...] = ()
-    stuck: tuple[str, ...] = ()
-    quarantined: tuple[str, ...] = ()
-    too_large: tuple[tuple[str, Amount], ...] = ()
-
-    def combined_with(self, other: Load) -> Load:
-        """Return the total load of two executors that share their capacity."""
-        return replace(
-            self,
-            running=self.running + other.running,
-            waiting=self.waiting + other.waiting,
-            unrecorded=self.unrecorded + other.unrecorded,
-            limited=self.limited + other.limited,
-            unknown=self.unknown + other.unknown,
-            stuck=self.stuck + other.stuck,
-            quarantined=self.quarantined + other.quarantined,
-            too_large=self.too_large + other.too_large,
-        )
 
 
 class Inspection(Struct, frozen=True):
@@ -105,7 +58,7 @@ class Inspector:
     ) -> None:
         self._state = state
         self._config = config
-        self._served = config.tiers_in(tiers)
+        self._tier = config.tiers_in(tiers)[-1].name
         self._store = store
         self._passed_on = passed_on
         self._clock = clock
@@ -115,20 +68,23 @@ class Inspector:
         return bool(self._state.tasks or self._state.stuck)
 
     def load(self) -> Load:
-        state = self._state
+        state, size, free = self._state, self._state.budget.size, self._state.budget.free
         return Load(
-            tier=self._served[-1].name,
-            size=state.budget.size,
-            free=state.budget.free,
+            tier=self._tier,
+            cpu=size.cpu,
+            memory_mb=int(size.memory_mb),
+            cpu_used=round(size.cpu - free.cpu, 3),
+            memory_used_mb=round(size.memory_mb - free.memory_mb),
             running=sum(map(_is_running, state.tasks | state.stuck)),
             waiting=sum(held.stage in WAITING or held.stage == "preparing" for held in state.tasks),
-            helping=len(self._served) > 1,
             unrecorded=self._store.unrecorded,
             limited=sum(held.stage == "limited" for held in state.tasks),
             unknown=self._passed_on.unknown_names(self._clock()),
-            stuck=tuple(held.task.name for held in state.stuck),
+            stuck=dict(Counter(held.task.name for held in state.stuck)),
             quarantined=tuple(source.queue for source in state.sources if source.is_quarantined),
-            too_large=tuple(self._passed_on.too_large(self._clock()).items()),
+            too_large={
+                name: (need.cpu, need.memory_mb) for name, need in self._passed_on.too_large(self._clock()).items()
+            },
         )
 
     def inspect(self) -> Inspection:

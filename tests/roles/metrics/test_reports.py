@@ -6,7 +6,7 @@ import pytest
 
 from fogactors.roles.metrics import reports
 from fogactors.roles.metrics.reports import Reports
-from fogactors.wire.messages import Histogram, NodeMetrics, ProcessTotals, QueueTotals, TierLoad
+from fogactors.wire.messages import Histogram, Load, NodeMetrics, ProcessTotals, QueueTotals
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
 
@@ -23,7 +23,7 @@ def report(node="edge-1", role="tier-executor", tiers=(), seq=1, incarnation="a"
         role=role,
         at=AT,
         window_s=10.0,
-        tiers=[TierLoad(tier=tier, cpu=1.0, memory_mb=1) for tier in tiers],
+        tiers=[Load(tier=tier, cpu=1.0, memory_mb=1) for tier in tiers],
         process=ProcessTotals(id=id, incarnation=incarnation, seq=seq, **process),
     )
 

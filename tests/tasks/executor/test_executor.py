@@ -137,8 +137,8 @@ async def test_timed_out_thread_holds_capacity_until_it_exits():
             await (await system.submit(tasks.hang_thread, "t")).result(5)
         await system.recorder.wait_for(ThreadAbandoned, name=tasks.hang_thread.name)
         load = await system.load()
-        assert (load.running, load.stuck) == (1, (tasks.hang_thread.name,))
-        assert load.free == load.size - system.tiers.lightest.share
+        assert (load.running, load.stuck) == (1, {tasks.hang_thread.name: 1})
+        assert load.cpu_used == round(system.tiers.lightest.share.cpu, 3)
         tasks.lock("t").set()
         await system.wait_idle()
 
@@ -241,7 +241,7 @@ async def test_invalid_task_is_dead_lettered_on_first_delivery(body, reason, err
                 await system.submitter.handle("foreign-1").result(1)
         # The consumer keeps running.
         assert await (await system.submit(tasks.add, 1, 1)).result(5) == 2
-        assert (await system.load()).free == system.tiers.lightest.size
+        assert (await system.load()).cpu_used == 0
 
 
 async def test_rejection_is_logged_with_task_fields():

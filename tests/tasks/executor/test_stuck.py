@@ -85,7 +85,7 @@ async def test_worker_is_stuck_once_hung_threads_hold_most_capacity(release):
         release.wait(30)
 
     async with shop.testing(serve=("light",), timings=fast(stuck_grace_s=0.0)) as fog:
-        half = (await fog.load()).size.count(fog.tiers.lightest.share) // 2
+        half = fog.tiers.lightest.size.count(fog.tiers.lightest.share) // 2
         await shop.submit_many(hang.call() for _ in range(half))
         await eventually(lambda: len(fog.recorder.of(ThreadAbandoned)) == half, "the time limits")
         await anyio.sleep(0.25)
@@ -107,12 +107,12 @@ async def test_other_tasks_continue_if_stuck_worker_keeps_running(release):
         return "done"
 
     async with shop.testing(serve=("light",), skip_delays=False, timings=fast(stuck_grace_s=0.0)) as fog:
-        slots = (await fog.load()).size.count(fog.tiers.lightest.share)
+        slots = fog.tiers.lightest.size.count(fog.tiers.lightest.share)
         await shop.submit_many(hang.call() for _ in range(slots))
         await fog.recorder.wait_for(ThreadAbandoned, count=slots)
         assert await (await healthy.submit()).result(5) == "done"
         extra = await hang.submit()
         await eventually(lambda: fog.ready("retry.1"), "the postponed run")
-        assert (await fog.load()).stuck == (hang.name,) * slots
+        assert (await fog.load()).stuck == {hang.name: slots}
         release.set()
         assert (await extra.outcome(5)).attempts == 1
