@@ -61,7 +61,7 @@ class ActorSource:
             addresses.update(b"%b/%b" % (name, each) for each in source.database.collection("hash", key).fields)
         self.addresses: list[bytes] = sorted(addresses)
         for service in sorted({each.partition(b"/")[0].decode() for each in addresses}):
-            if read("PUBLISH", wake_channel(service), ""):  # The reply is the number of subscribed workers.
+            if read("PUBLISH", wake_channel(service), "{}"):  # The reply is the number of subscribed workers.
                 raise FogError(
                     f"cannot migrate while a worker is running the actors of service {service}; "
                     "stop `fogactors up`, and run `fogactors migrate` again"

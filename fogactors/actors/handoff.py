@@ -15,10 +15,9 @@ from collections.abc import Container, Iterable
 from itertools import islice
 from typing import Final, NamedTuple
 
-from msgspec import json
+from msgspec import Struct, json
 
 from fogactors.clock import monotonic
-from fogactors.wire.calls import BAD_VALUE
 
 MAX_BACKOFF_S: Final = 30.0
 """The maximum backoff, in seconds, during which a worker with a temporary problem ignores offers for an actor.
@@ -44,7 +43,10 @@ class Offer(NamedTuple):
     waited_s: float
 
 
-_decode_offers: Final = json.Decoder(list[Offer]).decode
+class ActorsReady(Struct, frozen=True):
+    """The notification that blocked actors are on offer or, if there are no offers, that other actors are ready."""
+
+    offers: list[Offer] = []
 
 
 class Handoff:
@@ -78,14 +80,10 @@ class Handoff:
         if monotonic() >= self._forget_at or len(self._tried) > MAX_OFFERS:
             self._tried, self._forget_at = {}, monotonic() + FORGET_S
         offers, self._outgoing = self._outgoing, []
-        return json.encode(offers).decode() if offers else ""
+        return json.encode(ActorsReady(offers)).decode() if offers else ""
 
-    def receive(self, notification: str) -> bool:
+    def receive(self, offers: list[Offer]) -> bool:
         """Record the offers that this worker should accept, and return whether any are pending."""
-        try:
-            offers = _decode_offers(notification)
-        except BAD_VALUE:  # Any sender can publish to this channel, so the notification may be malformed.
-            return False
         for offer in offers:
             is_own_type = "/".join(offer.address.split("/")[:2]) in self._types
             if is_own_type and not self._has_tried(offer) and len(self._wanted) < MAX_OFFERS:

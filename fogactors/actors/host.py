@@ -24,7 +24,7 @@ import anyio
 from fogactors.actors.activation import Activation
 from fogactors.actors.define import ActorType
 from fogactors.actors.events import ActorBlocked, ActorMessagesMissing, ActorTimersDelayed, TurnsCommitted
-from fogactors.actors.handoff import Handoff
+from fogactors.actors.handoff import ActorsReady, Handoff
 from fogactors.actors.store import (
     GAP_S,
     OUTBOX,
@@ -193,7 +193,7 @@ class Host(Actor[Any]):
                 await self._step(is_last=True)
                 with suppress(StoreError):  # The other workers may not know about the timers that this one has set.
                     await self._send_replies()
-                    await self.config.store.notify(wake_channel(self.config.service), "")
+                    await self.config.store.notify(wake_channel(self.config.service), "{}")
         raise StopRequested
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
@@ -335,12 +335,12 @@ class Host(Actor[Any]):
     # -- notifications and the lease
 
     async def _listen(self) -> None:
-        def receive(offers: str) -> None:
-            if not offers or self.handoff.receive(offers):
+        def receive(ready: ActorsReady) -> None:
+            if not ready.offers or self.handoff.receive(ready.offers):
                 self._wake.set()
 
         channel, retry_s = wake_channel(self.config.service), self.config.timings.retry_s
-        await self.config.store.subscribe(channel, receive, retry_s=retry_s, on_subscribed=self._wake.set)
+        await self.config.store.subscribe(channel, ActorsReady, receive, retry_s=retry_s, on_subscribed=self._wake.set)
 
     async def _watch_loss(self) -> None:
         await self._loss.wait_touched()  # A host that has committed nothing has nothing to lose.

@@ -21,7 +21,7 @@ import anyio
 from msgspec import Raw, Struct, json
 
 from fogactors.actors.fallback import BATCH_TYPE, batch_item
-from fogactors.actors.store import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, ActorStore, Batch, reply_channel
+from fogactors.actors.store import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, ActorStore, Batch, ReplyBatch, reply_channel
 from fogactors.actors.turn import MAX_MESSAGE_BYTES, ActorProblem, check_size, reply_id
 from fogactors.bus.base import Bus, Message
 from fogactors.clock import loop_time, unix_time
@@ -56,7 +56,6 @@ POSITION_S: Final = 86_400
 """The lifetime of a closed sender's position, in seconds. The store must keep the sender's record for longer."""
 
 _decode_reply: Final = json.Decoder(ActorReply).decode
-_decode_replies: Final = json.Decoder(tuple[str, list[ActorReply]]).decode
 
 
 class _Call(Struct, eq=False):
@@ -282,10 +281,9 @@ class Sender:
 
     # -- replies
 
-    def _receive(self, body: str | bytes) -> None:
-        id_, replies = _decode_replies(body)
-        self._received.append(id_)
-        for reply in replies:
+    def _receive(self, batch: ReplyBatch) -> None:
+        self._received.append(batch.id)
+        for reply in batch.replies:
             self._deliver(reply)
 
     def _take_received(self) -> list[str]:
@@ -310,7 +308,11 @@ class Sender:
     async def _listen(self) -> None:
         await self._has_asked.wait()
         await self._store.subscribe(
-            reply_channel(self._id), self._receive, retry_s=self._timings.retry_s, on_subscribed=self._poll_now.set
+            reply_channel(self._id),
+            ReplyBatch,
+            self._receive,
+            retry_s=self._timings.retry_s,
+            on_subscribed=self._poll_now.set,
         )
 
     async def _poll(self) -> None:
@@ -335,7 +337,7 @@ class Sender:
         # Read this sender's replies last and deliver them first, so that the original ask receives its reply even if
         # the store did not keep a copy for the idempotency key.
         for body in await ActorStore(self._store).replies(self._id, self._take_received()):
-            self._receive(body)
+            self._receive(json.decode(body, type=ReplyBatch))
         for id_, body in kept.items():
             if body != NOT_KEPT.encode():
                 self._deliver(_decode_reply(body))

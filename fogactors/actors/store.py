@@ -42,6 +42,7 @@ from fogactors.store.client import FeatureStore
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import BlockingTransport, transient
 from fogactors.wire.access import RedisGrants
+from fogactors.wire.messages import ActorReply
 
 PREFIX: Final = "fog:actor:"
 _LEASE: Final = transient(f"{PREFIX}lease:")
@@ -126,6 +127,13 @@ STEP: Final = LuaScript("actors/step")
 def wake_channel(service: str) -> str:
     """Return the channel that notifies a service's workers of ready actors and of offers (see `HostStep.offers`)."""
     return f"{PREFIX}wake:{service}"
+
+
+class ReplyBatch(Struct, frozen=True, array_like=True):
+    """The replies that one step has committed for one sender, as they are stored and published."""
+
+    id: str
+    replies: list[ActorReply]
 
 
 def reply_channel(sender: str) -> str:

@@ -30,7 +30,16 @@ import anyio
 
 from fogactors.entropy import random_hex
 from fogactors.errors import StoreError, TaskArgumentError
-from fogactors.limits.store import FRONT, RENEW_WITHIN_S, SKIP_NEXT_S, SMOOTHING, LimitStore, Permit, PermitWait
+from fogactors.limits.store import (
+    FRONT,
+    RENEW_WITHIN_S,
+    SKIP_NEXT_S,
+    SMOOTHING,
+    LimitChanged,
+    LimitStore,
+    Permit,
+    PermitWait,
+)
 from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.events import TaskEvent
@@ -338,21 +347,22 @@ class Limiter(ExecutorHooks):
         """Wake tasks when the store sends notifications."""
         await self._store.subscribe(
             self._channel,
+            LimitChanged,
             self._on_notification,
             retry_s=self._config.timings.limit_poll_s,
             on_subscribed=lambda: self._call_first(self._waiting.values()),
         )
 
-    def _on_notification(self, notification: str) -> None:
-        subject, _, turn = notification.partition("\n")
-        if not turn:  # The rule of a limit, or the state of one key, has changed.
+    def _on_notification(self, changed: LimitChanged) -> None:
+        subject = changed.subject
+        if changed.turn is None:  # The rule of a limit, or the state of one key, has changed.
             firsts = ((waiting, waiting.requests[0].permit) for waiting in self._waiting.values())
             self._call_first(waiting for waiting, permit in firsts if subject in (permit.name, permit.key))
             return
-        called, _, ticket = turn.partition(" ")
+        called, ticket = changed.turn
         for level in range(len(PRIORITIES)):
             if waiting := self._waiting.get((subject, level)):
-                self._call(waiting, ticket if str(level) == called else "")
+                self._call(waiting, ticket if level == called else "")
 
     async def _renew_tickets(self) -> None:
         """Keep the tickets of the waiting tasks alive. Wake the tasks that have expired or lost their ticket."""

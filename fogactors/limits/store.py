@@ -203,6 +203,18 @@ _ANNOUNCE: Final = LuaScript("limits/announce")
 _BACKLOGS: Final = LuaScript("limits/backlogs")
 
 
+class LimitChanged(Struct, frozen=True):
+    """The notification that a permit may be free.
+
+    Attributes:
+        subject: The name of a limit whose rule has changed, or the key of a permit.
+        turn: The priority level and the ticket of the task that is next in line for that key, if any.
+    """
+
+    subject: str
+    turn: tuple[int, str] | None = None
+
+
 class LimitStore(FeatureStore):
     """The rules, permits and waiting lists of all limits.
 

@@ -53,6 +53,7 @@ from fogactors.schedules.store import (
     Schedule,
     ScheduleMismatch,
     ScheduleRun,
+    SchedulesChanged,
     ScheduleStore,
     Template,
     schedule_channel,
@@ -563,6 +564,7 @@ class SchedulerActor(Actor[Any]):
 
         await self._scheduler.store.subscribe(
             schedule_channel(self._scheduler.service),
+            SchedulesChanged,
             lambda _: self._woken.set(),
             retry_s=CONFIRM.total_seconds(),
             on_subscribed=start_listening,

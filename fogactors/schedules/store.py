@@ -179,6 +179,10 @@ _SWAP: Final = LuaScript("schedules/swap")
 _KEEP_THREAD: Final = LuaScript("schedules/keep_thread")
 
 
+class SchedulesChanged(Struct, frozen=True):
+    """The notification that one of a service's schedules may be due earlier than before."""
+
+
 def schedule_channel(service: str) -> str:
     """Return the channel that notifies a service's workers when a schedule is added or gets an earlier wake time."""
     return _WAKE + service

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 import anyio
+from msgspec import Struct, json
 
-from fogactors.errors import StoreError, StoreUnavailable, WireError
+from fogactors.errors import StoreError, StoreUnavailable
 from fogactors.store.attempts import AttemptOperations
 from fogactors.store.breaker import within
 from fogactors.store.budget import BudgetStore
@@ -27,6 +28,8 @@ from fogactors.store.results import ResultOperations
 from fogactors.store.statuses import StatusStore
 from fogactors.store.transport import Notifications, Operations, Transport
 from fogactors.wire.calls import BAD_VALUE
+
+T = TypeVar("T", bound=Struct)
 
 
 class Store(
@@ -104,7 +107,8 @@ class Store(
     async def subscribe(
         self,
         channel: str,
-        receive: Callable[[str], None],
+        kind: type[T],
+        receive: Callable[[T], None],
         *,
         retry_s: float,
         on_subscribed: Callable[[], None] = lambda: None,
@@ -113,20 +117,20 @@ class Store(
         """Pass each notification on a channel to `receive` until cancelled, and resubscribe after a failure.
 
         Args:
-            receive: Called with each payload. A payload that it cannot decode is skipped.
+            kind: The struct that the channel carries as JSON. Any other payload is skipped.
+            receive: Called with each decoded notification.
             retry_s: The delay in seconds before resubscribing, if the store is unavailable or denies permission.
             on_subscribed: Called when a subscription starts. Use it to poll for changes that were missed.
             on_lost: Called when a subscription fails or cannot be started.
         """
+        decode = json.Decoder(kind).decode
         while True:
             with suppress(StoreError):
                 async with self.listen(channel) as notifications:
                     on_subscribed()
                     async for payload in notifications:
-                        try:
-                            receive(payload)
-                        except (WireError, *BAD_VALUE):
-                            pass
+                        with suppress(*BAD_VALUE):
+                            receive(decode(payload))
             on_lost()
             await anyio.sleep(retry_s)
 

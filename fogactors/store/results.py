@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Literal
 
+from msgspec import Struct, json
 from msgspec.structs import replace
 
 from fogactors.errors import MessageTooLarge
@@ -56,6 +57,12 @@ _REUSE: Final = LuaScript("results/reuse_id")
 _CANCELLED: Final = LuaScript("results/read_cancelled")
 _HAS_CANCELLED: Final = LuaScript("results/has_cancelled")
 _RESTORE_CANCELLED: Final = LuaScript("results/restore_cancelled")
+
+
+class ResultsReady(Struct, frozen=True, gc=False):
+    """The notification that tasks have results. See `notification_of` for their tokens."""
+
+    tokens: list[str]
 
 
 class ResultOperations(Operations):
@@ -105,7 +112,7 @@ class ResultOperations(Operations):
     ) -> list[int]:
         """Store several results in one request.
 
-        Each channel receives a single notification that lists the tokens of its finished tasks, separated by spaces.
+        Each channel receives a single notification that lists the tokens of its finished tasks.
         To stay cheap, this method does not release the keys of unique tasks. Use `record` for those.
 
         Args:
@@ -123,7 +130,9 @@ class ResultOperations(Operations):
         for each in results:
             channel, token = notification_of(each.task_id)
             finished[channel].append(token)
-        notifications = [text for channel, tokens in finished.items() for text in (DONE + channel, " ".join(tokens))]
+        notifications = [
+            text for channel, tokens in finished.items() for text in (DONE + channel, json.encode(ResultsReady(tokens)))
+        ]
         bodies = b"\0".join([*map(encode, results), b""])
         if bodies.count(0) != len(results):  # A task has returned a `Raw` value that is not valid JSON.
             return list(range(len(results)))
@@ -240,6 +249,7 @@ def done_channel(task_id: str) -> str:
 
 def _storing(result: TaskResult, ttl_s: float) -> dict[str, Any]:
     """Return the arguments that the scripts for storing a single result have in common."""
+    channel, token = notification_of(result.task_id)
     return {
         "result_key": result_key(result.task_id),
         "attempt_key": attempt_key(result.generation, result.task_id),
@@ -247,7 +257,7 @@ def _storing(result: TaskResult, ttl_s: float) -> dict[str, Any]:
         "generation": result.generation,
         "body": encode(result),
         "ttl_ms": ttl_ms(ttl_s),
-        "notification": DONE + " ".join(notification_of(result.task_id)),
+        "notification": f"{DONE}{channel} {json.encode(ResultsReady([token])).decode()}",
     }
 
 

@@ -7,6 +7,8 @@ import math
 from collections.abc import Callable
 from typing import Any, Final, Literal
 
+from msgspec import json
+
 from fogactors.actors import store as actors
 from fogactors.clock import monotonic
 from fogactors.store import Keyspace
@@ -141,11 +143,11 @@ class KitKeyspace(Keyspace):
     def clock_moved(self) -> None:
         """Wake actors and the tasks whose rate limit allows a start, because workers' timers run in real time."""
         for service in self._age_timers():
-            self.publish(actors.wake_channel(service), "")
+            self.publish(actors.wake_channel(service), "{}")
         for (channel, key), due in list(self._rate_waits.items()):
             if due <= self._skewed_now():
                 del self._rate_waits[channel, key]
-                self.execute("PUBLISH", channel, key)
+                self.execute("PUBLISH", channel, json.encode({"subject": key.decode()}))
         if not self._rate_waits:
             self.has_rate_waits.clear()
 

@@ -35,7 +35,6 @@ from fogactors.tasks.history import HistoryWriter
 from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
 from fogactors.web.redaction import Redactor
 from fogactors.wire.calls import BAD_VALUE
-from fogactors.wire.codec import decode
 from fogactors.wire.messages import ClusterChange, Command, Reason, Text
 
 WATCHED_S: Final = 1.0
@@ -192,12 +191,11 @@ class Monitor:
         self._states |= states
 
     async def _follow_cluster(self) -> None:
-        def record(notification: str) -> None:
-            it = decode(notification.encode(), ClusterChange)
+        def record(it: ClusterChange) -> None:
             what = f"{it.what.replace('_', ' ')} {it.detail} {'began' if it.on else 'ended'}"
             self.changes.appendleft((self.now(), f"{it.node}: {what}, seen by {it.seen_by}"))
 
-        await self.store.subscribe(EVENTS_CHANNEL, record, retry_s=WATCHED_S)
+        await self.store.subscribe(EVENTS_CHANNEL, ClusterChange, record, retry_s=WATCHED_S)
 
     async def _ask(self, command: Command, reply_type: Any, enough: Enough | None = None) -> list[tuple[str, str, Any]]:
         """Return the node, role and reply of each executor, skipping replies that cannot be decoded."""

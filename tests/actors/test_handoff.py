@@ -1,16 +1,17 @@
 """Unit tests for accepting and ignoring offers. `test_guarantees.py` covers handoffs between real workers."""
 
 import pytest
+from msgspec import json
 
 from fogactors.actors import handoff
-from fogactors.actors.handoff import Handoff, Offer
+from fogactors.actors.handoff import ActorsReady, Handoff, Offer
 
 A = "s/T/a"
 
 
 def offer(worker: Handoff, message_id: str, waited_s: float = 1, *, is_incompatible: bool = False) -> str:
     worker.offer(Offer(A, message_id, waited_s), is_incompatible=is_incompatible)
-    return worker.take_notification()
+    return json.decode(worker.take_notification(), type=ActorsReady).offers
 
 
 def test_worker_ignores_offers_only_for_messages_it_has_tried():
@@ -37,6 +38,6 @@ def test_record_of_tried_messages_outlasts_slow_attempts(monkeypatch, elapsed_s,
     assert worker.receive(notification) == accepts
 
 
-@pytest.mark.parametrize("notification", ['[["s/Other/a","1",1]]', '[["","1",1]]', "[1]", "{"])
-def test_foreign_and_malformed_offers_are_ignored(notification):
-    assert not Handoff({"s/T"}).receive(notification)
+@pytest.mark.parametrize("address", ["s/Other/a", ""])
+def test_foreign_offers_are_ignored(address):
+    assert not Handoff({"s/T"}).receive([Offer(address, "1", 1)])

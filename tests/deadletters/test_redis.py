@@ -13,7 +13,7 @@ from fogactors.store import Claim, Store, done_channel
 from fogactors.wire.messages import DeadLetterUpdate, TaskResult
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
-from tests.support.notifications import token
+from tests.support.notifications import ready
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -40,7 +40,7 @@ async def test_script_retried_after_lost_reply_returns_same_result(server: Redis
         async with other.listen(done_channel("me-1")) as notices:
             assert await lose_the_answer(proxy, store.cancel(CANCELLED)) == CANCELLED
             await store.notify(done_channel("me-1"), "next")
-            assert [await anext(notices), await anext(notices)] == [token("me-1"), "next"]
+            assert [await anext(notices), await anext(notices)] == [ready("me-1"), "next"]
         assert await lose_the_answer(proxy, store.claim("k", "me-1", ttl_s=60)) == Claim("me-1", confirmed=False)
         await lose_the_answer(proxy, store.confirm("k", "me-1", ttl_s=60))
         assert await other.claim("k", "you-1", ttl_s=60) == Claim("me-1", confirmed=True)

@@ -29,7 +29,7 @@ from fogactors.wire.messages import DeadLetter, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.integration.crash_process import ZERO_BEFORE, Book, Order
 from tests.integration.fog import Services, connected, open_store
-from tests.support.notifications import token
+from tests.support.notifications import token, tokens_in
 from tests.support.polling import eventually
 from tests.tasks.crash_points import ROLE_NAMES
 from tests.tasks.crash_scenes import GIVEN_UP, SCENES
@@ -105,8 +105,8 @@ class Stage:
         async with self.store.listen(done_channel(f"{prefix}-0")) as notices, anyio.create_task_group() as tasks:
 
             async def count() -> None:
-                async for ids in notices:
-                    written.update(ids.split())
+                async for payload in notices:
+                    written.update(tokens_in(payload))
 
             tasks.start_soon(count)
             order = Order(

@@ -47,7 +47,7 @@ async def test_released_permit_goes_to_first_waiter_and_notifies_it(store, other
         await LimitStore(store).release(permit("a"), 0.0)
         assert await LimitStore(store).acquire(permit("c")) is not None
         with anyio.fail_after(10):
-            assert await anext(notices) == "shop work k\n1 b"
+            assert await anext(notices) == '{"subject":"shop work k","turn":[1,"b"]}'
     assert await LimitStore(store).acquire(permit("b")) is None
 
 

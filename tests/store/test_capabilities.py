@@ -24,7 +24,7 @@ from tests.store.far import client
 from tests.store.heartbeats import write_beat
 from tests.store.restricted import CLUSTER, EVICTING, REPLICA, RestrictedRedis, SentinelPort, started
 from tests.support.errors import raises
-from tests.support.notifications import token
+from tests.support.notifications import ready
 from tests.support.polling import TIMEOUT_S
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -45,7 +45,7 @@ async def use(store: Store) -> None:
     async with store.listen(done_channel(result.task_id)) as notifications:
         assert await store.record(result) == "recorded"
         with anyio.fail_after(10):
-            assert await anext(notifications) == token(result.task_id)
+            assert await anext(notifications) == ready(result.task_id)
     await anyio.to_thread.run_sync(write_beat, store, Heartbeat(node="n1", role="heartbeat", at=AT), 60)
     assert len(await store.heartbeats()) == 1
 

@@ -12,10 +12,11 @@ from msgspec import Raw
 
 from fogactors.errors import LeaseLost, StoreUnavailable
 from fogactors.store import Store, done_channel
+from fogactors.store.results import ResultsReady
 from fogactors.wire.ids import TaskIds
 from fogactors.wire.messages import ErrorInfo, Heartbeat, TaskResult
 from tests.store.heartbeats import write_beat
-from tests.support.notifications import token
+from tests.support.notifications import ready, token, tokens_in
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -151,14 +152,14 @@ async def test_recording_a_result_notifies_its_submitter_once(store, other):
         await store.record(result("me-1"))  # A duplicate sends no notification.
         await store.record(result(TaskIds().new()))  # another channel
         await store.record(result("me-2"))
-        assert await take(notices, 2) == [token("me-1"), token("me-2")]
+        assert await take(notices, 2) == [ready("me-1"), ready("me-2")]
 
 
 async def test_batch_record_stores_new_results_and_reports_existing_ones(store, other):
     await store.record(result("me-2", worker="first"))
     async with other.listen(done_channel("me-1")) as notices:
         assert await store.record_new([result(f"me-{n}") for n in range(1, 4)]) == [1]
-        assert {token("me-1"), token("me-3")} <= set((await anext(notices)).split())
+        assert {token("me-1"), token("me-3")} <= set(tokens_in(await anext(notices)))
     assert [(await other.result(f"me-{n}")).worker for n in range(1, 4)] == ["w1", "first", "w1"]
 
 
@@ -187,18 +188,6 @@ async def test_invalid_utf8_does_not_end_a_subscription(store):
     async with store.listen("a") as notifications:
         await store.transport.command("notify", "PUBLISH", "a", b"\xff")
         assert await take(notifications, 1) == ["\ufffd"]
-
-
-async def test_subscriber_skips_payloads_that_it_cannot_decode(store, other):
-    subscribed, numbers = anyio.Event(), []
-    subscribe = partial(other.subscribe, retry_s=60, on_subscribed=subscribed.set)
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(subscribe, "a", lambda payload: numbers.append(int(payload)))
-        await subscribed.wait()
-        for payload in ("1", "not a number", "2"):
-            await store.notify("a", payload)
-        await eventually(lambda: numbers == [1, 2], "both numbers")
-        tasks.cancel_scope.cancel()
 
 
 async def test_notifications_stop_when_client_closes(store, other):
@@ -360,3 +349,16 @@ async def test_closed_heartbeat_writer_stops_writing(store):
     with pytest.raises(StoreUnavailable):
         writer.write(beat("n1"), 60)
     assert await store.heartbeats() == []
+
+
+async def test_subscriber_skips_payloads_that_it_cannot_decode(store, other):
+    received, is_subscribed = [], anyio.Event()
+    subscribe = partial(other.subscribe, retry_s=0.01, on_subscribed=is_subscribed.set)
+    async with anyio.create_task_group() as group:
+        group.start_soon(subscribe, "a", ResultsReady, received.append)
+        await is_subscribed.wait()
+        for payload in ("", "{", "[1]", '{"tokens":[1]}', '{"tokens":["b"]}'):
+            await store.notify("a", payload)
+        await eventually(lambda: received, "the valid notification")
+        group.cancel_scope.cancel()
+    assert received == [ResultsReady(["b"])]

@@ -5,7 +5,7 @@ import pytest
 
 from fogactors.store import Claim, Store, done_channel
 from tests.store.test_contract import result, take
-from tests.support.notifications import token
+from tests.support.notifications import ready
 
 pytestmark = pytest.mark.asyncio
 
@@ -20,7 +20,7 @@ def cancellation(task_id: str = "me-1", **fields):
 async def test_cancel_stores_cancelled_result_and_notifies_submitter(store, other):
     async with other.listen(done_channel("me-1")) as notices:
         assert await store.cancel(cancellation()) == cancellation()
-        assert await take(notices, 1) == [token("me-1")]
+        assert await take(notices, 1) == [ready("me-1")]
     assert await other.result("me-1") == cancellation()
     assert await other.cancelled() == {"me-1": 0}
     assert await other.record(result()) == "duplicate"  # The task finished before it could be stopped.
@@ -31,7 +31,7 @@ async def test_repeated_cancel_notifies_only_once(store, other):
         for _ in range(3):
             assert await store.cancel(cancellation()) == cancellation()
         await store.notify(done_channel("me-1"), "next")
-        assert await take(notices, 2) == [token("me-1"), "next"]
+        assert await take(notices, 2) == [ready("me-1"), "next"]
     assert await store.cancelled() == {"me-1": 0}
 
 

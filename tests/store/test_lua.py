@@ -7,6 +7,7 @@ import sys
 import anyio
 import pytest
 
+from fogactors.features import access  # noqa: F401 - this imports the store operations of every feature
 from fogactors.store import Keyspace, local_store
 from fogactors.store.scripts import LuaScript, all_scripts, read_files
 from tests.services import ServiceUnavailable, skip_or_fail

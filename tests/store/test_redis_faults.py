@@ -25,7 +25,7 @@ from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
 from tests.store.heartbeats import write_beat, write_broker_beat
 from tests.support.errors import Mentions
-from tests.support.notifications import token
+from tests.support.notifications import ready
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -191,7 +191,7 @@ async def test_retrying_a_call_whose_reply_was_lost_has_no_further_effect(server
             assert await store.record(mine) == "recorded"
             assert await other.record(result(mine.task_id)) == "recorded"  # An equal result may be a retry.
             with anyio.fail_after(5):
-                assert await anext(notices) == token(mine.task_id)
+                assert await anext(notices) == ready(mine.task_id)
         name = f"lease-{uuid4().hex}"
         lease = await lose_the_answer(proxy, store.acquire(name, "n1", 30))
         assert lease is not None

@@ -36,7 +36,7 @@ from fogactors.wire import decode, fog_topology
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, TASKS, Queue, Topology
 from tests.support.crash import Call, Mortal, When
-from tests.support.notifications import token
+from tests.support.notifications import token, tokens_in
 from tests.tasks import crash_tasks
 
 ROLE_NAMES = ("tier-executor", "dlq-reaper")
@@ -103,7 +103,7 @@ class RecordingKeyspace(KitKeyspace):
 
     def publish(self, channel: str, payload: str) -> None:
         if channel.startswith("fog:done:"):
-            self.tokens.update(payload.split())
+            self.tokens.update(tokens_in(payload))
         super().publish(channel, payload)
 
 

@@ -160,6 +160,7 @@ local function finish()
   if added ~= 0 then charge('actor_messages', added) end
   if key_bytes > 0 then charge('idempotency_keys', key_bytes, IDEMPOTENCY_S * 1000) end
   for key, service in pairs(woken) do
-    if key == P .. 'wakeups:' .. service or call('LLEN', key) > 0 then call('PUBLISH', P .. 'wake:' .. service, '') end
+    local has_work = key == P .. 'wakeups:' .. service or call('LLEN', key) > 0
+    if has_work then call('PUBLISH', P .. 'wake:' .. service, '{}') end
   end
 end

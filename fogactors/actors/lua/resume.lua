@@ -11,5 +11,5 @@ if stored == problem then return 1 end
 if stored ~= expected or not call('ZSCORE', wakeups, 'paused ' .. address) then return 0 end
 call('HSET', problems, address, problem)
 call('ZADD', wakeups, 0, 'paused ' .. address)
-call('PUBLISH', P .. 'wake:' .. service, '')
+call('PUBLISH', P .. 'wake:' .. service, '{}')
 return 1

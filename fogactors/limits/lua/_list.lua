@@ -28,3 +28,7 @@ local function rescale(next_start, old_interval, interval)
   if not next_start then return 0 end
   return math.min(next_start + (interval - old_interval), now + interval)
 end
+
+local function quoted(text)
+  return '"' .. string.gsub(text, '[%c"\\]', function(it) return string.format('\\u%04x', string.byte(it)) end) .. '"'
+end

@@ -84,7 +84,9 @@ local function next_entry()
 end
 local function call_next()
   local first = not is_full() and next_entry()
-  if first then redis.call('PUBLISH', channel, key .. '\n' .. string.sub(first, #hash + 2)) end
+  local rank, called = string.match(first or '', '^(%d) (.*)', #hash + 2)
+  if not rank then return end
+  redis.call('PUBLISH', channel, string.format('{"subject":%s,"turn":[%s,%s]}', quoted(key), rank, quoted(called)))
 end
 
 local was_full = is_full()

@@ -19,7 +19,7 @@ for i = 1, #rules, 3 do
       redis.call('PEXPIRE', rule, KEEP_LIST * 1000)
       if old[4] and (tonumber(old[4]) ~= at_once or tonumber(old[5]) ~= interval) then
         checked('HSET', rule, 'changed', now)
-        redis.call('PUBLISH', channel, name)
+        redis.call('PUBLISH', channel, '{"subject":' .. quoted(name) .. '}')
       end
     end
   end

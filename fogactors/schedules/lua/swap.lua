@@ -23,5 +23,5 @@ else
   redis.call('ZADD', ids, 0, id)
 end
 if is_failing then redis.call('ZADD', failing, 0, id) else redis.call('ZREM', failing, id) end
-if notifies then redis.pcall('PUBLISH', wake_times, '') end -- A failed hint must not fail the write.
+if notifies then redis.pcall('PUBLISH', wake_times, '{}') end -- A failed hint must not fail the write.
 return 1

@@ -36,7 +36,7 @@ from fogactors.errors import (
 )
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
-from fogactors.store.results import DONE, duplicate_result, holder_of
+from fogactors.store.results import DONE, ResultsReady, duplicate_result, holder_of
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
@@ -656,7 +656,10 @@ class Submitter:
         if channel == CUSTOM_CHANNEL:  # All submitters share this channel, so subscribe only if necessary.
             await self._has_custom_ids.wait()
         await self._outcomes.subscribe(
-            DONE + channel, lambda tokens: self._waiters.notify(tokens.split(" ")), retry_s=self._timings.retry_s
+            DONE + channel,
+            ResultsReady,
+            lambda ready: self._waiters.notify(ready.tokens),
+            retry_s=self._timings.retry_s,
         )
 
     async def _poll(self) -> None:

@@ -32,7 +32,7 @@ from fogactors.tasks.executor.crashes import RECYCLE_AFTER, CrashCounter, possib
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.holds import ResultHolds
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
-from fogactors.tasks.executor.inspection import Inspection, Inspector, Load
+from fogactors.tasks.executor.inspection import Inspection, Inspector
 from fogactors.tasks.executor.intake import Intake
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.executor.outcomes import (
@@ -78,7 +78,7 @@ from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Tiers
 from fogactors.wire.calls import error_info
 from fogactors.wire.ids import flow_of
-from fogactors.wire.messages import TaskMessage
+from fogactors.wire.messages import Load, TaskMessage
 from fogactors.wire.topology import Topology
 
 KILL_S = 3.0

@@ -14,7 +14,7 @@ from fogactors.limits.store import LimitStore, Permit
 from fogactors.steps.store import StepStore
 from fogactors.store import Keyspace, done_channel, local_store
 from fogactors.wire.messages import Heartbeat, TaskResult
-from tests.support.notifications import token
+from tests.support.notifications import ready
 
 pytestmark = pytest.mark.asyncio
 
@@ -81,7 +81,7 @@ async def test_write_is_not_observable_before_it_is_saved(tmp_path):
             tasks.start_soon(observe, anext, notifications)
             await anyio.wait_all_tasks_blocked()
             assert observed == []
-    assert all(each in observed for each in ("recorded", RESULT, token("me-1")))
+    assert all(each in observed for each in ("recorded", RESULT, ready("me-1")))
 
 
 async def test_full_disk_fails_only_durable_writes(tmp_path):

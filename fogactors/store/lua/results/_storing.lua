@@ -6,7 +6,7 @@
 --- @include results/_finished
 --- @import fogactors.store.results: DJANGO_STATE
 
--- `notification` is a channel and a token, separated by a space.
+-- `notification` is a channel and a payload, separated by a space.
 local function announce(notification) redis.call('PUBLISH', string.match(notification, '^(%S+) (.*)')) end
 
 -- Returns the keys that expire, and are evicted, together with a result.

@@ -1,7 +1,7 @@
 -- Stores each result whose task has none. Returns the positions of the other results, which need `record`.
 --
 -- `attempt_keys` has the keys of an attempt and of its starts for each registered attempt. `notifications` has a
--- channel and then its tokens for each channel. The bodies share one argument, because redis-py is slow per argument.
+-- channel and then its payload for each channel. The bodies share one argument, because redis-py is slow per argument.
 -- Each ends with a NUL byte, which JSON escapes.
 
 --- @include results/_recording
