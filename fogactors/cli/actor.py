@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from typing import Annotated
 
 import typer
 
 from fogactors.actors.inspection import ActorInspection
 from fogactors.actors.turn import ActorProblem
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_store
 from fogactors.errors import ActorError, ConfigError
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops import actors
 from fogactors.ops.formats import clock, span
-from fogactors.runtime.connect import connect
-from fogactors.store import Store
 
 actor = typer.Typer(help="List, show and unblock durable actors.", no_args_is_help=True)
 
@@ -33,7 +30,7 @@ async def list_(
     """List the actor types and the blocked or retrying actors, or the keys of one type."""
     if actor_type and actor_type.count("/") != 1:
         raise ConfigError(f"expected an actor type, such as shop/Cart, not {actor_type!r}")
-    async with _connected() as store:
+    async with remote_store("actor") as store:
         if actor_type:
             keys = await ActorInspection(store).keys(actor_type, limit + 1)
             print_result(json, keys[:limit], *keys[:limit])
@@ -57,7 +54,7 @@ async def show(
     json: Json = False,
 ) -> int:
     """Show an actor's state, timers and mailbox, and why it is blocked."""
-    async with _connected() as store:
+    async with remote_store("actor") as store:
         found = await actors.report(store, address, limit)
     if found is None:
         raise ActorError(actors.no_actor(address))
@@ -69,17 +66,11 @@ async def show(
 @in_loop
 async def skip(address: Address, json: Json = False) -> int:
     """Dead-letter the first message of a blocked or retrying actor. If it is an ask, the caller receives an error."""
-    async with _connected() as store:
+    async with remote_store("actor") as store:
         message = await actors.skip(store, address)
     text = f"a worker will skip the first message of {address} ({message.method or 'undecodable'})"
     print_result(json, {"address": address, "skipped": message}, text)
     return 0
-
-
-@asynccontextmanager
-async def _connected() -> AsyncGenerator[Store]:
-    async with connect(remote_settings(), "actor") as clients:
-        yield await clients.open_store()
 
 
 def _print_summary(found: actors.ActorSummary) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Awaitable, Callable, Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from functools import wraps
 from pathlib import Path
@@ -21,6 +21,7 @@ from fogactors.config.settings import URL_VARIABLE, Settings, load, with_urls
 from fogactors.errors import ConfigError
 from fogactors.runtime import boot
 from fogactors.runtime.discovery import attach, find_for_command, remember, use, with_instance
+from fogactors.store import Store
 from fogactors.util.text import printable, printable_json
 
 P = ParamSpec("P")
@@ -97,6 +98,15 @@ def remote_settings(
             "[bus] url to a RabbitMQ URL (amqp://...)"
         )
     return settings
+
+
+@asynccontextmanager
+async def remote_store(name: str, settings: Settings | None = None) -> AsyncGenerator[Store]:
+    """Connect to the store under the connection name `name`. The settings default to `remote_settings()`."""
+    from fogactors.runtime.connect import connect  # Commands that do not connect start faster without this import.
+
+    async with connect(settings or remote_settings(), name) as clients:
+        yield await clients.open_store()
 
 
 def checked_settings(

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import typer
 
-from fogactors.cli.common import Json, in_loop, print_result, remote_settings
+from fogactors.cli.common import Json, in_loop, print_result, remote_store
 from fogactors.ops.problems import count_of, damaged_classes_text
-from fogactors.runtime.connect import connect
 
 damage = typer.Typer()
 
@@ -22,8 +21,8 @@ def list_by_default(context: typer.Context, json: Json = False) -> None:
 
 @in_loop
 async def _list(json: bool) -> int:
-    async with connect(remote_settings(), "damage") as clients:
-        found = await (await clients.open_store()).damage.read()
+    async with remote_store("damage") as store:
+        found = await store.damage.read()
     lines = [f"{f'{it.at:%Y-%m-%d %H:%M:%S} UTC ' if it.at else ''}{it.subject}: {it.detail}" for it in found.reports]
     if found.classes:
         lines.append(damaged_classes_text(found.classes))
@@ -37,8 +36,7 @@ async def acknowledge(json: Json = False) -> int:
     """Accept the losses, and delete the reports.
 
     Actors that may have lost their states then start from their defaults."""
-    async with connect(remote_settings(), "damage") as clients:
-        store = await clients.open_store()
+    async with remote_store("damage") as store:
         found = await store.damage.read()
         await store.damage.acknowledge()
     resumed = "; actors without a state now start from their defaults" if found.classes else ""

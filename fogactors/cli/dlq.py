@@ -30,6 +30,7 @@ from fogactors.cli.common import (
     print_result,
     print_stderr,
     remote_settings,
+    remote_store,
     task_arguments,
 )
 from fogactors.cli.common import run as run_main
@@ -93,8 +94,7 @@ async def list_(
 
     Prints a warning if no dlq-reaper is running to keep the list up to date."""
     chosen = select("list", None, None, reason, task, queue, older_than, newer_than, state=state, limit=limit)
-    settings = remote_settings()
-    async with connect(settings, "dlq") as clients:
+    async with connect(remote_settings(), "dlq") as clients:
         store = await clients.open_store()
         found = await _print_found(store, chosen, json)
         if not found and not json:
@@ -362,8 +362,7 @@ async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes]
 
 
 async def _dry_run(settings: Settings, chosen: Selection, verb: str, json: bool) -> int:
-    async with connect(settings, "dlq") as clients:
-        store = await clients.open_store()
+    async with remote_store("dlq", settings) as store:
         found = await _print_found(store, chosen, json)
         unknown = await missing(store, chosen)
     for error in unknown.values():
@@ -401,8 +400,7 @@ async def _act(
 async def _count(settings: Settings, chosen: Selection) -> int:
     if chosen.ids:
         return len(set(chosen.ids))
-    async with connect(settings, "dlq") as clients:
-        store = await clients.open_store()
+    async with remote_store("dlq", settings) as store:
         return sum([len(entries) async for entries in find(store, chosen)])
 
 

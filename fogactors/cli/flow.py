@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
-from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings, remote_store
 from fogactors.flows.reports import FlowReport, UnfinishedFlow, report, unfinished
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.dlq import Operator
@@ -39,8 +39,7 @@ async def list_(
     json: Json = False,
 ) -> int:
     """List the unfinished flows, largest first. To cancel one, run `fogactors cancel ID`."""
-    async with connect(remote_settings(), "flow") as clients:
-        store = await clients.open_store()
+    async with remote_store("flow") as store:
         found, now = await unfinished(store, limit + 1), store.clock.now()
     if json:
         print_json(found[:limit])
@@ -61,8 +60,8 @@ async def show(
     json: Json = False,
 ) -> int:
     """Show a flow's state, the number of steps in each state, and the errors of its failed steps."""
-    async with connect(remote_settings(), "flow") as clients:
-        found = await report(await clients.open_store(), flow_id, limit)
+    async with remote_store("flow") as store:
+        found = await report(store, flow_id, limit)
     print_result(json, found, *_lines(found))
     if found.state == "failed" and found.failed and not json:
         print_stderr(f"after fixing the cause, run `fogactors flow resume {flow_id}`")

@@ -13,13 +13,12 @@ import typer
 from msgspec.structs import asdict
 from rich.text import Text
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_store
 from fogactors.errors import ConfigError
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of, forget_nodes, lost_nodes, read_nodes
 from fogactors.ops.problems import backlog_text, count_of
-from fogactors.runtime.connect import connect
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.wire.messages import Heartbeat, NodeState
 
@@ -40,8 +39,7 @@ def list_by_default(context: typer.Context, json: Json = False) -> None:
 
 @in_loop
 async def _list(json: bool) -> int:
-    async with connect(remote_settings(), "nodes") as clients:
-        store = await clients.open_store()
+    async with remote_store("nodes") as store:
         beats, now = await store.heartbeats(), store.clock.now()
         if not json and (states := await read_nodes(store, beats)):
             create_console().print(node_table(states, now), "")
@@ -66,8 +64,7 @@ async def forget(
     A forgotten node is listed again if it returns. Exits 1 if a named node is not lost."""
     if bool(names) == everything:
         raise ConfigError("specify either the names of lost nodes or --all")
-    async with connect(remote_settings(), "nodes") as clients:
-        store = await clients.open_store()
+    async with remote_store("nodes") as store:
         forgotten = await forget_nodes(store, names or await lost_nodes(store))
     if json:
         print_json({"forgotten": forgotten})

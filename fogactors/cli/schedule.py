@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
+from fogactors.config.settings import Settings
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
 from fogactors.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
@@ -29,9 +30,7 @@ async def list_(
 ) -> int:
     """List the schedules with their next and last runs."""
     settings = remote_settings()
-    async with connect(settings, "schedule") as clients:
-        store = await clients.open_store()
-        client = ScheduleClient(store)
+    async with _connected(settings) as client:
         found, now = await client.list(service), await client.now()
     if json:
         print_json(found)
@@ -49,7 +48,7 @@ async def list_(
 @in_loop
 async def run(schedule_id: Id, json: Json = False) -> int:
     """Trigger an extra run and print its task ID."""
-    async with _connected() as client:
+    async with _connected(remote_settings()) as client:
         task_id = await client.run(schedule_id)
     print_result(json, {"task_id": task_id}, task_id)
     return 0
@@ -59,7 +58,7 @@ async def run(schedule_id: Id, json: Json = False) -> int:
 @in_loop
 async def pause(schedule_id: Id, json: Json = False) -> int:
     """Pause a schedule until it is resumed. The pause persists across deployments."""
-    async with _connected() as client:
+    async with _connected(remote_settings()) as client:
         status = await client.pause(schedule_id)
     print_result(json, status, f"{status.id} is paused")
     return 0
@@ -69,7 +68,7 @@ async def pause(schedule_id: Id, json: Json = False) -> int:
 @in_loop
 async def resume(schedule_id: Id, json: Json = False) -> int:
     """Resume a paused schedule. Runs that were due during the pause are not submitted."""
-    async with _connected() as client:
+    async with _connected(remote_settings()) as client:
         status = await client.resume(schedule_id)
     print_result(json, status, f"{status.id} runs next at {_time(status.next_run)} UTC")
     return 0
@@ -79,7 +78,7 @@ async def resume(schedule_id: Id, json: Json = False) -> int:
 @in_loop
 async def remove(schedule_id: Id, json: Json = False) -> int:
     """Remove a schedule that was added at runtime or whose service no longer has workers."""
-    async with _connected() as client:
+    async with _connected(remote_settings()) as client:
         if not await client.remove(schedule_id):
             raise no_schedule(schedule_id)
     print_result(json, {"removed": schedule_id}, f"removed {schedule_id}")
@@ -87,10 +86,9 @@ async def remove(schedule_id: Id, json: Json = False) -> int:
 
 
 @asynccontextmanager
-async def _connected() -> AsyncGenerator[ScheduleClient]:
-    async with connect(remote_settings(), "schedule") as clients:
-        store = await clients.open_store()
-        yield ScheduleClient(store)
+async def _connected(settings: Settings) -> AsyncGenerator[ScheduleClient]:
+    async with connect(settings, "schedule") as clients:
+        yield ScheduleClient(await clients.open_store())
 
 
 def _print_table(found: list[ScheduleStatus], now: datetime) -> None:

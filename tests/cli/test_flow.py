@@ -8,6 +8,7 @@ import pytest
 import pytest_asyncio
 
 from fogactors import chain, gather
+from fogactors.cli import common
 from fogactors.cli import flow as commands
 from fogactors.config.settings import Settings
 from fogactors.errors import TaskResultError
@@ -29,6 +30,8 @@ async def fog(monkeypatch):
     async with shop.testing() as fog:
         monkeypatch.setattr(commands, "remote_settings", Settings)
         monkeypatch.setattr(commands, "connect", partial(connect, bus=fog.bus, store=local_store(fog.store)))
+        monkeypatch.setattr(common, "remote_settings", Settings)
+        monkeypatch.setattr("fogactors.runtime.connect.connect", commands.connect)
         yield fog
 
 

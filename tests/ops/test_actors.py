@@ -63,14 +63,14 @@ def run(stores, capsys, monkeypatch):
     """Run a command as the operator, and return its standard output and standard error."""
 
     @asynccontextmanager
-    async def connected():
+    async def remote_store(_name):
         yield stores[1]
 
     async def run(command, *args, **options):
         assert await inspect.unwrap(command)(*args, **options) == 0
         return capsys.readouterr()
 
-    monkeypatch.setattr(commands, "_connected", connected)
+    monkeypatch.setattr(commands, "remote_store", remote_store)
     return run
 
 
