@@ -17,7 +17,7 @@ import typer
 
 from fogactors.config.check import check
 from fogactors.config.load import override
-from fogactors.config.settings import URL_VARIABLE, Settings, load, with_urls
+from fogactors.config.settings import URL_VARIABLE, Settings, load
 from fogactors.errors import ConfigError
 from fogactors.runtime import boot
 from fogactors.runtime.discovery import attach, find_for_command, remember, use, with_instance
@@ -52,21 +52,16 @@ OutFile = Annotated[Path | None, typer.Option("--out", "-o", metavar="FILE", hel
 
 
 def load_settings(
-    imports: list[str] | None = None,
-    urls: Mapping[str, str | None] | None = None,
-    *,
-    is_client: bool = True,
-    options: Mapping[str, str | None] | None = None,
+    imports: list[str] | None = None, options: Mapping[str, str | None] | None = None, *, is_client: bool = True
 ) -> Settings:
     """Load settings from `--config`, from `./actors.toml` or from the defaults. Raises `ConfigError`.
 
     Args:
         imports: Additional task modules.
-        urls: The URLs from the command line, under the keys `bus` and `store`.
+        options: Settings from the command line or from a service, by dotted key. `None` values are ignored.
         is_client: Whether to use the broker that `FOGACTORS_URL` specifies.
-        options: Other settings from the command line, by dotted key.
     """
-    env = override(with_urls(os.environ, **(urls or {})), options or {})
+    env = override(os.environ, options or {})
     if not is_client:
         env.pop(URL_VARIABLE, None)
     settings = load(state.config, env, default_ok=True)
@@ -81,7 +76,7 @@ def load_settings(
 
 
 def remote_settings(
-    imports: list[str] | None = None, urls: Mapping[str, str | None] | None = None, service: str = ""
+    imports: list[str] | None = None, options: Mapping[str, str | None] | None = None, service: str = ""
 ) -> Settings:
     """Load settings for a command that connects to the configured broker or to the project's `fogactors up`.
 
@@ -89,7 +84,7 @@ def remote_settings(
         ConfigError: The settings are invalid, or there is no broker to connect to.
         BusUnavailable: The project's `fogactors up` is stopped.
     """
-    settings = load_settings(imports, urls)
+    settings = load_settings(imports, options)
     if settings.is_unconfigured and (link := find_for_command(service)):
         return with_instance(settings, use(link).url)
     if settings.bus.is_embedded:
@@ -109,15 +104,8 @@ async def remote_store(name: str, settings: Settings | None = None) -> AsyncGene
         yield await clients.open_store()
 
 
-def checked_settings(
-    imports: list[str] | None = None,
-    urls: Mapping[str, str | None] | None = None,
-    *,
-    is_client: bool = True,
-    options: Mapping[str, str | None] | None = None,
-) -> Settings:
-    """Load settings like `load_settings`, but raise `ConfigError` if `fogactors check` would report an error."""
-    settings = load_settings(imports, urls, is_client=is_client, options=options)
+def checked(settings: Settings) -> Settings:
+    """Return the settings, or raise `ConfigError` if `fogactors check` would report an error."""
     errors = [finding for finding in check(settings) if finding.level == "error"]
     if errors:
         more = f" (and {len(errors) - 1} more; see `fogactors check`)" if len(errors) > 1 else ""
@@ -140,7 +128,7 @@ def with_discovered(settings: Settings, service: str = "") -> Settings:
     return settings
 
 
-def run(main: Callable[[], Awaitable[int]]) -> NoReturn:
+def run_main(main: Callable[[], Awaitable[int]]) -> NoReturn:
     """Run a command's coroutine and exit with the code that it returns."""
     raise typer.Exit(boot.run(main, debug=state.debug))
 
@@ -150,7 +138,7 @@ def in_loop(command: Callable[P, Awaitable[int]]) -> Callable[P, NoReturn]:
 
     @wraps(command)
     def run_command(*args: P.args, **kwargs: P.kwargs) -> NoReturn:
-        run(lambda: command(*args, **kwargs))
+        run_main(lambda: command(*args, **kwargs))
 
     return run_command
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Final
@@ -15,8 +15,7 @@ from rich.console import Console
 from rich.filesize import decimal
 from rich.text import Text
 
-from fogactors.cli.common import Json, checked_settings, output_file, print_json, print_stderr, state
-from fogactors.cli.common import run as run_main
+from fogactors.cli.common import Json, checked, load_settings, output_file, print_json, print_stderr, run_main, state
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.core import Events
@@ -63,14 +62,13 @@ def demo(
     """Run a demo that submits three tasks (light, medium and heavy) for each file in a directory.
 
     Exits 1 if a task was lost or not run. A failed task has a result, so it does not count as lost."""
-    settings = checked_settings(urls={"bus": amqp, "store": redis})
+    settings = checked(load_settings(options={"bus.url": amqp, "store.url": redis}))
     if not workers and settings.bus.is_embedded:
         raise ConfigError(
             "--no-workers requires executors that are connected to RabbitMQ; specify the RabbitMQ URL with --amqp"
         )
     found = scan(path, limit=limit, leave_out=() if out is None else (out.resolve(),))
-    with ExitStack() as stack:
-        write = None if out is None else stack.enter_context(output_file(out))
+    with nullcontext() if out is None else output_file(out) as write:
         run_main(lambda: run_demo(settings, found, write, workers=workers, no_live=no_live, json=json))
 
 

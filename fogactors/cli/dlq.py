@@ -31,9 +31,9 @@ from fogactors.cli.common import (
     print_stderr,
     remote_settings,
     remote_store,
+    run_main,
     task_arguments,
 )
-from fogactors.cli.common import run as run_main
 from fogactors.cli.dlq_output import as_json, print_dead_letter, print_json_array, print_table
 from fogactors.config.settings import Settings
 from fogactors.core.scopes import background
@@ -207,7 +207,7 @@ def edit(
     else:
         raise ConfigError("dlq edit: cannot open an editor without a terminal; use KEY=VALUE or --args")
     found = find_service(service) if service else None
-    urls = {"bus": found.url, "store": found.store} if found else None
+    urls = {"bus.url": found.url, "store.url": found.store} if found else None
     settings = remote_settings(imports, urls, found.name if found else "")
     default_registry.import_modules(settings.tasks.modules)
     entry, dead_letter = run_loop(lambda: _read(settings, id))

@@ -23,15 +23,15 @@ from fogactors.cli.application import find_service
 from fogactors.cli.common import (
     Imports,
     Json,
-    checked_settings,
+    checked,
     load_settings,
     print_json,
     print_line,
     print_stderr,
+    run_main,
     state,
     with_discovered,
 )
-from fogactors.cli.common import run as run_main
 from fogactors.cli.listen import Endpoint, listening, parse_address
 from fogactors.cli.reload import Reload, run_with_reloader
 from fogactors.cli.unit import OPTION, unit_file
@@ -131,7 +131,7 @@ def run(
         near = get_close_matches(role, ROLES, n=1)
         hint = f" (did you mean {near[0]}?)" if near else ""
         raise ConfigError(f"unknown role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
-    settings = _with_labels(_with_capacity(checked_settings(imports), cpu, memory, concurrency), labels)
+    settings = _with_labels(_with_capacity(checked(load_settings(imports)), cpu, memory, concurrency), labels)
     size = _largest(settings, tier)
     if role == "metrics-sink" and settings.metrics.port == 0:
         raise ConfigError("[metrics] port is 0; set a port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
@@ -161,7 +161,7 @@ def worker(
     if reload:
         run_with_reloader([service])
     found = find_service(service)
-    settings = _with_labels(checked_settings(urls={"bus": found.url, "store": found.store}), labels)
+    settings = _with_labels(checked(load_settings(options={"bus.url": found.url, "store.url": found.store})), labels)
     settings = _with_capacity(with_discovered(settings, found.name), cpu, memory, concurrency)
     _require_shared_broker(settings)
     roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
@@ -217,7 +217,7 @@ def up(
     try:
         found = [find_service(each) for each in dict.fromkeys(services or ())]
         _check_services(found)
-        settings, is_loaded = checked_settings(imports, is_client=False, options=options), True
+        settings, is_loaded = checked(load_settings(imports, options, is_client=False)), True
     except ConfigError as error:
         if not reload:
             raise

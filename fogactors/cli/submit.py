@@ -21,15 +21,16 @@ from fogactors.cli.common import (
     Imports,
     Json,
     ServiceTarget,
-    checked_settings,
+    checked,
+    load_settings,
     print_json,
     print_line,
     print_stderr,
+    run_main,
     state,
     task_arguments,
     with_discovered,
 )
-from fogactors.cli.common import run as run_main
 from fogactors.config.settings import Settings
 from fogactors.core import Events
 from fogactors.core.scopes import background, move_on_when
@@ -70,7 +71,7 @@ def submit(
     if on is not None and not service:
         raise ConfigError("--on requires --service, because only the tasks of a service can have a label")
     found = find_service(service) if service else None
-    settings = checked_settings(imports, {"bus": found.url, "store": found.store} if found else None)
+    settings = checked(load_settings(imports, {"bus.url": found.url, "store.url": found.store} if found else None))
     settings = anyio.run(discover, found, settings) if found else with_discovered(settings)
     if no_wait and settings.bus.is_embedded:
         raise ConfigError(
