@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
 from typing import Annotated, Any, NoReturn, ParamSpec
@@ -17,7 +17,7 @@ import typer
 
 from fogactors.config.check import check
 from fogactors.config.load import override
-from fogactors.config.settings import URL_VARIABLE, Settings, load
+from fogactors.config.settings import URL_VARIABLE, Settings, load, updated
 from fogactors.errors import ConfigError
 from fogactors.runtime import boot
 from fogactors.runtime.discovery import attach, find_for_command, remember, use, with_instance
@@ -69,10 +69,7 @@ def load_settings(
     # -m`, but not for an installed script.
     if "" not in sys.path:
         sys.path.insert(0, "")
-    if imports:
-        modules = (*settings.tasks.modules, *imports)
-        settings = replace(settings, tasks=replace(settings.tasks, modules=modules))
-    return settings
+    return updated(settings, {"tasks.modules": (*settings.tasks.modules, *(imports or ()))})
 
 
 def remote_settings(

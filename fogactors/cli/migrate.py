@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
-from msgspec import structs
+from msgspec.structs import replace
 
 from fogactors import errors
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, in_loop, load_settings, print_result, print_stderr
-from fogactors.config.settings import Settings, with_tls
+from fogactors.config.settings import Settings, updated, with_tls
 from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.journal import NAME, Journal
 from fogactors.messaging.rpc_client import RPCClient
@@ -61,7 +60,7 @@ async def migrate(
             counts.update(moved.counts)
             while moved.left and moved.counts:
                 print_stderr(f"{counts.total():,} moved, at least {moved.left:,} remaining")
-                moved = await run(structs.replace(step, after=moved.after))
+                moved = await run(replace(step, after=moved.after))
                 counts.update(moved.counts)
             copied = moved if step.part == "store" else copied
             last = moved if step.part == "queues" else last
@@ -117,6 +116,6 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
         raise ConfigError(
             f"`fogactors up` is not running and {directory} has no journal; specify the data directory with --data DIR"
         )
-    embedded = replace(settings, bus=replace(settings.bus, url=MEMORY), store=replace(settings.store, url=MEMORY))
+    embedded = updated(settings, {"bus.url": MEMORY, "store.url": MEMORY})
     async with Journal.open(directory) as journal, embedded_servers(embedded, journal) as (broker, keyspace):
         yield lambda step: run_step(settings, broker, keyspace, step)

@@ -37,7 +37,7 @@ from fogactors.cli.reload import Reload, run_with_reloader
 from fogactors.cli.unit import OPTION, unit_file
 from fogactors.config.container import capacity_of, low_memory_warning, memory_limit_mb
 from fogactors.config.load import masked
-from fogactors.config.settings import Settings
+from fogactors.config.settings import Settings, updated
 from fogactors.config.tables import UplinkSettings
 from fogactors.core import Events
 from fogactors.core.scopes import background
@@ -224,7 +224,7 @@ def up(
         # Run the broker and the store anyway, so that clients can submit tasks while the developer fixes the error.
         settings, is_loaded, found = load_settings(is_client=False, options=options), False, []
         # The services are not loaded, so an uplink would wrongly forward their tasks to the center.
-        settings = replace(settings, tasks=replace(settings.tasks, modules=()), uplink=UplinkSettings())
+        settings = replace(updated(settings, {"tasks.modules": ()}), uplink=UplinkSettings())
         print_stderr(f"{error}; running without workers, and waiting for a change")
     settings = _with_labels(settings, labels)
     address = None if listen is None else parse_address(listen)
@@ -365,12 +365,8 @@ def _warn_about_backlog(journal: Journal, services: Sequence[Service]) -> None:
 
 def _with_capacity(settings: Settings, cpu: float | None, memory_mb: int | None, concurrency: int | None) -> Settings:
     """Return the settings with the given command-line options applied."""
-    node, executor = settings.node, settings.executor
-    return replace(
-        settings,
-        node=replace(node, cpu=cpu or node.cpu, memory_mb=memory_mb or node.memory_mb),
-        executor=replace(executor, concurrency=concurrency or executor.concurrency),
-    )
+    given = {"node.cpu": cpu, "node.memory_mb": memory_mb, "executor.concurrency": concurrency}
+    return updated(settings, {key: value for key, value in given.items() if value})
 
 
 def _with_labels(settings: Settings, labels: list[str] | None) -> Settings:
@@ -381,9 +377,7 @@ def _with_labels(settings: Settings, labels: list[str] | None) -> Settings:
                 f"invalid label {label!r}: use at most 63 letters, digits, hyphens and underscores; "
                 "to specify several labels, repeat --label"
             )
-    return replace(
-        settings, node=replace(settings.node, labels=tuple(sorted({*settings.node.labels, *(labels or ())})))
-    )
+    return updated(settings, {"node.labels": tuple(sorted({*settings.node.labels, *(labels or ())}))})
 
 
 def _largest(settings: Settings, wanted: list[str] | None) -> str:

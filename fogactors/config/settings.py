@@ -72,6 +72,14 @@ class Settings(Tables):
         return self.provenance.get(key, "default")
 
 
+def updated(settings: Settings, values: Mapping[str, object]) -> Settings:
+    """Return a copy of the settings with new values for keys such as `bus.url`. The values are not validated."""
+    for key, value in values.items():
+        table, name = key.split(".")
+        settings = replace(settings, **{table: replace(getattr(settings, table), **{name: value})})
+    return settings
+
+
 def _items(prefix: str, table: Any, without: str = "") -> Iterator[tuple[str, object]]:
     for key in fields(table):
         value = getattr(table, key.name)
@@ -120,16 +128,15 @@ def _with_url(settings: Settings, url: str) -> Settings:
     an environment variable or in code, it is kept. A named URL such as `memory://shop` is always kept.
     """
     unnamed: list[str] = []
-    for table, each in (("bus", settings.bus.url), ("store", settings.store.url)):
-        if each == MEMORY and not settings.source(f"{table}.url").startswith("FOGACTORS_"):
-            unnamed.append(table)
+    for key, each in (("bus.url", settings.bus.url), ("store.url", settings.store.url)):
+        if each == MEMORY and not settings.source(key).startswith("FOGACTORS_"):
+            unnamed.append(key)
         elif each.startswith(MEMORY):
             return settings
     if not url:
         return settings
-    changes: dict[str, Any] = {table: replace(getattr(settings, table), url=url) for table in unnamed}
-    sources = {f"{table}.url": URL_VARIABLE for table in unnamed}
-    return replace(settings, **changes, provenance=MappingProxyType({**settings.provenance, **sources}))
+    provenance = MappingProxyType({**settings.provenance, **dict.fromkeys(unnamed, URL_VARIABLE)})
+    return replace(updated(settings, dict.fromkeys(unnamed, url)), provenance=provenance)
 
 
 def _with_link_defaults(settings: Settings) -> Settings:
@@ -151,10 +158,7 @@ def _is_customized(settings: Settings, key: str) -> bool:
 
 
 def _with_default(settings: Settings, key: str, value: float) -> Settings:
-    if _is_customized(settings, key):
-        return settings
-    table, name = key.split(".")
-    return replace(settings, **{table: replace(getattr(settings, table), **{name: value})})
+    return settings if _is_customized(settings, key) else updated(settings, {key: value})
 
 
 def _with_complete_urls(settings: Settings) -> Settings:
@@ -168,12 +172,8 @@ def _with_complete_urls(settings: Settings) -> Settings:
             url = f"{scheme}://{quote(user.login_name, safe='')}:{quote(user.password, safe='')}@{rest}"
         return with_tls(url, settings.tls)
 
-    bus, store = settings.bus, settings.store
-    return replace(
-        settings,
-        bus=replace(bus, url=complete(bus.url), management_url=complete(bus.management_url)),
-        store=replace(store, url=complete(store.url)),
-    )
+    keys = ("bus.url", "bus.management_url", "store.url")
+    return updated(settings, {key: complete(attrgetter(key)(settings)) for key in keys})
 
 
 _SECURE: Final = {
@@ -219,12 +219,9 @@ def with_tls(url: str, tls: TlsSettings) -> str:
 
 def center_settings(settings: Settings) -> Settings:
     """Return the settings with which an edge site connects to the central broker and store."""
-    bus = replace(settings.bus, url=settings.uplink.url)
-    center = _with_complete_urls(
-        replace(settings, bus=bus, store=replace(settings.store, url=settings.uplink.store_url))
-    )
-    store = replace(center.store, url=center.store.url or _default_store_url(center.bus.url))
-    return _with_link_defaults(replace(center, store=store))
+    uplink = settings.uplink
+    center = _with_complete_urls(updated(settings, {"bus.url": uplink.url, "store.url": uplink.store_url}))
+    return _with_link_defaults(updated(center, {"store.url": center.store.url or _default_store_url(center.bus.url)}))
 
 
 def _default_store_url(broker_url: str) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
 
@@ -17,7 +16,7 @@ from msgspec import Struct, field
 
 from fogactors.bus import Bus
 from fogactors.clock import utc_now
-from fogactors.config.settings import Settings
+from fogactors.config.settings import Settings, updated
 from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreError, StoreUnavailable
 from fogactors.ops.actors import ActorSummary, summarize
@@ -163,7 +162,7 @@ async def read_status(
             "cannot read the system status because [store] url is memory://; set it to the Redis URL that the workers "
             "use, e.g. with FOGACTORS_STORE__URL"
         )
-    settings = replace(settings, bus=replace(settings.bus, boot_wait_s=min(CONNECT_S, settings.bus.boot_wait_s)))
+    settings = updated(settings, {"bus.boot_wait_s": min(CONNECT_S, settings.bus.boot_wait_s)})
     status = SystemStatus(
         at=utc_now(),
         tiers=tuple(tier.name for tier in settings.tiers),

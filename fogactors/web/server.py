@@ -12,14 +12,13 @@ import socket
 import ssl
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import replace
 from typing import Any, Final
 
 import anyio
 import uvicorn
 
 from fogactors.bus.base import Bus
-from fogactors.config.settings import Settings
+from fogactors.config.settings import Settings, updated
 from fogactors.config.tables import CONSOLE_PORT
 from fogactors.core import Actor, ChildSpec, StartChild, StopRequested, SupervisorSpec
 from fogactors.errors import BusError, ConfigError
@@ -143,7 +142,7 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
     context, config = program.context, settings.console
     _check(settings)
     token = "" if Access(settings).has_logins else secrets.token_hex(16)
-    settings = replace(settings, console=replace(config, token=token or config.token))
+    settings = updated(settings, {"console.token": token or config.token})
     bus = context.create_bus(CONSOLE)
     with _listen(
         config.host, (config.port, 0) if is_guest and config.port == CONSOLE_PORT else (config.port,)
