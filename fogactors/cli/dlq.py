@@ -133,7 +133,7 @@ async def show(
         if dead_letter is not None and raw:
             sys.stdout.buffer.write(dead_letter.body)
             return 0
-        past = await operator.history(entry) if history else None
+        past = await operator.read_history(entry) if history else None
         if json:
             print_json(as_json(entry, dead_letter, past))
         else:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -377,6 +377,7 @@ FULL_WAIT_S: Final = 60.0
 
 After this timeout, the remaining replays to that queue fail. Replays to other queues continue.
 """
+_FULL_BACKOFF: Final = Backoff(first_s=0.2, max_s=5.0)
 PURGE_CONCURRENCY: Final = 50
 """The number of dead letters to purge concurrently. A purge spends most of its time waiting for the broker."""
 
@@ -408,6 +409,7 @@ class _Stopped(Exception):
     """The operator stopped the command before the dead letter's message was republished."""
 
 
+@dataclass(eq=False, repr=False)
 class Operator:
     """A client that reads and changes dead letters.
 
@@ -425,40 +427,26 @@ class Operator:
         history: The task history, which receives a record for each requeued task.
     """
 
-    def __init__(
-        self,
-        bus: Bus,
-        store: Store,
-        *,
-        publish_timeout_s: float = PUBLISH_TIMEOUT_S,
-        full_wait_s: float = FULL_WAIT_S,
-        result_ttl_s: float = RESULT_TTL_S,
-        stop: anyio.Event | None = None,
-        report: Callable[[str], None] = lambda _: None,
-        on_progress: Callable[[Tally], None] = lambda _: None,
-        by: str = BY,
-        history: HistoryWriter | None = None,
-    ) -> None:
-        self.tally = Tally()
-        self._bus = bus
-        self.store = store
-        self._timeout_s = publish_timeout_s
-        self._full_wait_s = full_wait_s
-        self._result_ttl_s = result_ttl_s
-        self._stop = stop or anyio.Event()
-        self._report = report
-        self._by = by
-        self._history = history
-        self._on_progress = on_progress
-        self._backoff = Backoff(first_s=0.2, max_s=5.0)
-        self._full: set[str] = set()
+    bus: Bus
+    store: Store
+    _: KW_ONLY
+    publish_timeout_s: float = PUBLISH_TIMEOUT_S
+    full_wait_s: float = FULL_WAIT_S
+    result_ttl_s: float = RESULT_TTL_S
+    stop: anyio.Event = field(default_factory=anyio.Event)
+    report: Callable[[str], None] = lambda _: None
+    on_progress: Callable[[Tally], None] = lambda _: None
+    by: str = BY
+    history: HistoryWriter | None = None
+    tally: Tally = field(default_factory=Tally, init=False)
+    _full: set[str] = field(default_factory=set[str], init=False)
 
     @property
     def _flows(self) -> Advancer:
         from fogactors.flows.advance import Advancer  # Only the dead letters of flow steps need this.
 
-        store, ttl_s = self.store, self._result_ttl_s
-        return Advancer(self._bus, store, store.clock.now, ttl_s, self._by, log_event, self._history, DEFAULT_TIMINGS)
+        store, ttl_s = self.store, self.result_ttl_s
+        return Advancer(self.bus, store, store.clock.now, ttl_s, self.by, log_event, self.history, DEFAULT_TIMINGS)
 
     async def get(self, id_: str) -> DeadLetterEntry:
         """Return a dead letter's index entry. Raises `DeadLetterMissing`."""
@@ -469,17 +457,17 @@ class Operator:
 
     async def read(self, entry: DeadLetterEntry) -> DeadLetter:
         """Return the dead letter for an index entry. Raises `DeadLetterMissing` if it is no longer in the stream."""
-        async with aclosing(StreamReader(self._bus)) as reader:
+        async with aclosing(StreamReader(self.bus)) as reader:
             return await reader.read(entry)
 
-    async def history(self, entry: DeadLetterEntry) -> list[HistoryEntry]:
+    async def read_history(self, entry: DeadLetterEntry) -> list[HistoryEntry]:
         """Return a dead letter's history, oldest first. This reads the stream up to the last indexed record."""
-        async with aclosing(StreamReader(self._bus)) as reader:
+        async with aclosing(StreamReader(self.bus)) as reader:
             return await reader.history(entry, max(entry.offset, await DeadLetterIndex(self.store).position() or 0))
 
     async def lag(self) -> str | None:
         """Return a warning if the index may be incomplete because no reaper is running. Otherwise, return `None`."""
-        dlq = await self._bus.inspect(DLQ)
+        dlq = await self.bus.inspect(DLQ)
         if dlq.consumers:
             return None
         wait = f"; {dlq.ready} more queued in {DLQ} and not yet indexed" if dlq.ready else ""
@@ -518,7 +506,7 @@ class Operator:
         `result_ttl_s`.
         """
         for error in (await missing(self.store, selection)).values():
-            self._report(error)
+            self.report(error)
             self.tally.skipped += 1  # An earlier, interrupted run may have purged this dead letter.
         async for batch in find(self.store, selection):
             for start in range(0, len(batch), PURGE_CONCURRENCY):
@@ -545,7 +533,7 @@ class Operator:
         if (current.state, current.generation, current.revision) != ("parked", entry.generation, entry.revision):
             raise FogError(f"dead letter {new.id!r} was replayed or edited concurrently; nothing was changed")
         message = Message(encode(new), type=DEAD_LETTER_TYPE, correlation_id=new.correlation_id)
-        await self._bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, message, timeout=self._timeout_s)
+        await self.bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, message, timeout=self.publish_timeout_s)
         if replay:
             await self.replay_one(entry, new)
             return
@@ -573,9 +561,9 @@ class Operator:
         replay = replay_of(dead_letter)
         if not await self._resume_flow(dead_letter, replay, alone=alone):
             await self._publish(replay)
-            if replay.is_task and self._history is not None:
+            if replay.is_task and self.history is not None:
                 task = replace(task_of(dead_letter), generation=dead_letter.generation + 1, attempt=1, not_before=None)
-                self._history.add(task, dead_letter.origin, "queued", self.store.clock.now())
+                self.history.add(task, dead_letter.origin, "queued", self.store.clock.now())
         again = dead_letter.generation + 1 if dead_letter.generation != entry.generation else None
         await self._mark(entry, "replayed", replayed_as=again)
 
@@ -597,9 +585,9 @@ class Operator:
     ) -> Tally:
         """Call `act` for each selected dead letter in turn."""
         for id_, error in (await missing(self.store, selection)).items():
-            self._report(error)
+            self.report(error)
             self.tally.failed[id_] = error
-        async with aclosing(StreamReader(self._bus)) as reader:
+        async with aclosing(StreamReader(self.bus)) as reader:
             async for batch in find(self.store, selection):
                 for entry in batch:
                     await self._attempt(entry, lambda entry=entry: act(reader, entry))
@@ -610,7 +598,7 @@ class Operator:
     async def _attempt(self, entry: DeadLetterEntry, act: Callable[[], Awaitable[None]]) -> None:
         """Process one dead letter and record the outcome in the tally."""
         try:
-            if self._stop.is_set():
+            if self.stop.is_set():
                 raise _Stopped
             await act()
         except _Stopped:
@@ -618,15 +606,15 @@ class Operator:
             return
         except _Skipped as skipped:
             self.tally.skipped += 1
-            self._report(f"dead letter {entry.id!r} {skipped}")
+            self.report(f"dead letter {entry.id!r} {skipped}")
         except (BusUnavailable, AccessRefused, StoreError):
             raise
         except FogError as error:
             self.tally.failed[entry.id] = str(error)
-            self._report(str(error) if entry.id in str(error) else f"dead letter {entry.id!r}: {error}")
+            self.report(str(error) if entry.id in str(error) else f"dead letter {entry.id!r}: {error}")
         else:
             self.tally.done += 1
-        self._on_progress(self.tally)
+        self.on_progress(self.tally)
 
     async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
         # Reload the entry, because it may have changed since the batch was fetched. A rate-limited replay can take a
@@ -652,27 +640,27 @@ class Operator:
         # Update the stream first, because the index can be rebuilt from it.
         at = self.store.clock.now()
         update = DeadLetterUpdate(
-            id=entry.id, generation=entry.generation, state=state, at=at, by=self._by, replayed_as=replayed_as
+            id=entry.id, generation=entry.generation, state=state, at=at, by=self.by, replayed_as=replayed_as
         )
         try:
-            await publish_update(self._bus, update, timeout=self._timeout_s)
+            await publish_update(self.bus, update, timeout=self.publish_timeout_s)
         except (Unroutable, QueueFull) as error:
             # Abort the command. Otherwise, the remaining dead letters would also be replayed without their state being
             # updated.
             raise BusUnavailable(f"cannot mark {entry.id!r} as {state} in the stream {DLQ_STREAM}: {error}") from error
         if state == "purged":
-            await mark_purged(self.store, update, self._result_ttl_s)
+            await mark_purged(self.store, update, self.result_ttl_s)
         else:
             await DeadLetterIndex(self.store).mark(update)
 
     async def _publish(self, replay: Replay) -> None:
         if replay.exchange != TASKS:
             # Check that the destination exists. A delay queue stalls if it cannot route an expired message.
-            await self._bus.inspect(replay.key)
-        where, tries, deadline = replay.key, 0, loop_time() + self._full_wait_s
+            await self.bus.inspect(replay.key)
+        where, tries, deadline = replay.key, 0, loop_time() + self.full_wait_s
         while True:
             try:
-                await self._bus.publish(replay.exchange, where, replay.message, timeout=self._timeout_s)
+                await self.bus.publish(replay.exchange, where, replay.message, timeout=self.publish_timeout_s)
             except QueueFull as error:
                 if where in self._full or loop_time() >= deadline:
                     self._full.add(where)
@@ -680,8 +668,8 @@ class Operator:
                         f"the queue for {where!r} is full; run the same command later to replay the rest"
                     ) from error
                 if not tries:
-                    self._report(f"the queue for {where!r} is full; waiting up to {self._full_wait_s:g} s")
-                await self._wait(self._backoff.delay(tries, new_rng()))
+                    self.report(f"the queue for {where!r} is full; waiting up to {self.full_wait_s:g} s")
+                await self._wait(_FULL_BACKOFF.delay(tries, new_rng()))
                 tries += 1
             else:
                 self._full.discard(where)
@@ -691,5 +679,5 @@ class Operator:
         """Sleep, and raise `_Stopped` if the operator requests a stop."""
         if seconds > 0:
             with anyio.move_on_after(seconds):
-                await self._stop.wait()
+                await self.stop.wait()
                 raise _Stopped

@@ -387,7 +387,7 @@ async def test_inspection_changes_nothing():
         operator = here.operator()
         assert await chosen(here) == ids(3)
         await operator.read(await operator.get("a-1"))
-        await operator.history(await operator.get("a-1"))
+        await operator.read_history(await operator.get("a-1"))
         await operator.export(EVERYTHING, lambda letter: None)
         assert here.broker.depths() == before
         got = []
@@ -401,7 +401,7 @@ async def test_history_returns_all_stream_records_for_id():
         await here.operator().replay(Selection(ids=("a",)))
         await here.park(letter_of("a", generation=1))
         operator = here.operator()
-        events = await operator.history(await operator.get("a"))
+        events = await operator.read_history(await operator.get("a"))
         assert [(event.what, event.generation) for event in events] == [("parked", 0), ("replayed", 0), ("parked", 1)]
         assert "ValueError: no luck" in events[0].detail.replace("\n", " ")
 
