@@ -15,12 +15,13 @@ import typer
 
 from fogactors.bus import MemoryBroker
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import Json, print_json, print_line, print_stderr
+from fogactors.cli.common import Json, print_result, print_stderr
 from fogactors.errors import ConfigError
 from fogactors.runtime import discovery
 from fogactors.runtime.instance import Instance, is_under_pytest, publishing, read_instance
 from fogactors.service.service import Service
 from fogactors.store import Keyspace
+from fogactors.wire.url import join_address
 
 DESCRIPTORS: Final = 10_240
 """The highest open file limit that macOS is guaranteed to allow."""
@@ -66,7 +67,7 @@ async def listening(
     _raise_descriptor_limit()
     async with AsyncExitStack() as stack:
         host, port, password = await _bind(stack, broker, keyspace, endpoint)
-        url = f"amqp://up:{quote(password, safe='')}@{_netloc(_LOOPBACK_OF_WILDCARD.get(host, host), port)}"
+        url = f"amqp://up:{quote(password, safe='')}@{join_address(_LOOPBACK_OF_WILDCARD.get(host, host), port)}"
         instance = Instance(url, os.getpid(), str(Path.cwd()), tuple(services), is_under_pytest())
         try:
             stack.enter_context(publishing(endpoint.path, instance))
@@ -74,13 +75,13 @@ async def listening(
             # Fail if an old instance file remains, because clients would read it and assume this instance is stopped.
             if read_instance(endpoint.path):
                 raise ConfigError(f"cannot write {endpoint.path}: {error}") from error
-            print_stderr(f"listening on {_netloc(host, port)}")
+            print_stderr(f"listening on {join_address(host, port)}")
             print_stderr(
                 f"cannot write {endpoint.path}: {error}; set FOGACTORS_UP__PASSWORD here and FOGACTORS_URL for clients"
             )
         else:
             warnings = discovery.register(endpoint.path, services)
-            print_stderr(f"listening on {_netloc(host, port)}; the URL with the password is in {endpoint.path}")
+            print_stderr(f"listening on {join_address(host, port)}; the URL with the password is in {endpoint.path}")
             for warning in warnings:
                 print_stderr(warning)
         yield url
@@ -103,7 +104,9 @@ async def _bind(
         host, port = await stack.enter_async_context(serve(broker, keyspace, password=password, host=host, port=port))
     except OSError as error:
         if endpoint.address or not previous:
-            raise ConfigError(f"cannot listen on {_netloc(host, port)}: {error.strerror}; change --listen") from error
+            raise ConfigError(
+                f"cannot listen on {join_address(host, port)}: {error.strerror}; change --listen"
+            ) from error
         print_stderr(
             f"the previous port, {port}, is unavailable, so the URL has changed; restart running workers and clients"
         )
@@ -125,10 +128,6 @@ def _raise_descriptor_limit() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def _netloc(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
 def forget(
     service: Annotated[
         str | None, typer.Argument(metavar="[SERVICE]", help="Use this service's instance instead of the project's.")
@@ -139,10 +138,6 @@ def forget(
 
     The data directory is not changed."""
     removed = discovery.forget(Service(service).name if service else "")
-    if json:
-        print_json({"removed": removed})
-    elif not removed:
+    print_result(json, {"removed": removed}, *(f"removed {link}" for link in removed))
+    if not removed and not json:
         print_stderr("there are no links to `fogactors up` to remove")
-    else:
-        for link in removed:
-            print_line(f"removed {link}")

@@ -13,7 +13,7 @@ import typer
 from msgspec.structs import asdict
 from rich.text import Text
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_store
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_store
 from fogactors.errors import ConfigError
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.formats import span
@@ -66,10 +66,7 @@ async def forget(
         raise ConfigError("specify either the names of lost nodes or --all")
     async with remote_store("nodes") as store:
         forgotten = await forget_nodes(store, names or await lost_nodes(store))
-    if json:
-        print_json({"forgotten": forgotten})
-    else:
-        print_line(f"forgot {count_of(len(forgotten), 'lost node')}")
+    print_result(json, {"forgotten": forgotten}, f"forgot {count_of(len(forgotten), 'lost node')}")
     skipped = [name for name in names or () if name not in forgotten]
     for name in skipped:
         print_stderr(f"{name} is not a lost node; see `fogactors nodes`")

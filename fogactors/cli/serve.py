@@ -25,8 +25,7 @@ from fogactors.cli.common import (
     Json,
     checked,
     load_settings,
-    print_json,
-    print_line,
+    print_result,
     print_stderr,
     run_main,
     state,
@@ -309,10 +308,7 @@ def backup(
     if (data / INSTANCE_FILE).exists():  # Include the instance file so that a restored instance keeps its URL.
         (target / INSTANCE_FILE).touch(mode=0o600)
         shutil.copyfile(data / INSTANCE_FILE, target / INSTANCE_FILE)
-    if json:
-        print_json({"target": str(target), "bytes": size})
-    else:
-        print_line(f"{target}: {size / 2**20:.1f} MiB")
+    print_result(json, {"target": str(target), "bytes": size}, f"{target}: {size / 2**20:.1f} MiB")
 
 
 @asynccontextmanager

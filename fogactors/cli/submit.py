@@ -24,7 +24,7 @@ from fogactors.cli.common import (
     checked,
     load_settings,
     print_json,
-    print_line,
+    print_result,
     print_stderr,
     run_main,
     state,
@@ -134,7 +134,7 @@ async def _submit(
 async def _report(handle: Handle[Any], wait_s: float | None, json: bool) -> int:
     """Print the task's result, or only its ID if `wait_s` is `None`, and return the exit code."""
     if wait_s is None:
-        print_json({"task_id": handle.id}) if json else print_line(handle.id)
+        print_result(json, {"task_id": handle.id}, handle.id)
         return 0
     result = await handle.outcome(wait_s)
     if json:
