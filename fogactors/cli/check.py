@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, Any
 
 import typer
@@ -28,13 +27,6 @@ from fogactors.util.text import printable
 EXIT_CONFIG = 2
 
 
-@dataclass(frozen=True, slots=True)
-class _Row:
-    key: str
-    value: object
-    source: str
-
-
 def _shown(key: str, value: object) -> object:
     if key.endswith(SECRET_KEYS):
         return "***" if value else ""
@@ -53,14 +45,16 @@ def check(
     findings += unrunnable(settings, tiers_of(settings), [find_service(each) for each in services or ()])
     findings.sort(key=lambda finding: finding.level)
     failed = any(finding.level == "error" for finding in findings)
-    rows = [_Row(key, _shown(key, value), settings.source(key)) for key, value in settings.items()]
+    rows = [
+        {"key": key, "value": _shown(key, value), "source": settings.source(key)} for key, value in settings.items()
+    ]
     if json:
         print_json({"ok": not failed, "findings": findings, "values": rows})
     else:
         if values:
             table = PlainTable("key", "value", "from")
             for row in rows:
-                table.add_row(row.key, str(row.value), row.source)
+                table.add_row(*map(str, row.values()))
             create_console().print(table)
         for finding in findings:
             print_line(f"{finding.level}: {finding.key}: {finding.text}")

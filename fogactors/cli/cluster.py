@@ -31,11 +31,6 @@ DONE_S: Final = 600.0
 cluster = typer.Typer(no_args_is_help=True, help="Recover the broker cluster.")
 
 
-@cluster.callback()
-def group() -> None:
-    """Recover the broker cluster."""
-
-
 @cluster.command()
 @in_loop
 async def recover(

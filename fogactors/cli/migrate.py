@@ -52,8 +52,7 @@ async def migrate(
         store = with_tls(store, settings.tls)
         if not is_redis_url(store):
             raise ConfigError("--store must be a Redis URL, such as redis://user:password@host/0")
-    counts, last = Counter[str](), MigrationProgress(counts={})
-    copied = last
+    counts, final = Counter[str](), dict[str, MigrationProgress]()
     async with _source(settings, to, data) as run:
         for step in (MigrationStep(part=part, to=to, store=store) for part in ("store", "queues", "letters")):
             moved = await run(step)
@@ -62,8 +61,8 @@ async def migrate(
                 print_stderr(f"{counts.total():,} moved, at least {moved.left:,} remaining")
                 moved = await run(replace(step, after=moved.after))
                 counts.update(moved.counts)
-            copied = moved if step.part == "store" else copied
-            last = moved if step.part == "queues" else last
+            final[step.part] = moved
+    copied, last = final["store"], final["queues"]
     lines = [f"{count:>9,}  {name}" for name, count in counts.items() if count]
     conflicts = {"conflicts": copied.conflicts} if copied.conflicts else {}
     print_result(json, {"moved": counts, "left": last.left, "held": last.held, **conflicts}, *lines)

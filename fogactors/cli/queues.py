@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 from msgspec.structs import asdict
@@ -33,7 +33,7 @@ async def queues(
     async with connect(remote_settings(), "queues") as clients:
         found = await read_queues(clients, names or ())
     if json:
-        listed = [as_json(each) for each in found.queues]
+        listed = [{**asdict(each), "backlog_s": each.backlog_s} for each in found.queues]
         print_json({"queues": listed, "delayed": found.delayed, "limits": found.limits, "note": found.note})
     else:
         shown = found.queues if everything or names else unfolded(found.queues)
@@ -50,10 +50,6 @@ async def queues(
         print_stderr(f"the broker has no queue {' or '.join(names)}")
         return EXIT_NONE
     return 0
-
-
-def as_json(queue: QueueState) -> dict[str, Any]:
-    return {**asdict(queue), "backlog_s": queue.backlog_s}
 
 
 def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:

@@ -177,13 +177,10 @@ class Monitor:
             self.lengths.append((now, dict(waiting.most_common(CHARTED))))
         with suppress(StoreError):  # Store errors are already reported in the status snapshot.
             self.leader = None if snapshot.store.error else await self.store.holder(CLUSTER_MASTER)
+        writes = "read-only" if snapshot.store.write_error else "available"
         states = {
             "the broker": "unavailable" if snapshot.broker.error else "available",
-            "the store": "unavailable"
-            if snapshot.store.error
-            else "read-only"
-            if snapshot.store.write_error
-            else "available",
+            "the store": "unavailable" if snapshot.store.error else writes,
             **({"the leader": self.leader} if self.leader else {}),
             **{node.name: "up" if node.running else "down" for node in snapshot.broker.nodes},
         }

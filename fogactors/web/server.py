@@ -144,9 +144,7 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
     token = "" if Access(settings).has_logins else secrets.token_hex(16)
     settings = updated(settings, {"console.token": token or config.token})
     bus = context.create_bus(CONSOLE)
-    with _listen(
-        config.host, (config.port, 0) if is_guest and config.port == CONSOLE_PORT else (config.port,)
-    ) as listener:
+    with _listen(config.host, config.port, or_any=is_guest and config.port == CONSOLE_PORT) as listener:
         web = ChildSpec(
             id="server", factory=lambda: WebConsole(settings, bus, context.store, listener, is_guest=is_guest)
         )
@@ -178,11 +176,11 @@ def _check(settings: Settings) -> None:
             raise ConfigError(f"cannot load [console] cert_file and key_file: {error}") from error
 
 
-def _listen(host: str, ports: tuple[int, ...]) -> socket.socket:
-    """Listen on the first free port in `ports`."""
+def _listen(host: str, port: int, *, or_any: bool) -> socket.socket:
+    """Listen on `port`. If it is unavailable and `or_any` is true, listen on any free port."""
     try:
-        return bind(host, ports[0])
+        return bind(host, port)
     except OSError as error:
-        if ports[1:]:
-            return _listen(host, ports[1:])
+        if or_any:
+            return _listen(host, 0, or_any=False)
         raise ConfigError(f"cannot start the console: {error.strerror}; change [console] host or port") from error
