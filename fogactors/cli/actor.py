@@ -26,7 +26,7 @@ async def list_(
     actor_type: Annotated[str, typer.Argument(metavar="[SERVICE/CLASS]", help="List the keys of this type.")] = "",
     limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="List at most N actors.")] = 50,
     json: Json = False,
-) -> int:
+) -> None:
     """List the actor types and the blocked or retrying actors, or the keys of one type."""
     if actor_type and actor_type.count("/") != 1:
         raise ConfigError(f"expected an actor type, such as shop/Cart, not {actor_type!r}")
@@ -43,7 +43,6 @@ async def list_(
             has_more = sum(each.blocked + each.retrying for each in found.types.values()) > limit
     if has_more:
         print_stderr(f"only {limit} of the actors are listed; raise --limit to list more")
-    return 0
 
 
 @actor.command()
@@ -52,25 +51,23 @@ async def show(
     address: Address,
     limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="Show at most N messages.")] = 10,
     json: Json = False,
-) -> int:
+) -> None:
     """Show an actor's state, timers and mailbox, and why it is blocked."""
     async with remote_store("actor") as store:
         found = await actors.report(store, address, limit)
     if found is None:
         raise ActorError(actors.no_actor(address))
     print_result(json, found, *(f"{label:<9}{value}" for label, value in _fields(found) if value))
-    return 0
 
 
 @actor.command()
 @in_loop
-async def skip(address: Address, json: Json = False) -> int:
+async def skip(address: Address, json: Json = False) -> None:
     """Dead-letter the first message of a blocked or retrying actor. If it is an ask, the caller receives an error."""
     async with remote_store("actor") as store:
         message = await actors.skip(store, address)
     text = f"a worker will skip the first message of {address} ({message.method or 'undecodable'})"
     print_result(json, {"address": address, "skipped": message}, text)
-    return 0
 
 
 def _print_summary(found: actors.ActorSummary) -> None:

@@ -45,7 +45,7 @@ def check(
     findings += unrunnable(settings, tiers_of(settings), [find_service(each) for each in services or ()])
     findings.sort(key=lambda finding: finding.level)
     failed = any(finding.level == "error" for finding in findings)
-    rows = [
+    rows: list[dict[str, Any]] = [
         {"key": key, "value": _shown(key, value), "source": settings.source(key)} for key, value in settings.items()
     ]
     if json:
@@ -54,7 +54,7 @@ def check(
         if values:
             table = PlainTable("key", "value", "from")
             for row in rows:
-                table.add_row(*map(str, row.values()))
+                table.add_row(row["key"], str(row["value"]), row["source"])
             create_console().print(table)
         for finding in findings:
             print_line(f"{finding.level}: {finding.key}: {finding.text}")

@@ -130,12 +130,15 @@ def run_main(main: Callable[[], Awaitable[int]]) -> NoReturn:
     raise typer.Exit(boot.run(main, debug=state.debug))
 
 
-def in_loop(command: Callable[P, Awaitable[int]]) -> Callable[P, NoReturn]:
-    """Turn a coroutine function into a command whose exit code is the function's return value."""
+def in_loop(command: Callable[P, Awaitable[int | None]]) -> Callable[P, NoReturn]:
+    """Turn a coroutine function into a command whose exit code is the function's return value, or 0 for `None`."""
 
     @wraps(command)
     def run_command(*args: P.args, **kwargs: P.kwargs) -> NoReturn:
-        run_main(lambda: command(*args, **kwargs))
+        async def main() -> int:
+            return await command(*args, **kwargs) or 0
+
+        run_main(main)
 
     return run_command
 

@@ -86,7 +86,7 @@ def resume(
 
 
 @in_loop
-async def _set_paused(patterns: list[str], executors: str | None, json: bool, *, paused: bool) -> int:
+async def _set_paused(patterns: list[str], executors: str | None, json: bool, *, paused: bool) -> None:
     from fogactors.ops.queues import read_queues, set_paused  # The management API client is slow to import.
 
     if executors:
@@ -101,7 +101,6 @@ async def _set_paused(patterns: list[str], executors: str | None, json: bool, *,
         store, bus = await clients.open_store(), await clients.open_bus()
         await set_paused(store, CommandClient(bus), names, paused=paused)
     print_result(json, {done: names}, f"{done} {', '.join(names)}")
-    return 0
 
 
 def drain(
@@ -198,7 +197,7 @@ def _cancelled(each: Cancellation) -> str:
 async def where(
     id: Annotated[str, typer.Argument(metavar="ID", help="The ID of a task or flow.")],  # noqa: A002
     json: Json = False,
-) -> int:
+) -> None:
     """Show a task's status: finished, running, queued or unknown.
 
     For a running task, the output includes the worker and the start time."""
@@ -207,7 +206,6 @@ async def where(
     print_result(json, found, _found(found))
     if id.endswith(FLOW) and found.state in ("running", "failed") and not json:
         print_stderr(f"for its steps and their errors, run `fogactors flow show {id}`")
-    return 0
 
 
 def _found(each: TaskStatus) -> str:

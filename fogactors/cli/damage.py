@@ -32,7 +32,7 @@ async def _list(json: bool) -> int:
 
 @damage.command()
 @in_loop
-async def acknowledge(json: Json = False) -> int:
+async def acknowledge(json: Json = False) -> None:
     """Accept the losses, and delete the reports.
 
     Actors that may have lost their states then start from their defaults."""
@@ -41,4 +41,3 @@ async def acknowledge(json: Json = False) -> int:
         await store.damage.acknowledge()
     resumed = "; actors without a state now start from their defaults" if found.classes else ""
     print_result(json, found, f"acknowledged {count_of(len(found.reports), 'report')}{resumed}")
-    return 0

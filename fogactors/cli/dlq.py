@@ -89,7 +89,7 @@ async def list_(
     state: StateFilter = "parked",
     limit: Limit = None,
     json: Json = False,
-) -> int:
+) -> None:
     """List dead letters, oldest first.
 
     Prints a warning if no dlq-reaper is running to keep the list up to date."""
@@ -106,7 +106,6 @@ async def list_(
             print_stderr(
                 f"cannot check with the broker whether dlq-reaper is updating this list: {str(error) or 'no response'}"
             )
-    return 0
 
 
 @dlq.command()

@@ -37,7 +37,7 @@ Id = Annotated[str, typer.Argument(metavar="ID", callback=_flow_id, help=f"The f
 async def list_(
     limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="List at most N flows.")] = 50,
     json: Json = False,
-) -> int:
+) -> None:
     """List the unfinished flows, largest first. To cancel one, run `fogactors cancel ID`."""
     async with remote_store("flow") as store:
         found, now = await unfinished(store, limit + 1), store.clock.now()
@@ -49,7 +49,6 @@ async def list_(
         print_stderr("no unfinished flows; to find the steps of failed flows, run `fogactors dlq list`")
     if len(found) > limit:
         print_stderr(f"there are more than {limit} unfinished flows; raise --limit to list more")
-    return 0
 
 
 @flow.command()
@@ -58,14 +57,13 @@ async def show(
     flow_id: Id,
     limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="Show at most N failed steps.")] = 20,
     json: Json = False,
-) -> int:
+) -> None:
     """Show a flow's state, the number of steps in each state, and the errors of its failed steps."""
     async with remote_store("flow") as store:
         found = await report(store, flow_id, limit)
     print_result(json, found, *_lines(found))
     if found.state == "failed" and found.failed and not json:
         print_stderr(f"after fixing the cause, run `fogactors flow resume {flow_id}`")
-    return 0
 
 
 @flow.command()

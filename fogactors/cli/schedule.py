@@ -27,7 +27,7 @@ Id = Annotated[str, typer.Argument(metavar="SERVICE/NAME", help="The schedule, s
 async def list_(
     service: Annotated[str, typer.Argument(metavar="[SERVICE]", help="List only this service's schedules.")] = "",
     json: Json = False,
-) -> int:
+) -> None:
     """List the schedules with their next and last runs."""
     settings = remote_settings()
     async with _connected(settings) as client:
@@ -41,48 +41,43 @@ async def list_(
     for name in sorted({table.name for table in settings.schedules} - {each.id for each in found}):
         if service in ("", owner := service_of(name)):
             print_stderr(f'no worker has loaded [schedules."{name}"]; start one for service {owner}, or fix the name')
-    return 0
 
 
 @schedule.command()
 @in_loop
-async def run(schedule_id: Id, json: Json = False) -> int:
+async def run(schedule_id: Id, json: Json = False) -> None:
     """Trigger an extra run and print its task ID."""
     async with _connected(remote_settings()) as client:
         task_id = await client.run(schedule_id)
     print_result(json, {"task_id": task_id}, task_id)
-    return 0
 
 
 @schedule.command()
 @in_loop
-async def pause(schedule_id: Id, json: Json = False) -> int:
+async def pause(schedule_id: Id, json: Json = False) -> None:
     """Pause a schedule until it is resumed. The pause persists across deployments."""
     async with _connected(remote_settings()) as client:
         status = await client.pause(schedule_id)
     print_result(json, status, f"{status.id} is paused")
-    return 0
 
 
 @schedule.command()
 @in_loop
-async def resume(schedule_id: Id, json: Json = False) -> int:
+async def resume(schedule_id: Id, json: Json = False) -> None:
     """Resume a paused schedule. Runs that were due during the pause are not submitted."""
     async with _connected(remote_settings()) as client:
         status = await client.resume(schedule_id)
     print_result(json, status, f"{status.id} runs next at {_time(status.next_run)} UTC")
-    return 0
 
 
 @schedule.command()
 @in_loop
-async def remove(schedule_id: Id, json: Json = False) -> int:
+async def remove(schedule_id: Id, json: Json = False) -> None:
     """Remove a schedule that was added at runtime or whose service no longer has workers."""
     async with _connected(remote_settings()) as client:
         if not await client.remove(schedule_id):
             raise no_schedule(schedule_id)
     print_result(json, {"removed": schedule_id}, f"removed {schedule_id}")
-    return 0
 
 
 @asynccontextmanager

@@ -67,7 +67,7 @@ def run(stores, capsys, monkeypatch):
         yield stores[1]
 
     async def run(command, *args, **options):
-        assert await inspect.unwrap(command)(*args, **options) == 0
+        assert await inspect.unwrap(command)(*args, **options) is None
         return capsys.readouterr()
 
     monkeypatch.setattr(commands, "remote_store", remote_store)
