@@ -1,8 +1,9 @@
 """The Redis commands that the embedded store implements, as specified at https://redis.io/commands.
 
-These are the data commands that the ACLs in `fogactors.wire.access` allow. Each function is named after its command and
-returns a RESP2 reply: `bytes`, `int`, `None`, a list, or `str` for a status. Options that are not implemented raise
-`NotImplementedError`. SCAN and ZSCAN return everything in one batch, which Redis also permits.
+These are the data commands that the ACLs in `fogactors.wire.access` allow. Each function is named after its command,
+unless several commands share it, and returns a RESP2 reply: `bytes`, `int`, `None`, a list, or `str` for a status.
+Options that are not implemented raise `NotImplementedError`. SCAN and ZSCAN return everything in one batch, which Redis
+also permits.
 """
 
 from __future__ import annotations
@@ -11,12 +12,13 @@ import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from itertools import islice
 from typing import Any, Final, Literal, TypeVar
 
 from msgspec import msgpack
 
-from fogactors.store.embedded.data import Collection, Database, ReplyError
+from fogactors.store.embedded.data import Collection, Database, Kind, ReplyError
 
 Effect = Literal["reads", "writes", "allocates"]
 """How a command affects the data. When the store is full, it rejects only the commands that allocate memory."""
@@ -33,6 +35,12 @@ def _command(effect: Effect) -> Callable[[F], F]:
         return function
 
     return register
+
+
+def _register_for_kinds(function: Callable[..., Any], effect: Effect, **kinds: Kind) -> None:
+    """Register commands that differ only in the kind of collection, which is the first argument of `function`."""
+    for name, kind in kinds.items():
+        COMMANDS[name.encode()] = partial(function, kind), effect
 
 
 def _options(words: Sequence[bytes], **arities: int) -> dict[str, Sequence[bytes]]:
@@ -180,6 +188,26 @@ def incr(db: Database, key: bytes) -> int:
     return value
 
 
+# -- All collections
+
+
+def _length(kind: Kind, db: Database, key: bytes) -> int:
+    return len(db.collection(kind, key).fields)
+
+
+def _contains(kind: Kind, db: Database, key: bytes, field: bytes) -> int:
+    return int(field in db.collection(kind, key).fields)
+
+
+def _remove(kind: Kind, db: Database, key: bytes, *fields: bytes) -> int:
+    return db.remove(kind, key, fields)
+
+
+_register_for_kinds(_length, "reads", HLEN="hash", SCARD="set", ZCARD="zset", LLEN="list", XLEN="stream")
+_register_for_kinds(_contains, "reads", HEXISTS="hash", SISMEMBER="set")
+_register_for_kinds(_remove, "writes", HDEL="hash", SREM="set", ZREM="zset")
+
+
 # -- Hashes
 
 
@@ -209,16 +237,6 @@ def hscan(db: Database, key: bytes, cursor: bytes, *words: bytes) -> list[Any]:
     return [b"%d" % (end if end < len(fields) else 0), batch]
 
 
-@_command("reads")
-def hexists(db: Database, key: bytes, field: bytes) -> int:
-    return int(field in db.collection("hash", key).fields)
-
-
-@_command("reads")
-def hlen(db: Database, key: bytes) -> int:
-    return len(db.collection("hash", key).fields)
-
-
 @_command("allocates")
 def hset(db: Database, key: bytes, *words: bytes) -> int:
     return sum(db.put("hash", key, field, value) for field, value in _pairs(words))
@@ -226,7 +244,7 @@ def hset(db: Database, key: bytes, *words: bytes) -> int:
 
 @_command("allocates")
 def hsetnx(db: Database, key: bytes, field: bytes, value: bytes) -> int:
-    return 0 if hexists(db, key, field) else db.put("hash", key, field, value)
+    return 0 if _contains("hash", db, key, field) else db.put("hash", key, field, value)
 
 
 @_command("allocates")
@@ -234,11 +252,6 @@ def hincrby(db: Database, key: bytes, field: bytes, increment: bytes) -> int:
     value = _sum(hget(db, key, field), increment)
     db.put("hash", key, field, b"%d" % value)
     return value
-
-
-@_command("writes")
-def hdel(db: Database, key: bytes, *fields: bytes) -> int:
-    return db.remove("hash", key, fields)
 
 
 # -- Sets
@@ -249,24 +262,9 @@ def smembers(db: Database, key: bytes) -> list[bytes]:
     return list(db.collection("set", key).fields)
 
 
-@_command("reads")
-def sismember(db: Database, key: bytes, member: bytes) -> int:
-    return int(member in db.collection("set", key).fields)
-
-
-@_command("reads")
-def scard(db: Database, key: bytes) -> int:
-    return len(db.collection("set", key).fields)
-
-
 @_command("allocates")
 def sadd(db: Database, key: bytes, *members: bytes) -> int:
     return sum(db.put("set", key, member, None) for member in members)
-
-
-@_command("writes")
-def srem(db: Database, key: bytes, *members: bytes) -> int:
-    return db.remove("set", key, members)
 
 
 # -- Sorted sets
@@ -320,11 +318,6 @@ def zcount(db: Database, key: bytes, low: bytes, high: bytes) -> int:
 
 
 @_command("reads")
-def zcard(db: Database, key: bytes) -> int:
-    return len(db.collection("zset", key).fields)
-
-
-@_command("reads")
 def zscore(db: Database, key: bytes, member: bytes) -> bytes | None:
     score = db.collection("zset", key).fields.get(member)
     return None if score is None else _score(score)
@@ -362,11 +355,6 @@ def zadd(db: Database, key: bytes, *words: bytes) -> int:
 
 
 @_command("writes")
-def zrem(db: Database, key: bytes, *members: bytes) -> int:
-    return db.remove("zset", key, members)
-
-
-@_command("writes")
 def zpopmin(db: Database, key: bytes, count: bytes = b"1") -> list[bytes]:
     popped = _with_scores(db.collection("zset", key).order.islice(0, _integer(count, minimum=0)))
     db.remove("zset", key, popped[::2])
@@ -387,11 +375,6 @@ def zremrangebyscore(db: Database, key: bytes, low: bytes, high: bytes) -> int:
 
 
 @_command("reads")
-def llen(db: Database, key: bytes) -> int:
-    return len(db.collection("list", key).fields)
-
-
-@_command("reads")
 def lrange(db: Database, key: bytes, first: bytes, last: bytes) -> list[bytes]:
     items = db.collection("list", key)
     return [items.fields[items.order[rank]] for rank in _ranks(items, first, last)]
@@ -407,7 +390,7 @@ def rpush(db: Database, key: bytes, *values: bytes) -> int:
     order = db.collection("list", key).order
     for number, value in enumerate(values, int.from_bytes(order[-1]) + 1 if order else 0):
         db.put("list", key, number.to_bytes(8), value)
-    return llen(db, key)
+    return _length("list", db, key)
 
 
 @_command("writes")
@@ -438,11 +421,6 @@ def _parse_id(text: bytes, default_sequence: int = 0) -> bytes:
 
 def _format_id(field: bytes) -> bytes:
     return b"%d-%d" % (int.from_bytes(field[:8]), int.from_bytes(field[8:]))
-
-
-@_command("reads")
-def xlen(db: Database, key: bytes) -> int:
-    return len(db.collection("stream", key).fields)
 
 
 @_command("reads")
