@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from anyio.lowlevel import checkpoint
 
-from fogactors.core.timers import Waiter
+from fogactors.core.timers import Waiter, resolve
 from fogactors.errors import ActorDead, MailboxFull
 
 Overflow = Literal["block", "reject", "drop_oldest"]
@@ -158,8 +158,7 @@ class Mailbox:
         self.items.clear()
         self._system.clear()
         for waiter in self.senders:
-            if not waiter.done():
-                waiter.set_result(None)
+            resolve(waiter, None)
         return unread
 
     def _wake_reader(self) -> None:

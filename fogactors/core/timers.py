@@ -33,6 +33,16 @@ A waiter holds a result but never an exception, because asyncio logs an error if
 """
 
 
+def resolve(waiter: Waiter, result: Any) -> None:
+    """Set the result of `waiter`, unless it is already done.
+
+    Errors are also set as results. If they were set as exceptions, asyncio would log them as "never retrieved" whenever
+    the waiting task is cancelled at the same moment.
+    """
+    if not waiter.done():
+        waiter.set_result(result)
+
+
 class Timer:
     """A handle to a scheduled call, as returned by `ActorContext.send_after` and `ActorContext.send_every`."""
 
@@ -170,5 +180,4 @@ class Timers:
     def _expire(self, bucket: int) -> None:
         found = self._buckets.pop(bucket, None)
         for waiter in () if found is None else found.waiters:
-            if not waiter.done():
-                waiter.set_result(TIMED_OUT)
+            resolve(waiter, TIMED_OUT)

@@ -31,6 +31,7 @@ from fogactors.bus.amqp.frames import (
     read_body_size,
     read_method,
 )
+from fogactors.core.timers import resolve
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, TopologyMismatch
 from fogactors.util.latency import RoundTrip
 
@@ -122,9 +123,6 @@ class AmqpChannel:
         self._header = b""
         self._missing = 0
         self._parts: list[bytes] = []
-
-    async def open(self, timeout: float = REPLY_TIMEOUT_S) -> None:
-        await self.call(commands.Channel.Open(), timeout)
 
     def send(self, method: Frame) -> None:
         self.connection.write(frame.marshal(method, self.number))
@@ -263,7 +261,7 @@ class AmqpConnection(asyncio.Protocol):
         """Whether the broker has stopped accepting messages because of a memory or disk alarm."""
         self.has_confirmed = False
         """Whether the broker has confirmed or rejected any message on this connection."""
-        self.on_closed: Callable[[str], None] = _ignore
+        self.on_closed: Callable[[str], None] = lambda _: None
         self.writers: deque[Callable[[], None]] = deque()
         """The functions to call when `is_writable` may have become true."""
         self._transport: asyncio.Transport | None = None
@@ -442,16 +440,6 @@ class AmqpConnection(asyncio.Protocol):
         self.on_closed(reason.text)
 
 
-def resolve(future: asyncio.Future[Any], result: Any) -> None:
-    """Set a future's result, unless the future is already done.
-
-    Errors are also set as results. If they were set as exceptions, asyncio would log them as "never retrieved" whenever
-    the waiting task is cancelled at the same moment.
-    """
-    if not future.done():
-        future.set_result(result)
-
-
 def start_timeout(due: float, callback: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
     """Call `callback` at the event loop time `due`.
 
@@ -514,6 +502,3 @@ def describe(error: Exception) -> str:
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)
     return " ".join(str(error).split())[:200] or type(error).__name__
-
-
-def _ignore(*_: Any) -> None: ...

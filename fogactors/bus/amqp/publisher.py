@@ -10,10 +10,11 @@ from typing import Any, Final
 
 from pamqp import commands
 
-from fogactors.bus.amqp.connection import REPLY_TIMEOUT_S, AmqpChannel, CloseReason, Timeouts, resolve
+from fogactors.bus.amqp.connection import AmqpChannel, CloseReason, Timeouts
 from fogactors.bus.amqp.frames import TAG_AND_FLAG, publish_frames, read_method, read_properties
 from fogactors.bus.amqp.upload import Checkpoint, Upload
 from fogactors.bus.base import Message
+from fogactors.core.timers import resolve
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, MessageTooLarge, QueueFull, Unroutable
 
 UNCONFIRMED_MAX: Final = 5000
@@ -199,13 +200,13 @@ class UnconfirmedChannel(AmqpChannel):
         self.upload = upload
         self._is_open = False
 
-    async def open(self, timeout: float = REPLY_TIMEOUT_S) -> None:
+    async def open(self) -> None:
         try:
-            await super().open(timeout)
-            self._is_open = True
-        finally:
-            if not self._is_open:
-                self.start_closing()
+            await self.call(commands.Channel.Open())
+        except BaseException:
+            self.start_closing()
+            raise
+        self._is_open = True
 
     def send_nowait(self, exchange: str, key: str, message: Message, message_id: str) -> bool:
         """Send a message, or return false if the channel is not ready. The caller must check the length of `key`."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
-import anyio
 from anyio.lowlevel import checkpoint
 
+from fogactors.core.timers import Waiter, resolve
 from fogactors.errors import StoreError
 from fogactors.store.clock import Clock
 from fogactors.store.embedded.inbox import Inbox
@@ -34,17 +36,9 @@ class LocalTransport(Transport):
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         await checkpoint()
         self.check_open(operation)
-        responses: list[Any] = []
-        responded = anyio.Event()
-
-        def respond(response: Any) -> None:
-            responses.append(response)
-            responded.set()
-
-        self._keyspace.submit([to_bytes(command)], respond, durable=durable)
-        if not responses:
-            await responded.wait()
-        [response] = responses
+        responded: Waiter = asyncio.get_running_loop().create_future()
+        self._keyspace.submit([to_bytes(command)], partial(resolve, responded), durable=durable)
+        response = await responded
         if isinstance(response, StoreError):
             raise response
         return response[0]

@@ -28,6 +28,7 @@ from fogactors.bus.base import BusStats
 from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryConnection as BrokerConnection
 from fogactors.bus.embedded.server.channel import ProtocolError, ServerChannel
+from fogactors.core.timers import resolve
 from fogactors.errors import BusError
 from fogactors.util.listener import Alternatives, Listener, bind
 from fogactors.wire.topology import Exchange, Topology
@@ -146,8 +147,7 @@ class ServerConnection(asyncio.Protocol):
         if self._watch is not None:
             self._watch.cancel()
             self.broker.disconnect(self.link, "the client disconnected", by_client=True)
-        if not self.closed.done():
-            self.closed.set_result(None)
+        resolve(self.closed, None)
 
     # -- reading
 
