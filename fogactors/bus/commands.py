@@ -227,10 +227,8 @@ class ControlActor(ConsumerActor):
             reply.error = brief(error_info(error))
         if control.reply_to:
             message = Message(encode(reply), type="control_reply", correlation_id=control.id, persistent=False)
-            try:
+            with suppress(BusError):  # If the reply cannot be sent, the client times out.
                 await self.bus.publish(REPLIES, control.reply_to, message, mandatory=False, timeout=REPLY_TIMEOUT_S)
-            except BusError:
-                return  # The reply could not be sent, so the client will time out.
 
     def _is_addressed(self, control: Control) -> bool:
         # `tier-executor` matches the executors of every tier, and `tier-executor-light` matches those of one tier. Both

@@ -107,11 +107,10 @@ class MemoryBus:
         self._broker.publish(exchange, key, message, mandatory=mandatory)
         journal = self._broker.journal
         if journal is not None and (error := await journal.saved()):
-            raise BusUnavailable(f"{error}; the message may have arrived", unsent=message, sent=True)
+            raise _unconfirmed(message, error)
         faults = self._broker.faults
         if faults.take_lost_confirm():
-            text = "an injected fault dropped the confirm; the message may have arrived"
-            raise BusUnavailable(text, unsent=message, sent=True)
+            raise _unconfirmed(message, "an injected fault dropped the confirm")
         if faults.confirm_delay_s > 0:
             await self._await_confirm(connection, message, faults.confirm_delay_s, rest)
         self.stats.published += 1
@@ -153,12 +152,9 @@ class MemoryBus:
         return self._broker.queue(queue, self._require()).purge()
 
     async def delete(self, queue: str) -> None:
-        connection = self._require()
-        try:
-            self._broker.queue(queue, connection)
-        except QueueMissing:
-            return
-        self._broker.delete_queue(queue)
+        with suppress(QueueMissing):
+            self._broker.queue(queue, self._require())  # Fails if the queue is exclusive to another connection.
+            self._broker.delete_queue(queue)
 
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
         self._require()
@@ -202,15 +198,12 @@ class MemoryBus:
         with self._broker.publish_waits(), anyio.move_on_after(min(delay_s, rest)):
             await connection.terminated.wait()
         if connection.reason is not None:
-            raise BusUnavailable(
-                f"the connection closed before the broker could confirm the message ({connection.reason}); "
-                "the message may have arrived",
-                unsent=message,
-                sent=True,
-            )
+            text = f"the connection closed before the broker could confirm the message ({connection.reason})"
+            raise _unconfirmed(message, text)
         if delay_s > rest:
-            raise BusUnavailable(
-                "the broker did not confirm the message in time; the message may have arrived",
-                unsent=message,
-                sent=True,
-            )
+            raise _unconfirmed(message, "the broker did not confirm the message in time")
+
+
+def _unconfirmed(message: Message, reason: str) -> BusUnavailable:
+    """Return the error for a message that was sent but not confirmed."""
+    return BusUnavailable(f"{reason}; the message may have arrived", unsent=message, sent=True)

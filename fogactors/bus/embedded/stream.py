@@ -30,8 +30,6 @@ class MemoryStream(MessageSource):
 
     def offer(self, stored: StoredMessage, *, forced: bool = False) -> bool:
         """Append a message. A stream never rejects messages."""
-        stored.seq = self.taken
-        self.taken += 1
         if self._policy.max_age_s is not None:
             stored.expires = self._timers.clock() + self._policy.max_age_s
         self._remove_old()
@@ -45,8 +43,6 @@ class MemoryStream(MessageSource):
         """Restore a message from the journal after a restart."""
         if not self._log:
             self._first = self.taken = stored.seq
-        stored.seq = self.taken
-        self.taken += 1
         self._append(stored)
 
     def attach(self, subscription: MemoryConsumer, offset: int | Literal["first", "next"] | None = None) -> None:
@@ -88,6 +84,8 @@ class MemoryStream(MessageSource):
         raise BusError(f"cannot purge {self.name!r} because it is a stream; streams remove messages by age")
 
     def _append(self, stored: StoredMessage) -> None:
+        stored.seq = self.taken
+        self.taken += 1
         self._log.append(stored)
         self._bytes += len(stored.message.body)
 
