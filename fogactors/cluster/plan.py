@@ -106,68 +106,63 @@ class View(Struct, frozen=True, kw_only=True):
         return tuple(peer for peer in self.peers if peer.reachability == "up")
 
 
-class Bootstrap(Struct, frozen=True):
-    """Form a new cluster by starting a node that has no data."""
+class _LocalAction(Struct, frozen=True):
+    """An action that involves only the local node."""
 
     reason: str
 
 
-class Start(Struct, frozen=True):
-    """Start the node with its existing data."""
-
-    reason: str
-
-
-class Join(Struct, frozen=True):
-    """Start a node that has no data, and join it to the cluster that `peer` belongs to."""
+class _PeerAction(Struct, frozen=True):
+    """An action that involves the cluster of another node."""
 
     peer: str
     reason: str
 
 
-class ForgetThenJoin(Struct, frozen=True):
+class Bootstrap(_LocalAction, frozen=True):
+    """Form a new cluster by starting a node that has no data."""
+
+
+class Start(_LocalAction, frozen=True):
+    """Start the node with its existing data."""
+
+
+class Join(_PeerAction, frozen=True):
+    """Start a node that has no data, and join it to the cluster that `peer` belongs to."""
+
+
+class ForgetThenJoin(_PeerAction, frozen=True):
     """Ask `peer` to remove the local node from the cluster, because the node has lost its data.
 
     The node rejoins the cluster after the next poll.
     """
 
-    peer: str
-    reason: str
 
-
-class WipeThenJoin(Struct, frozen=True):
+class WipeThenJoin(_PeerAction, frozen=True):
     """Archive the local data, because the peer's cluster cannot use it.
 
     The node joins that cluster after the next poll.
     """
 
-    peer: str
-    reason: str
 
-
-class Recover(Struct, frozen=True):
+class Recover(_LocalAction, frozen=True):
     """Turn the node into a single-node cluster with its existing data, abandoning all other members."""
-
-    reason: str
 
 
 On = Literal["store", "lease", "peers", "node"]
 
 
-class Wait(Struct, frozen=True):
+class Wait(_LocalAction, frozen=True):
     """Do nothing until the next poll, because no action is safe yet.
 
     `on` specifies what the node is waiting for. The wait timeout is reset whenever `on` changes.
     """
 
-    reason: str
     on: On = "peers"
 
 
-class Block(Struct, frozen=True):
+class Block(_LocalAction, frozen=True):
     """Do nothing until an operator intervenes."""
-
-    reason: str
 
 
 class Ready(Struct, frozen=True):
