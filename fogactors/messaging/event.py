@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 from fogactors.clock import utc_now
 from fogactors.entropy import random_uuid
 from fogactors.errors import ConfigError
+from fogactors.wire.messages import EventMessage
 from fogactors.wire.topology import EVENTS_PREFIX
 
 T = TypeVar("T")
@@ -74,6 +75,20 @@ class Event(Generic[T]):
         if "timestamp" in values:
             values["timestamp"] = datetime.fromisoformat(values["timestamp"])
         return Event(**values)
+
+
+def event_of(wire: EventMessage, data: Any) -> Event[Any]:
+    """Return the `Event` for a message and its decoded data."""
+    return Event(
+        wire.event_type,
+        data,
+        wire.event_id,
+        wire.timestamp,
+        wire.source,
+        wire.correlation_id,
+        wire.causation_id,
+        wire.attempt,
+    )
 
 
 def check_event_type(event_type: str) -> None:

@@ -31,7 +31,7 @@ from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.entropy import random_hex
 from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, StoreError, StoreUnsupported, WireError
-from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, group_queue
+from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, event_of, group_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.subscriber import Deduplicator, Subscription, child
 from fogactors.store.connect import close_store, create_store
@@ -385,16 +385,3 @@ def create_event(
         except BAD_VALUE as error:
             raise WireError(f"event {event_type}: the data is not JSON serializable: {reason(error)}") from error
     return wire
-
-
-def event_of(wire: EventMessage, data: Any) -> Event[Any]:
-    """Return the `Event` that a publisher receives for the message that it has sent."""
-    return Event(
-        wire.event_type,
-        data,
-        wire.event_id,
-        wire.timestamp,
-        wire.source,
-        wire.correlation_id,
-        causation_id=wire.causation_id,
-    )

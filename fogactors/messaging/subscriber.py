@@ -37,7 +37,7 @@ from fogactors.core import ChildSpec
 from fogactors.entropy import random_hex
 from fogactors.errors import BusError, TimeLimitExceeded, WireError
 from fogactors.messaging.consumer import ConcurrentConsumer
-from fogactors.messaging.event import Event
+from fogactors.messaging.event import Event, event_of
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
@@ -277,16 +277,7 @@ class Subscription:
         except BAD_VALUE as error:
             text = f"event {wire.event_type}: the data does not match handler {self.function.name}: {reason(error)}"
             raise WireError(text) from error
-        return Event(
-            event_id=wire.event_id,
-            event_type=wire.event_type,
-            timestamp=wire.timestamp,
-            source=wire.source,
-            data=data,
-            correlation_id=wire.correlation_id,
-            causation_id=wire.causation_id,
-            attempt=wire.attempt,
-        )
+        return event_of(wire, data)
 
 
 class Subscriber(ConcurrentConsumer):
