@@ -93,31 +93,24 @@ def event_of(wire: EventMessage, data: Any) -> Event[Any]:
 
 def check_event_type(event_type: str) -> None:
     """Raise `ConfigError` if an event type is invalid."""
-    if not _fits(_TYPE, event_type, NAME_LIMIT):
-        raise ConfigError(
-            f"invalid event type {event_type!r:.60}: use dot-separated words, up to {NAME_LIMIT} characters in total",
-            code="invalid_name",
-        )
+    _check_name("event type", event_type, _TYPE, NAME_LIMIT, "dot-separated words, up to {} characters in total")
 
 
 def check_pattern(pattern: str) -> None:
     """Raise `ConfigError` if a subscription pattern is invalid."""
-    if not _fits(_PATTERN, pattern, NAME_LIMIT):
-        raise ConfigError(
-            f"invalid pattern {pattern!r:.60}: use dot-separated words or wildcards (* and #), "
-            f"up to {NAME_LIMIT} characters in total",
-            code="invalid_name",
-        )
+    rule = "dot-separated words or wildcards (* and #), up to {} characters in total"
+    _check_name("pattern", pattern, _PATTERN, NAME_LIMIT, rule)
 
 
 def check_group(group: str) -> None:
     """Raise `ConfigError` if a group name is invalid."""
-    if not _fits(_GROUP, group, GROUP_LIMIT):
-        raise ConfigError(f"invalid group {group!r:.60}: use 1 to 50 letters, digits, - and _", code="invalid_name")
+    _check_name("group", group, _GROUP, GROUP_LIMIT, "1 to {} letters, digits, - and _")
 
 
-def _fits(pattern: re.Pattern[str], text: object, limit: int) -> bool:
-    return isinstance(text, str) and pattern.fullmatch(text) is not None and len(text) <= limit
+def _check_name(kind: str, name: object, syntax: re.Pattern[str], limit: int, rule: str) -> None:
+    """Raise `ConfigError` if a name is invalid. `rule` describes the valid names, with `{}` in place of `limit`."""
+    if not isinstance(name, str) or not syntax.fullmatch(name) or len(name) > limit:
+        raise ConfigError(f"invalid {kind} {name!r:.60}: use {rule.format(limit)}", code="invalid_name")
 
 
 def group_queue(group: str, pattern: str) -> str:
