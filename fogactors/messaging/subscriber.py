@@ -494,8 +494,7 @@ class Subscriber(ConcurrentConsumer):
         """Replace a delivery with a message that returns to the queue after `step` seconds."""
         message = Message(body, type=delivery.type, content_type=delivery.content_type, correlation_id=correlation_id)
         # The routing key is the queue name, so that the event returns to this group only.
-        publish = partial(self.bus.publish, retry_exchange(step), self._queue, message)
-        await self._publish(publish)
+        await self._publish(self.bus.publish, retry_exchange(step), self._queue, message)
         stats = self._spec.stats
         stats.retries_until = max(stats.retries_until, loop_time() + step)
         await delivery.ack()
@@ -546,7 +545,7 @@ class Subscriber(ConcurrentConsumer):
     async def _dead_letter(self, delivery: Delivery, dead_letter: DeadLetter, event_id: str, event_type: str) -> None:
         kept = bool(self._spec.queue)
         if kept:
-            await self._publish(partial(publish_dead_letter, self.bus, DLX, dead_letter))
+            await self._publish(publish_dead_letter, self.bus, DLX, dead_letter)
             self._spec.stats.dead_lettered += 1
         else:
             self._spec.stats.abandoned += 1
@@ -561,8 +560,8 @@ class Subscriber(ConcurrentConsumer):
         )
         await self._ack(delivery)
 
-    async def _publish(self, publish: Callable[..., Awaitable[None]]) -> None:
-        await retry_publish(self.bus, partial(publish, timeout=self._options.publish_timeout_s))
+    async def _publish(self, publish: Callable[..., Awaitable[None]], *args: object) -> None:
+        await retry_publish(self.bus, partial(publish, *args, timeout=self._options.publish_timeout_s))
 
     def _event_fields(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
         return {
