@@ -181,10 +181,7 @@ class Facade(Generic[A]):
         Raises:
             ConfigError: The method was called from a handler, which would deadlock. Call `stop()` instead.
         """
-        if _within.get() is self:
-            raise ConfigError(
-                f"{self!r}: calling disconnect() from a handler would deadlock; call stop() instead", code="deadlock"
-            )
+        self._check_outside_handler("disconnect", "call stop() instead")
         check_thread()
         with self._lock:
             held = self._held
@@ -245,11 +242,7 @@ class Facade(Generic[A]):
         """
         check_can_consume(method)
         held = self._connected()
-        if _within.get() is self:
-            raise ConfigError(
-                f"{self!r}: calling {method}() from a handler would deadlock; call it from the main thread",
-                code="deadlock",
-            )
+        self._check_outside_handler(method, "call it from the main thread")
         wait: queue.SimpleQueue[str] = queue.SimpleQueue()  # gevent may replace this class after it is imported.
         with stopped_by_signals(wait.put):
             self._waits.add(wait)
@@ -285,6 +278,11 @@ class Facade(Generic[A]):
         if held.error is not None:
             raise self._connection_lost(held)
         return held
+
+    def _check_outside_handler(self, method: str, fix: str) -> None:
+        """Raise `ConfigError` if the caller is one of this object's handlers, for which `method` would wait."""
+        if _within.get() is self:
+            raise ConfigError(f"{self!r}: calling {method}() from a handler would deadlock; {fix}", code="deadlock")
 
     def _was_disconnected(self, held: _OpenContext[A]) -> bool:
         """Return whether another thread closed the given connection by calling `disconnect()`."""
