@@ -116,7 +116,7 @@ class Script:
         self.overlaps: list[str] = []
         self.alive: dict[str, int] = {}
         self._parts: dict[str, Behavior] = {}
-        self._released: anyio.Event | None = None
+        self._released = anyio.Event()
 
     def __getitem__(self, id: str) -> Behavior:  # noqa: A002
         """Return the behavior of the child with this ID."""
@@ -160,20 +160,15 @@ class Script:
 
     def release(self) -> None:
         """Release all children that are blocked by a `Shield` command."""
-        self._release_event().set()
+        self._released.set()
 
     def __iter__(self) -> Iterator[LifecycleEntry]:
         return iter(self.journal)
 
     # -- Methods that ScriptedChild calls
 
-    def _release_event(self) -> anyio.Event:
-        if self._released is None:
-            self._released = anyio.Event()
-        return self._released
-
     async def wait_release(self) -> None:
-        await self._release_event().wait()
+        await self._released.wait()
 
     def record_start(self, path: str) -> None:
         if self.alive.get(path, 0):
