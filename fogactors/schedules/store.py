@@ -237,14 +237,14 @@ class ScheduleStore(FeatureStore):
 
     async def ids(self, after: str, limit: int) -> list[str]:
         """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
-        found = await _PAGE.run(self.transport, "list the schedules", ids=_IDS, after=after, limit=limit, durable=False)
-        return [_text(each) for each in found]
+        return await self._page("list the schedules", _IDS, after, limit)
 
     async def failing(self, limit: int) -> list[str]:
         """Return the IDs of up to `limit` failing schedules."""
-        found = await _PAGE.run(
-            self.transport, "list the failing schedules", ids=_FAILING, after="", limit=limit, durable=False
-        )
+        return await self._page("list the failing schedules", _FAILING, "", limit)
+
+    async def _page(self, what: str, key: str, after: str, limit: int) -> list[str]:
+        found = await _PAGE.run(self.transport, what, ids=key, after=after, limit=limit, durable=False)
         return [_text(each) for each in found]
 
     async def revisions(self, service: str, limit: int) -> dict[str, str]:
