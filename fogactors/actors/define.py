@@ -24,6 +24,7 @@ from fogactors.tasks.context import step_decoder
 from fogactors.tasks.placement import check_label
 from fogactors.tasks.resources import Use
 from fogactors.tasks.retry import MAX_DELAY_S
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder, Function, read_signature, reason, to_json
 from fogactors.wire.messages import ActorMessage, ActorReply
 from fogactors.wire.roundtrip import check_unchanged, has_untyped_parts
@@ -121,7 +122,9 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
         """The actor's key. Reading it outside a turn raises `ConfigError`."""
         return _turn("key").address.split("/", 2)[2]
 
-    def after(self, seconds: float, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def after(
+        self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         """Run one of this actor's methods after a delay. This replaces any timer that the method already has.
 
         Args:
@@ -134,9 +137,11 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
             ConfigError: The delay or the method is invalid, or no turn is running.
             TaskArgumentError: The arguments do not match the method's signature.
         """
-        _set_timer(type_of(type(self)).method(method), args, kwargs, seconds, repeats=False)
+        _set_timer(type_of(type(self)).method(method), args, kwargs, to_seconds(seconds), repeats=False)
 
-    def every(self, seconds: float, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    def every(
+        self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         """Run one of this actor's methods periodically. This replaces any timer that the method already has.
 
         The first run is one period after this turn. If several periods are missed, the method runs only once.
@@ -151,7 +156,7 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
             ConfigError: The period or the method is invalid, or no turn is running.
             TaskArgumentError: The arguments do not match the method's signature.
         """
-        _set_timer(type_of(type(self)).method(method), args, kwargs, seconds, repeats=True)
+        _set_timer(type_of(type(self)).method(method), args, kwargs, to_seconds(seconds), repeats=True)
 
     def cancel_timer(self, method: Callable[..., Awaitable[Any]]) -> None:
         """Cancel a method's timer, even if it is already due. Do nothing if the method has no timer.
@@ -386,7 +391,7 @@ class ActorRef(Generic[A]):
         def __getattr__(self, name):
             raise _attribute_error(self, name, None if name.startswith("_") else self._type)
 
-    def options(self, *, timeout: float | None = None, idempotency_key: str | None = None) -> Self:
+    def options(self, *, timeout: Duration | None = None, idempotency_key: str | None = None) -> Self:
         """Return a copy of this reference that sends messages with the given options.
 
         Args:
@@ -400,6 +405,7 @@ class ActorRef(Generic[A]):
         Raises:
             ConfigError: An option is invalid.
         """
+        timeout = to_seconds(timeout)
         if timeout is not None and not 0 < timeout <= MAX_DELAY_S:
             raise ConfigError(f"timeout must be a positive number of seconds up to one year, not {timeout!r}")
         if idempotency_key is not None:

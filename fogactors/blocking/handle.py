@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 from fogactors.blocking.facade import Facade
 from fogactors.tasks.client import handle as tasks
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
+from fogactors.util.durations import Duration
 from fogactors.util.forks import Process, current_process
 from fogactors.wire.messages import TaskResult
 
@@ -49,12 +50,12 @@ class BlockingHandle(str, Generic[R]):
         return self._handle.id
 
     @overload
-    def result(self: BlockingHandle[Work[T]], timeout: float) -> T: ...
+    def result(self: BlockingHandle[Work[T]], timeout: Duration) -> T: ...
     @overload
-    def result(self, timeout: float) -> R: ...
+    def result(self, timeout: Duration) -> R: ...
     @overload
-    def result(self, timeout: float, *, returns: type[T]) -> T: ...
-    def result(self, timeout: float, *, returns: Any = None) -> Any:
+    def result(self, timeout: Duration, *, returns: type[T]) -> T: ...
+    def result(self, timeout: Duration, *, returns: Any = None) -> Any:
         """Wait for the task to finish, and return its result.
 
         Args:
@@ -70,7 +71,7 @@ class BlockingHandle(str, Generic[R]):
         """
         return self._ask(lambda handle: handle.result(timeout, returns=returns))
 
-    def outcome(self, timeout: float) -> TaskResult:
+    def outcome(self, timeout: Duration) -> TaskResult:
         """Wait for the task to finish, and return its outcome.
 
         Args:

@@ -56,6 +56,7 @@ from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.tasks.times import DRAIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, longest_s
 from fogactors.tasks.worker import EXECUTOR, build_worker
+from fogactors.util.durations import Duration, convert_durations, to_seconds
 from fogactors.wire.binary import binary_paths
 from fogactors.wire.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
 from fogactors.wire.messages import TaskMessage, TaskResult
@@ -121,7 +122,7 @@ class HandlerOptions(TypedDict, total=False):
 
     retry: RetryPolicy
     """The retry delays. Defaults to `TASK_RETRY`. Each task's `max_retries` sets the number of retries."""
-    time_limit: float | None
+    time_limit: Duration | None
     """The time limit for each attempt, in seconds. Defaults to 25 minutes."""
     data_type: Any
     """The type of the task's data. Defaults to the type in the handler's annotation."""
@@ -193,6 +194,7 @@ class TaskQueue(Connected, TaskQueueOptions):
     events: Events | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
+        convert_durations(self)
         name = self.name
         if not _NAME.fullmatch(name) or name.endswith((".high", ".low")):
             raise ConfigError(
@@ -277,9 +279,9 @@ class TaskQueue(Connected, TaskQueueOptions):
         priority: int = 5,
         max_retries: int = 3,
         *,
-        delay: float | None = None,
-        time_limit: float | None = None,
-        deadline: float | None = None,
+        delay: Duration | None = None,
+        time_limit: Duration | None = None,
+        deadline: Duration | None = None,
         idempotency_key: str | None = None,
         correlation_id: str | None = None,
     ) -> Handle[Any]:
@@ -312,6 +314,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             BusUnavailable: The broker is unavailable. It may still have received the task. If the task has an
                 `idempotency_key`, it is safe to submit it again.
         """
+        delay, time_limit, deadline = to_seconds(delay), to_seconds(time_limit), to_seconds(deadline)
         check_task_type(task_type)
         if not 0 <= max_retries <= MAX_RETRIES:
             raise ConfigError(f"{self.name}: max_retries must be from 0 to {MAX_RETRIES:,}, not {max_retries!r}")
@@ -345,7 +348,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         """
         return Handle(task_id, None, self)
 
-    async def wait(self, task_id: str, timeout: float) -> TaskResult:
+    async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
         """Wait for a task to finish, and return its outcome. See `Handle.outcome`.
 
         Args:
@@ -360,6 +363,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The queue has no store or is not open.
         """
+        timeout = to_seconds(timeout)
         if self.store is None:
             raise ConfigError(f"task queue {self.name} does not store results: {NO_STORE}")
         return await self.submitter.wait(task_id, timeout)
@@ -435,14 +439,14 @@ class TaskQueue(Connected, TaskQueueOptions):
         handler: Callable[[QueueTask[Any]], Any],
         *,
         retry: RetryPolicy = TASK_RETRY,
-        time_limit: float | None = None,
+        time_limit: Duration | None = None,
         data_type: Any = None,
     ) -> None:
         """Register the handler for a task type. The handler may be called more than once for the same task.
 
         If the handler raises an exception, the task is retried up to `max_retries` times and then dead-lettered. The
-        handler can raise `RetryableError("...", delay=30)` to choose the retry delay, `PermanentError` to fail without
-        a retry, or `Skip` to finish the task successfully.
+        handler can raise `RetryableError("...", delay_s=30)` to choose the retry delay, `PermanentError` to fail
+        without a retry, or `Skip` to finish the task successfully.
 
         Args:
             task_type: The task type to handle.
@@ -455,6 +459,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         Raises:
             ConfigError: An argument is invalid, or the task type already has a handler.
         """
+        time_limit = to_seconds(time_limit)
         check_task_type(task_type)
         if task_type in self._handlers.names():
             raise ConfigError(f"{self.name} already has a handler for task type {task_type}", code="duplicate")
@@ -467,7 +472,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         settings = TaskOptions(retry=retry, time_limit=time_limit)
         self._handlers.add(_Handler(task_type, handler, data_type, settings, self.name))
 
-    async def start(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = DRAIN_S) -> None:
+    async def start(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: Duration = DRAIN_S) -> None:
         """Start a worker in the background, and return once it is running.
 
         Args:
@@ -482,6 +487,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             BusUnavailable: The broker is unavailable.
             AccessRefused: The broker user lacks a required permission.
         """
+        drain_s = to_seconds(drain_s)
         prefetch = concurrency if prefetch is None else prefetch
         if not 1 <= concurrency <= prefetch <= 10_000:
             raise ConfigError(
@@ -547,7 +553,7 @@ class TaskQueue(Connected, TaskQueueOptions):
                     await session.stop(CONTROL)
         self._is_running = False  # Reset the flag last, so that `stop` can be retried if it is cancelled.
 
-    async def run(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: float = DRAIN_S) -> None:
+    async def run(self, *, concurrency: int = 1, prefetch: int | None = None, drain_s: Duration = DRAIN_S) -> None:
         """Run a worker until SIGTERM or Ctrl-C, then wait for running tasks and return.
 
         See `EventBus.run_forever` for details of signal handling. This method raises the same errors as `start`.

@@ -12,6 +12,7 @@ from fogactors.core.failure import failure_of
 from fogactors.core.ref import Ask, Ref
 from fogactors.core.timers import Timer
 from fogactors.errors import ActorDead, MailboxFull, RemoteError
+from fogactors.util.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -100,7 +101,7 @@ class ActorContext(Generic[M]):
         parent = self.path.rpartition("/")[0]
         return self.system.ref(f"{parent}/{id}" if parent else id)
 
-    def send_after(self, delay_s: float, message: M) -> Timer:
+    def send_after(self, delay_s: Duration, message: M) -> Timer:
         """Send a message to this actor after a delay.
 
         Args:
@@ -110,11 +111,12 @@ class ActorContext(Generic[M]):
         Returns:
             The timer, which is cancelled automatically when this incarnation exits.
         """
+        delay_s = to_seconds(delay_s)
         timer = self.system.timers.call_at(self.now() + delay_s, lambda: self._put(message))
         self._timers = [*(each for each in self._timers if each.pending), timer]
         return timer
 
-    def send_every(self, period_s: float, message: M) -> Timer:
+    def send_every(self, period_s: Duration, message: M) -> Timer:
         """Send a message to this actor periodically, starting after one period.
 
         If the previous message has not been read yet, the next one is skipped. This prevents the timer from filling
@@ -130,6 +132,7 @@ class ActorContext(Generic[M]):
         Raises:
             ValueError: `period_s` is not positive.
         """
+        period_s = to_seconds(period_s)
         if not period_s > 0:
             raise ValueError(f"the send_every period must be greater than 0 s, got {period_s}")
         period_s = max(period_s, MIN_PERIOD_S)

@@ -8,6 +8,7 @@ import anyio
 
 from fogactors.core.timers import TIMED_OUT, Timers, Waiter
 from fogactors.errors import ActorDead, AskTimeout
+from fogactors.util.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from fogactors.core.incarnation import Incarnation
@@ -106,7 +107,7 @@ class Ref(Generic[M]):
         """The number of times that the actor has started, including restarts. See `wait_alive`."""
         return self._starts
 
-    async def wait_alive(self, *, after: int = 0, timeout: float = 5.0) -> None:
+    async def wait_alive(self, *, after: int = 0, timeout: Duration = 5.0) -> None:
         """Wait until the actor is running.
 
         To wait for a restart, read `starts` before the failure and pass it as `after`. The call then succeeds even if
@@ -119,6 +120,7 @@ class Ref(Generic[M]):
         Raises:
             ActorDead: The actor did not start or restart within the timeout.
         """
+        timeout = to_seconds(timeout)
         with anyio.move_on_after(timeout):
             while not (self.is_alive and self._starts > after):
                 self._started = self._started or anyio.Event()
@@ -169,7 +171,7 @@ class Ref(Generic[M]):
             raise self._dead()
         await mailbox.put(message)
 
-    async def ask(self, message: M, timeout: float = 5.0) -> Any:
+    async def ask(self, message: M, timeout: Duration = 5.0) -> Any:
         """Send a message and wait for the reply.
 
         Args:
@@ -185,6 +187,7 @@ class Ref(Generic[M]):
             RemoteError: The actor's `handle` method raised an exception.
             MailboxFull: The mailbox is full and its policy is not `block`.
         """
+        timeout = to_seconds(timeout)
         mailbox = self._mailbox
         if mailbox is None:
             raise self._dead()

@@ -14,6 +14,7 @@ from typing import Any, Literal, cast, get_args
 from fogactors.core.actor import Actor
 from fogactors.core.mailbox import Overflow
 from fogactors.errors import SpecError
+from fogactors.util.durations import convert_durations
 
 Restart = Literal["permanent", "transient", "temporary"]
 """The restart policy of a child.
@@ -56,6 +57,7 @@ class Intensity:
     period_s: float = 5.0
 
     def __post_init__(self) -> None:
+        convert_durations(self)
         if self.max_restarts < 0:
             raise SpecError(f"invalid restart intensity: max_restarts must not be negative, got {self.max_restarts}")
         if not self.period_s > 0:
@@ -97,6 +99,7 @@ class Backoff:
     jitter: float = 0.5
 
     def __post_init__(self) -> None:
+        convert_durations(self)
         if not 0 < self.first_s <= self.max_s:
             raise SpecError(f"backoff requires 0 < first_s <= max_s, got {self.first_s} and {self.max_s}")
         if self.factor < 1:
@@ -146,6 +149,9 @@ class ChildSpec:
     overflow: Overflow = "block"
     backoff: Backoff | None = None
     slow_after: tuple[type[Exception], ...] = ()
+
+    def __post_init__(self) -> None:
+        convert_durations(self)
 
     @property
     def kind(self) -> Literal["worker", "supervisor"]:

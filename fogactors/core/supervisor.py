@@ -22,14 +22,7 @@ from fogactors.core.incarnation import Incarnation
 from fogactors.core.ref import Ask, Ref
 from fogactors.core.spec import ChildSpec, SupervisorSpec, validate, walk
 from fogactors.core.timers import Timer
-from fogactors.errors import (
-    ActorError,
-    ChildStuckError,
-    NoSuchChild,
-    RestartIntensityExceeded,
-    SpecError,
-    StartFailed,
-)
+from fogactors.errors import ActorError, ChildStuckError, NoSuchChild, RestartIntensityExceeded, SpecError, StartFailed
 
 if TYPE_CHECKING:
     from fogactors.core.system import ActorSystem

@@ -39,6 +39,7 @@ from fogactors.tasks.interception import sending
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.times import UNKNOWN_FOR_S
 from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.util.durations import Duration, convert_durations, to_seconds
 from fogactors.util.tracing import causation_id
 from fogactors.util.tracing import correlation_id as current_correlation
 from fogactors.wire.calls import BAD_VALUE, reason, to_json
@@ -72,7 +73,7 @@ class SubscribeOptions(TypedDict, total=False):
     retry: RetryPolicy
     concurrency: int
     prefetch: int | None
-    timeout: float
+    time_limit: Duration
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -135,6 +136,7 @@ class EventBus(Connected, EventBusOptions):
     handled: dict[str, OrderedDict[str, float]] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
+        convert_durations(self)
         if not self.source:
             raise ConfigError("source must not be empty; set it to the publisher's name")
         if not 0 <= self.dedup_window_s < math.inf:
@@ -196,7 +198,7 @@ class EventBus(Connected, EventBusOptions):
         *,
         event_id: str | None = None,
         correlation_id: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Event[Any]:
         """Publish an event, and wait for the broker to confirm it. This succeeds even if there are no subscribers.
 
@@ -219,6 +221,7 @@ class EventBus(Connected, EventBusOptions):
             QueueFull: The broker rejected the event because a queue is full.
             MessageTooLarge: The message exceeds `max_body` or the broker's size limit.
         """
+        timeout = to_seconds(timeout)
         wire = create_event(self.source, event_type, data, event_id, correlation_id)
         timeout = self.publish_timeout_s if timeout is None else timeout
         async with sending(wire, self.exchange):
@@ -237,11 +240,11 @@ class EventBus(Connected, EventBusOptions):
         retry: RetryPolicy = EVENT_RETRY,
         concurrency: int = 1,
         prefetch: int | None = None,
-        timeout: float = HANDLER_S,
+        time_limit: Duration = HANDLER_S,
     ) -> Subscription:
         """Subscribe a handler to the events that match a pattern, and return once the subscription is active.
 
-        The handler may be called more than once for the same event. It can raise `Retry(delay)` to choose the retry
+        The handler may be called more than once for the same event. It can raise `Retry(delay_s)` to choose the retry
         delay, or `Skip` to mark the event as handled.
 
         Args:
@@ -258,7 +261,7 @@ class EventBus(Connected, EventBusOptions):
                 order, except for retries.
             prefetch: The maximum number of events that this process holds, including those being handled. Defaults to
                 `concurrency + 9`.
-            timeout: The time limit for each handler call, in seconds. Defaults to 60.
+            time_limit: The time limit for each handler call, in seconds. Defaults to 60.
 
         Returns:
             The subscription.
@@ -270,11 +273,12 @@ class EventBus(Connected, EventBusOptions):
             AccessRefused: The broker user lacks a required permission.
             QueueMissing: `queue` does not exist.
         """
+        time_limit = to_seconds(time_limit)
         check_pattern(pattern)
         if group is not None:
             check_group(group)
         prefetch = concurrency + EXTRA_PREFETCH if prefetch is None else prefetch
-        _check_load(concurrency, prefetch, timeout)
+        _check_load(concurrency, prefetch, time_limit)
         name = queue or (group_queue(group, pattern) if group is not None else "")
         id_ = name or f"{pattern} {next(self._numbers)}"
         until = self.handled.setdefault(name, OrderedDict()) if name and self.handled is not None else None
@@ -290,7 +294,7 @@ class EventBus(Connected, EventBusOptions):
             retry=retry,
             concurrency=concurrency,
             prefetch=prefetch,
-            timeout=timeout,
+            time_limit=time_limit,
             seen=Deduplicator(f"@event:{name}", self.dedup_window_s, self._store if name else None, until=until),
         )
         try:
@@ -350,18 +354,18 @@ class EventBus(Connected, EventBusOptions):
             await self._close()
 
 
-def _check_load(concurrency: int, prefetch: int, timeout: float) -> None:
+def _check_load(concurrency: int, prefetch: int, time_limit: float) -> None:
     """Raise `ConfigError` if the limits are invalid or could let a prefetched event exceed the consumer timeout."""
     if not 1 <= concurrency <= prefetch <= 10_000:
         raise ConfigError(
             f"expected 1 <= concurrency <= prefetch <= 10,000, got concurrency {concurrency} and prefetch {prefetch}"
         )
-    longest_s = timeout * math.ceil(prefetch / concurrency)
+    longest_s = time_limit * math.ceil(prefetch / concurrency)
     if not 0 < longest_s <= MAX_HOLD_S:
         raise ConfigError(
-            f"with prefetch {prefetch}, timeout {timeout:g} s and concurrency {concurrency}, an event could be held "
-            f"unacknowledged for {longest_s:g} s, but that time must be above 0 and at most {MAX_HOLD_S:g} s; "
-            "adjust prefetch or timeout"
+            f"with prefetch {prefetch}, time_limit {time_limit:g} s and concurrency {concurrency}, an event could "
+            f"be held unacknowledged for {longest_s:g} s, but that time must be above 0 and at most {MAX_HOLD_S:g} s; "
+            "adjust prefetch or time_limit"
         )
 
 

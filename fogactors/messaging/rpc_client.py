@@ -41,6 +41,7 @@ from fogactors.errors import (
 from fogactors.messaging.rpc_server import check_service, service_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.interception import sending
+from fogactors.util.durations import Duration, convert_durations, to_seconds
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.wire.codec import decode, encode
@@ -105,6 +106,7 @@ class RPCClient(Connected):
         return f"<RPCClient {self.name}>"
 
     async def _open(self, stack: AsyncExitStack) -> Session:
+        convert_durations(self)
         opened = Session.open(self.broker, self.name, timeout=self.connect_timeout_s)
         session = await stack.enter_async_context(opened)
         with anyio.move_on_after(self.connect_timeout_s):  # A shared session may be reconnecting.
@@ -127,11 +129,11 @@ class RPCClient(Connected):
         await self.replies.close()
 
     @overload
-    async def call(self, service: str, request: Any, *, timeout: float = 30.0) -> Any: ...
+    async def call(self, service: str, request: Any, *, timeout: Duration = 30.0) -> Any: ...
     @overload
-    async def call(self, service: str, request: Any, *, timeout: float = 30.0, returns: type[T]) -> T: ...
+    async def call(self, service: str, request: Any, *, timeout: Duration = 30.0, returns: type[T]) -> T: ...
     async def call(
-        self, service: str, request: Any, *, timeout: float = 30.0, returns: type[T] | None = None
+        self, service: str, request: Any, *, timeout: Duration = 30.0, returns: type[T] | None = None
     ) -> T | Any:
         """Call a service and return its reply.
 
@@ -159,6 +161,7 @@ class RPCClient(Connected):
             ConfigError: The service name is invalid, or the client is not open.
             ValueError: The timeout is not positive and finite.
         """
+        timeout = to_seconds(timeout)
         if not 0 < timeout < math.inf:
             raise ValueError(f"timeout must be a positive, finite number of seconds, not {timeout!r}")
         check_service(service)

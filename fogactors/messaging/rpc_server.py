@@ -43,6 +43,7 @@ from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.interception import intercept
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
+from fogactors.util.durations import convert_durations
 from fogactors.util.tracing import join
 from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason
 from fogactors.wire.codec import decode, encode
@@ -138,6 +139,7 @@ class RPCServer(Connected, RPCServerOptions):
     service: str
 
     def __post_init__(self) -> None:
+        convert_durations(self)
         check_service(self.service)
         self._prefetch = self.concurrency if self.prefetch is None else self.prefetch
         if not 1 <= self.concurrency <= self._prefetch <= 65_535:

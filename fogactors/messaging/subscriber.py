@@ -210,7 +210,7 @@ class Subscription:
         retry: The retry policy.
         concurrency: The number of events to handle concurrently.
         prefetch: The maximum number of events that this process holds.
-        timeout: The time limit for each handler call, in seconds.
+        time_limit: The time limit for each handler call, in seconds.
         seen: The record of handled events, which is used to drop duplicates.
         stats: The subscription's counters for this process.
 
@@ -229,7 +229,7 @@ class Subscription:
     retry: RetryPolicy
     concurrency: int
     prefetch: int
-    timeout: float
+    time_limit: float
     seen: Deduplicator
     stats: EventStats = field(default_factory=EventStats)
 
@@ -387,7 +387,7 @@ class Subscriber(ConcurrentConsumer):
 
     def _start_deadline(self) -> float:
         """Return the latest time at which an attempt can start and still finish before the consumer timeout."""
-        return loop_time() + longest_s() - self._spec.timeout
+        return loop_time() + longest_s() - self._spec.time_limit
 
     async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         spec = self._spec
@@ -406,7 +406,9 @@ class Subscriber(ConcurrentConsumer):
         join(event.correlation_id or event.event_id, event.event_id, wire.traceparent)
         interceptor = self._intercept(wire, is_started=True)
         try:
-            await self.call_handler(partial(spec.handler, event), spec.function.name, spec.timeout, interceptor, slot)
+            await self.call_handler(
+                partial(spec.handler, event), spec.function.name, spec.time_limit, interceptor, slot
+            )
         except Skip:
             pass
         except BaseException as error:

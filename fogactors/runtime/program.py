@@ -16,15 +16,7 @@ from fogactors.config.cluster import broker_definitions
 from fogactors.config.container import capacity_of
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
-from fogactors.core import (
-    CANCEL_GRACE_S,
-    ActorSystem,
-    ChildSpec,
-    Events,
-    Ref,
-    RemoveChild,
-    StartChild,
-)
+from fogactors.core import CANCEL_GRACE_S, ActorSystem, ChildSpec, Events, Ref, RemoveChild, StartChild
 from fogactors.errors import ActorError, BusError, ConfigError
 from fogactors.journal import Journal
 from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, background, up_tree

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from fogactors.clock import utc_now
 from fogactors.errors import ScheduleError
 from fogactors.schedules.store import Missed, Overlap, Timing
+from fogactors.util.durations import Duration, to_seconds
 
 UNITS_S: Final = {"days": 86_400, "hours": 3600, "minutes": 60, "seconds": 1}
 LONGEST_S: Final = 366 * 86_400
@@ -39,20 +40,23 @@ SEARCH_YEARS: Final = 50
 class TimingOptions(TypedDict, total=False):
     """The options of a schedule. See `Service.every` for details."""
 
-    seconds: float
+    seconds: Duration
     minutes: float
     hours: float
     days: float
     tz: str
     overlap: Overlap
     missed: Missed
-    missed_within_s: float
+    missed_within_s: Duration
     missed_max: int
 
 
 def create_timing(cron: str, options: TimingOptions) -> Timing:
     """Create a `Timing` from a cron expression or an interval. Raises `ScheduleError` if the arguments are invalid."""
-    given: dict[str, Any] = dict(options)
+    given: dict[str, Any] = {
+        option: to_seconds(value) if option in ("seconds", "missed_within_s") else value
+        for option, value in options.items()
+    }
     if unknown := given.keys() - TimingOptions.__optional_keys__:
         raise ScheduleError(f"unknown schedule option {min(unknown)}; pass task options to the task's decorator")
     interval = [(given.pop(unit), unit_s) for unit, unit_s in UNITS_S.items() if unit in given]

@@ -13,6 +13,7 @@ from fogactors.clock import loop_time
 from fogactors.errors import RemoteError, WireError
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.resources import Use
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Arguments, Decoder, Function
 
 CALL_S = 30.0
@@ -65,7 +66,7 @@ class RemoteFunction(Generic[P, R, C]):
         """Call the function directly in this process."""
         return self.fn(*args, **kwargs)
 
-    def options(self, *, timeout: float) -> Self:
+    def options(self, *, timeout: Duration) -> Self:
         """Return a copy of this function that has a different timeout.
 
         For example::
@@ -78,6 +79,7 @@ class RemoteFunction(Generic[P, R, C]):
         Returns:
             The copy. The original is unchanged.
         """
+        timeout = to_seconds(timeout)
         derived = copy.copy(self)
         derived._timeout = timeout
         return derived

@@ -11,6 +11,7 @@ from fogactors.errors import ScheduleError, TaskError, WireError
 from fogactors.schedules.store import Definition, Template, Timing, service_of
 from fogactors.schedules.timing import TimingOptions, create_timing
 from fogactors.tasks.task import TaskCall, TaskDef
+from fogactors.util.durations import to_seconds
 from fogactors.wire.calls import to_json
 from fogactors.wire.codec import decode, encode
 
@@ -200,7 +201,9 @@ class Schedules:
             )
         template = Template(name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields())
         # Encode and decode the definition, so that an option of the wrong type fails here instead of in every worker.
-        return decode(encode(Definition(timing=timing, task=template, retry_s=settings.retry.max_s)), Definition)
+        return decode(
+            encode(Definition(timing=timing, task=template, retry_s=to_seconds(settings.retry.max_s))), Definition
+        )
 
 
 @contextmanager

@@ -46,6 +46,7 @@ from fogactors.tasks.process import is_worker_process, relay
 from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, Work, call_of
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Function, from_json
 
 if TYPE_CHECKING:
@@ -319,7 +320,7 @@ class Service:
         group: str | None = None,
         retry: RetryPolicy | int = 3,
         concurrency: int = 1,
-        time_limit: float = 60.0,
+        time_limit: Duration = 60.0,
     ) -> Callable[[F], F]:
         """Return a decorator that registers a function as an event handler.
 
@@ -355,7 +356,7 @@ class Service:
                 f"group {group} already has a handler for {pattern}; use group='...' to put this one in another group",
                 code="duplicate",
             )
-        options = {"retry": _retry_policy(retry), "concurrency": concurrency, "timeout": time_limit}
+        options = {"retry": _retry_policy(retry), "concurrency": concurrency, "time_limit": time_limit}
 
         def define(handler: F) -> F:
             uses = Function(handler).pop_injected(Use)
@@ -459,7 +460,7 @@ class Service:
         name: str | None = None,
         version: int = 1,
         retry: RetryPolicy | int = 3,
-        time_limit: float = 60.0,
+        time_limit: Duration = 60.0,
         on: str | None = None,
     ) -> Callable[[type[A]], type[A]]: ...
     def actor(
@@ -470,7 +471,7 @@ class Service:
         name: str | None = None,
         version: int = 1,
         retry: RetryPolicy | int = 3,
-        time_limit: float = 60.0,
+        time_limit: Duration = 60.0,
         on: str | None = None,
     ) -> Any:
         """Register a subclass of `Durable` as a durable actor, which the service's workers run.
@@ -517,7 +518,7 @@ class Service:
                 name=chosen,
                 version=version,
                 retry=_retry_policy(retry),
-                time_limit=time_limit,
+                time_limit=to_seconds(time_limit),
                 on=on,
                 send=self._send_to_actor,
                 run_blocking=lambda function: self.blocking.ask(lambda _: function()),
@@ -795,7 +796,7 @@ class Service:
         """
         return Handle(task_id, None, self)
 
-    async def wait(self, task_id: str, timeout: float) -> TaskResult:
+    async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
         """Wait for a task to finish, and return its outcome. See `Handle.outcome`.
 
         Args:
@@ -816,7 +817,7 @@ class Service:
                 "have the task send its result to the actor with tell",
                 code="deadlock",
             )
-        return await self.connection.run(lambda link: link.submitter.wait(task_id, timeout))
+        return await self.connection.run(lambda link: link.submitter.wait(task_id, to_seconds(timeout)))
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         """Cancel a queued or running task. See `Handle.cancel`.

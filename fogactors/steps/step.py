@@ -16,10 +16,7 @@ from typing import Any, Final, TypeVar, get_args, get_origin
 import anyio
 import anyio.to_thread
 
-from fogactors.errors import (
-    TaskDefinitionError,
-    TaskResultError,
-)
+from fogactors.errors import TaskDefinitionError, TaskResultError
 from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_worker_process

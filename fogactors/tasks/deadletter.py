@@ -14,10 +14,7 @@ from fogactors.errors import MessageTooLarge, WireError
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
-from fogactors.wire.topology import (
-    DLQ,
-    TASK_DELIVERY_LIMIT,
-)
+from fogactors.wire.topology import DLQ, TASK_DELIVERY_LIMIT
 
 DEAD_LETTER_TYPE: Final = "dead_letter"
 """The AMQP `type` of a `DeadLetter` message. Messages dead-lettered by the broker keep their original type."""

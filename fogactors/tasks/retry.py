@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 from msgspec import Struct
 
 from fogactors.errors import StepStoreUnavailable, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask
+from fogactors.util.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,25 +38,25 @@ class Retry(Exception):
     For example::
 
         if response.status_code == 429:
-            raise Retry(delay=60, reason="rate limited")
+            raise Retry(delay_s=60, reason="rate limited")
 
     The current attempt counts toward the maximum in the retry policy. If no attempts remain, the task fails with this
     exception type and `reason` as the message. `Retry` is not a subclass of `FogError`, so `except FogError` in a task
     does not catch it.
 
     Args:
-        delay: Seconds until the next attempt, up to one year. By default, the retry policy determines the delay.
+        delay_s: Seconds until the next attempt, up to one year. By default, the retry policy determines the delay.
         reason: An explanation to include in the log.
 
     Raises:
-        ValueError: `delay` is negative or longer than one year.
+        ValueError: `delay_s` is negative or longer than one year.
     """
 
-    def __init__(self, delay: float | None = None, reason: str = "") -> None:
+    def __init__(self, delay_s: Duration | None = None, reason: str = "") -> None:
         super().__init__(reason or "the task requested a retry")
-        if delay is not None and not 0 <= delay <= MAX_DELAY_S:
-            raise ValueError(f"Retry: delay must be from 0 to {MAX_DELAY_S:.0f} seconds, not {delay!r}")
-        self.delay = delay
+        if (delay_s := to_seconds(delay_s)) is not None and not 0 <= delay_s <= MAX_DELAY_S:
+            raise ValueError(f"Retry: delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {delay_s!r}")
+        self.delay_s = delay_s
         self.reason = reason
 
 
@@ -67,14 +68,14 @@ class RetryableError(Retry):
 
     Args:
         reason: An explanation to include in the log.
-        delay: Seconds until the next attempt, up to one year. By default, the retry policy determines the delay.
+        delay_s: Seconds until the next attempt, up to one year. By default, the retry policy determines the delay.
 
     Raises:
-        ValueError: `delay` is negative or longer than one year.
+        ValueError: `delay_s` is negative or longer than one year.
     """
 
-    def __init__(self, reason: str = "", delay: float | None = None) -> None:
-        super().__init__(delay, reason)
+    def __init__(self, reason: str = "", delay_s: Duration | None = None) -> None:
+        super().__init__(delay_s, reason)
 
 
 class PermanentError(Exception):
@@ -147,9 +148,9 @@ class RetryPolicy(Struct, frozen=True):
     """
 
     attempts: int = 1
-    first_s: float = 1.0
+    first_s: Duration = 1.0
     factor: float = 2.0
-    max_s: float = 300.0
+    max_s: Duration = 300.0
     jitter: bool = True
     retry_on: tuple[type[BaseException], ...] = (Exception,)
     never_on: tuple[type[BaseException], ...] = ()
@@ -157,7 +158,7 @@ class RetryPolicy(Struct, frozen=True):
     def __post_init__(self) -> None:
         if self.attempts < 1:
             raise TaskDefinitionError(f"RetryPolicy: attempts must be at least 1, not {self.attempts}")
-        if not 0 < self.first_s <= self.max_s <= MAX_DELAY_S:
+        if not 0 < to_seconds(self.first_s) <= to_seconds(self.max_s) <= MAX_DELAY_S:
             raise TaskDefinitionError(
                 f"RetryPolicy: the delays must satisfy 0 < first_s <= max_s <= {MAX_DELAY_S:.0f}, "
                 f"not first_s={self.first_s}, max_s={self.max_s}"
@@ -199,9 +200,10 @@ def delay(policy: RetryPolicy, attempt: int, rng: Random) -> float:
     This is the "full jitter" algorithm from Marc Brooker's "Exponential Backoff And Jitter" (AWS, 2015). Of the
     variants in that article, it causes the least load when many tasks fail together, as in a database outage.
     """
+    first_s, max_s = to_seconds(policy.first_s), to_seconds(policy.max_s)
     # Cap the exponent, because raising a float to a large power can overflow.
-    maximum = math.log(policy.max_s / policy.first_s) / math.log(policy.factor) if policy.factor > 1 else 0.0
-    bound = min(policy.max_s, policy.first_s * policy.factor ** min(attempt - 1, maximum))
+    maximum = math.log(max_s / first_s) / math.log(policy.factor) if policy.factor > 1 else 0.0
+    bound = min(max_s, first_s * policy.factor ** min(attempt - 1, maximum))
     return max(MIN_DELAY_S, rng.uniform(0.0, bound) if policy.jitter else bound)
 
 
@@ -225,7 +227,7 @@ def next_delay(
 
 def delay_after(error: BaseException, policy: RetryPolicy, attempt: int, rng: Random) -> float | None:
     """Return the result of `next_delay` for an attempt that has raised an exception in this process."""
-    requested_s = error.delay if isinstance(error, Retry) else None
+    requested_s = error.delay_s if isinstance(error, Retry) else None
     return next_delay(policy, attempt, rng, retryable=policy.retries(error), requested_s=requested_s)
 
 

@@ -56,6 +56,7 @@ from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.relay import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.binary import binary_paths
 from fogactors.wire.calls import (
     BAD_VALUE,
@@ -162,13 +163,13 @@ class _CommonOptions(TypedDict, total=False):
     tier: str | None
     on: str | None
     memory_mb: int | None
-    time_limit: float | None
+    time_limit: Duration | None
     retry: RetryPolicy | int | None
-    deadline_s: float | None
+    deadline_s: Duration | None
     unique: Literal["args"] | None
-    unique_s: float | None
+    unique_s: Duration | None
     unique_until: UniqueUntil | None
-    result_ttl: float | None
+    result_ttl: Duration | None
 
 
 class DefinitionOptions(_CommonOptions, total=False):
@@ -187,7 +188,7 @@ class SubmitOptions(_CommonOptions, total=False):
     """The keyword arguments of `TaskDef.options`."""
 
     cpu: float | None
-    delay_s: float | None
+    delay_s: Duration | None
     not_before: datetime | None
     id: str | None
     idempotency_key: str | None
@@ -539,7 +540,8 @@ class TaskDef(Generic[P, R]):
 
             await shrink.options(priority="high", delay_s=60).submit(path)
 
-        Options that you omit keep their current values. Pass `None` to clear an option other than `priority`.
+        Options that you omit keep their current values. Pass `None` to clear an option other than `priority`. Any
+        number of seconds can also be given as a `timedelta`.
 
         Args:
             priority: `high`, `normal` or `low`.
@@ -1025,7 +1027,7 @@ def _changed(name: str, settings: TaskOptions, /, **given: Any) -> TaskOptions:
     try:
         if "retry" in given and not isinstance(given["retry"], RetryPolicy):
             given["retry"] = RetryPolicy(attempts=1 + (given["retry"] or 0))
-        changed = replace(settings, **given)
+        changed = replace(settings, **{option: to_seconds(value) for option, value in given.items()})
         if given.get("unique_until") and changed.held_until is None:
             raise TaskDefinitionError("unique_until requires unique='args', and does not apply to an idempotency_key")
         return changed

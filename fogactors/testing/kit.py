@@ -71,6 +71,7 @@ from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
 from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.store import KitKeyspace
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.wire.messages import Load, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TIER_MAX_LENGTH
@@ -146,7 +147,7 @@ class Fog:
         """Make the next attempts of a task raise an error instead of calling its function.
 
         This works in every execution mode. An injected failure counts as a normal attempt and is subject to the task's
-        retry policy. Pass `Retry(delay)` to request a retry, or `ChildCrashed("...")` to simulate a crashed worker
+        retry policy. Pass `Retry(delay_s)` to request a retry, or `ChildCrashed("...")` to simulate a crashed worker
         process. If an injected failure is still unused when the test finishes, `fog` raises `AssertionError`.
 
         Args:
@@ -165,7 +166,7 @@ class Fog:
         """Return the date and time on the test system's clock, for example to calculate `not_before`."""
         return self.clock.now()
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Duration) -> None:
         """Advance the test system's clock, even if tasks are running.
 
         Anything that becomes due is processed the next time the test awaits.
@@ -176,6 +177,7 @@ class Fog:
         Raises:
             ValueError: `seconds` is negative.
         """
+        seconds = to_seconds(seconds)
         self.clock.advance(seconds)
         self.broker.clock_moved()
         self.store.clock_moved()

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import Any, ClassVar
 from uuid import uuid4
 
@@ -391,7 +390,7 @@ def cancel_itself(_):
         (lambda box: setattr(box, "text", 3), "left the state of Box invalid: Expected `str`, got `int`"),
         (lambda box: setattr(box, "txet", ""), "AttributeError"),
         (lambda box: box.after(float("nan"), box.clear), "the timer for clear must be"),
-        (lambda box: box.after(timedelta(1), box.clear), "seconds, not datetime.timedelta"),
+        (lambda box: box.after("1", box.clear), "seconds, not '1'"),
         (lambda box: box.after(1, box.clear()), "pass the method Box.clear without calling it"),
         (lambda _: sys.exit(3), "SystemExit"),
         (cancel_itself, "StrayCancellation"),

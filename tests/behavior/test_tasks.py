@@ -201,7 +201,7 @@ async def test_task_is_retried_until_success_or_its_last_attempt(open_api):
 @pytest.mark.real_time
 async def test_retryable_error_overrides_the_retry_policy(open_api):
     def busy(run):
-        raise RetryableError("busy", delay=900)
+        raise RetryableError("busy", delay_s=900)
 
     async with open_api(busy, fail, retry=RetryPolicy(retry_on=())) as api, api.worker():
         assert (await error_of(await api.submit(fail, retries=1))).detail == "attempt 1 of 2"

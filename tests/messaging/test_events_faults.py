@@ -127,7 +127,7 @@ async def test_handler_controls_whether_and_when_event_is_retried(open_backend: 
                 case "skip":
                     raise Skip
                 case "later" if event.attempt == 1:
-                    raise Retry(delay=2)
+                    raise Retry(delay_s=2)
                 case "hopeless":
                     raise PermissionError("never")
                 case _:
@@ -154,7 +154,7 @@ async def test_handler_timeout_counts_as_failure(open_backend: OpenBackend):
             finally:
                 ended.set()
 
-        await bus.subscribe(f"{s}.#", hangs, group="a", timeout=0.1, retry=RetryPolicy(attempts=1))
+        await bus.subscribe(f"{s}.#", hangs, group="a", time_limit=0.1, retry=RetryPolicy(attempts=1))
         await bus.publish(f"{s}.one")
         dead = await recorder.wait_for(EventDeadLettered, timeout=15)
         assert dead.reason == "time_limit"
@@ -339,7 +339,7 @@ async def test_event_that_crashes_process_is_dead_lettered_and_others_are_handle
         for _ in range(11):
             async with bus_at(backend) as (bus, recorder):
                 with anyio.CancelScope() as process:
-                    await bus.subscribe(f"{s}.#", handle, group="a", timeout=30)
+                    await bus.subscribe(f"{s}.#", handle, group="a", time_limit=30)
                     dead.append(await recorder.wait_for(EventDeadLettered, timeout=60))
                     await eventually(lambda: set(got.all) == {1, 2, 3}, "the others are handled")
                     await letters(bus, 1, queue)
@@ -361,7 +361,7 @@ async def test_lost_connections_do_not_dead_letter_an_event(open_backend: OpenBa
                 await anyio.sleep_forever()
             got.add(event.data)
 
-        await bus.subscribe(f"{s}.#", handle, group="a", timeout=30)
+        await bus.subscribe(f"{s}.#", handle, group="a", time_limit=30)
         await bus.publish(f"{s}.one", 1)
         published.set()
         await eventually(lambda: got.all or recorder.of(EventDeadLettered), "the event is settled", timeout=60)

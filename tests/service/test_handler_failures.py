@@ -83,7 +83,7 @@ async def as_queue_task(handler, time_limit=DEADLINE_S):
 async def as_event(handler, time_limit=DEADLINE_S):
     async with EventBus(f"memory://{uuid.uuid4().hex}", source="shop", events=Events()) as bus:
         recorder = EventRecorder(bus.session.events)
-        await bus.subscribe("work", handler, group="shop", retry=ONCE, timeout=time_limit)
+        await bus.subscribe("work", handler, group="shop", retry=ONCE, time_limit=time_limit)
         await bus.publish("work")
         yield await recorder.wait_for(EventDeadLettered, timeout=DEADLINE_S)
 

@@ -552,7 +552,7 @@ async def test_hook_can_replace_an_exception(install):
         try:
             yield
         except KeyError as error:
-            raise Retry(delay=1) from error
+            raise Retry(delay_s=1) from error
 
     install(hook("execute", translate))
     async with shop.testing():
@@ -706,7 +706,7 @@ async def test_internal_error_while_settling_is_reported(install, monkeypatch):
 
     @service.task(retry=1)
     async def retry() -> None:
-        raise Retry(delay=1)
+        raise Retry(delay_s=1)
 
     monkeypatch.setattr(Settler, "_publish_delayed", lambda *_: 1 / 0)
     async with service.testing():

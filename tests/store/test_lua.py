@@ -7,6 +7,7 @@ import sys
 import anyio
 import pytest
 
+from fogactors.actors import export  # noqa: F401 - this defines a script
 from fogactors.features import access  # noqa: F401 - this imports the store operations of every feature
 from fogactors.store import Keyspace, local_store
 from fogactors.store.scripts import LuaScript, all_scripts, read_files

@@ -96,7 +96,7 @@ async def test_child_result_is_kept_until_its_parent_succeeds():
         await handle.result(timeout=30)
         seen.append(ttl_s(fog, handle))
         if ctx.attempt == 1:
-            raise Retry(delay=1)
+            raise Retry(delay_s=1)
         return handle.id
 
     async with service.testing() as fog:
@@ -114,7 +114,7 @@ async def test_cancelling_between_attempts_releases_steps_and_holds():
     @service.task(retry=1)
     async def parent(ctx: Context = Context()) -> None:
         await ctx.step("child", child.submit)
-        raise Retry(delay=60)
+        raise Retry(delay_s=60)
 
     async with service.testing(skip_delays=False) as fog:
         handle = await parent.submit()

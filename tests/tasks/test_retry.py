@@ -28,7 +28,7 @@ STEPS = (1, 4, 16, 64, 256, 1_024, 4_096, 16_384, 65_536)
 
 def decide(policy: RetryPolicy, attempt: int, error: BaseException, rng: Random) -> float | None:
     """Return the delay after a failure in this process."""
-    requested_s = error.delay if isinstance(error, Retry) else None
+    requested_s = error.delay_s if isinstance(error, Retry) else None
     return next_delay(policy, attempt, rng, retryable=policy.retries(error), requested_s=requested_s)
 
 

@@ -101,7 +101,7 @@ async def test_retry_policy_applies_to_injected_error():
         system.fail_next(choosy, ValueError("no such account"))
         with pytest.raises(TaskFailed, match="no such account"):
             await (await system.submit(choosy)).result(timeout=5)
-        system.fail_next(choosy, Retry(delay=5, reason="later"))
+        system.fail_next(choosy, Retry(delay_s=5, reason="later"))
         await (await system.submit(choosy)).result(timeout=5)
         assert [event.delay_s for event in system.recorder.of(TaskRetried)] == [5]
 

@@ -27,6 +27,7 @@ from fogactors.messaging.event import GROUP_LIMIT, Event, check_pattern, group_q
 from fogactors.messaging.events import EventBus as AsyncEventBus
 from fogactors.messaging.events import EventBusOptions, SubscribeOptions
 from fogactors.messaging.subscriber import Subscription
+from fogactors.util.durations import Duration
 from fogactors.wire.calls import Function
 from fogactors.wire.topology import Binding, Queue, Topology
 
@@ -119,7 +120,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         *,
         event_id: str | None = None,
         correlation_id: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         properties: Properties | None = None,
     ) -> Event[Any]:
         """Publish an event, and block until the broker confirms it. Events are always persistent.
@@ -170,7 +171,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             group: The consumer group. The default is derived from `source`, so programs with the same source share the
                 events. With `None`, the subscription is private to this process and not durable.
             data_type: The type of the event's data. Defaults to the type in the handler's annotation.
-            **options: `queue`, `retry`, `concurrency`, `prefetch` and `timeout`, as in `fogactors.EventBus.subscribe`.
+            **options: `queue`, `retry`, `concurrency`, `prefetch` and `time_limit`. See `fogactors.EventBus.subscribe`.
 
         Returns:
             The subscription.

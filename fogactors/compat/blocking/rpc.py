@@ -31,6 +31,7 @@ from fogactors.messaging.rpc_client import RPCClient as AsyncRPCClient
 from fogactors.messaging.rpc_server import RPCServer as AsyncRPCServer
 from fogactors.messaging.rpc_server import RPCServerOptions
 from fogactors.messaging.session import Session
+from fogactors.util.durations import Duration
 from fogactors.wire.topology import RPC
 
 SERVER_START_S: Final = 2.0
@@ -165,11 +166,11 @@ class RPCClient(ClientMixin[AsyncRPCClient]):
         )
 
     @overload
-    def call(self, service: str, request: Any, timeout: float = 30.0) -> Any: ...
+    def call(self, service: str, request: Any, timeout: Duration = 30.0) -> Any: ...
     @overload
-    def call(self, service: str, request: Any, timeout: float = 30.0, *, returns: type[T]) -> T: ...
+    def call(self, service: str, request: Any, timeout: Duration = 30.0, *, returns: type[T]) -> T: ...
     @also_accepts("service", "request", "timeout", queue_name="service")
-    def call(self, service: str, request: Any, timeout: float = 30.0, *, returns: Any = None) -> Any:
+    def call(self, service: str, request: Any, timeout: Duration = 30.0, *, returns: Any = None) -> Any:
         """Call a service, and block until it replies.
 
         Args:

@@ -27,6 +27,7 @@ from fogactors.compat.blocking.program import broker_url
 from fogactors.compat.taskqueue import HandlerOptions, QueueTask, TaskQueueOptions, check_task_type
 from fogactors.compat.taskqueue import TaskQueue as AsyncTaskQueue
 from fogactors.tasks.times import DRAIN_S
+from fogactors.util.durations import Duration
 from fogactors.wire.work import work_topology
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -143,7 +144,7 @@ class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
 
         return register
 
-    def start_worker(self, prefetch_count: int = 1, *, drain_s: float = DRAIN_S) -> None:
+    def start_worker(self, prefetch_count: int = 1, *, drain_s: Duration = DRAIN_S) -> None:
         """Run a worker, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.
 
         Before this method returns, running tasks have `drain_s` seconds to finish. The remaining tasks are requeued.

@@ -18,6 +18,7 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.tasks import slot
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import BAD_VALUE, from_json, reason
 
 if TYPE_CHECKING:
@@ -101,7 +102,7 @@ class Handle(str, Generic[R]):
         """
         return Handle(self.id, self._task, submitter, name=self.name)
 
-    async def outcome(self, timeout: float) -> TaskResult:
+    async def outcome(self, timeout: Duration) -> TaskResult:
         """Wait for the task to finish and return its result record.
 
         Unlike `result`, this method does not raise an exception if the task failed, expired or was cancelled.
@@ -118,17 +119,17 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
-        result = await self._submitter.wait(self.id, timeout)
+        result = await self._submitter.wait(self.id, to_seconds(timeout))
         self._is_read = True
         return result
 
     @overload
-    async def result(self: Handle[Work[T]], timeout: float) -> T: ...
+    async def result(self: Handle[Work[T]], timeout: Duration) -> T: ...
     @overload
-    async def result(self, timeout: float) -> R: ...
+    async def result(self, timeout: Duration) -> R: ...
     @overload
-    async def result(self, timeout: float, *, returns: type[T]) -> T: ...
-    async def result(self, timeout: float, *, returns: Any = None) -> Any:
+    async def result(self, timeout: Duration, *, returns: type[T]) -> T: ...
+    async def result(self, timeout: Duration, *, returns: Any = None) -> Any:
         """Wait for the task to finish, and return the value that it produced.
 
         A timeout does not cancel the task, so you can call this method again to keep waiting.
@@ -158,7 +159,7 @@ class Handle(str, Generic[R]):
         if (outcome := await self.outcome(timeout)).skipped:
             return None
         if outcome.code == "returned_flow" and (flow := getattr(self._submitter, "flow", None)):
-            rest_s = max(0, began + timeout - loop_time())
+            rest_s = max(0, began + to_seconds(timeout) - loop_time())
             returns = returns or (self._task.returns if self._task else self._returns)
             return await flow(outcome.see).result(rest_s, returns=returns)
         value = await self._value_of(outcome)

@@ -184,7 +184,7 @@ class Attempt:
 
     def _raised(self, task: TaskMessage, policy: RetryPolicy, error: BaseException) -> AttemptOutcome:
         error = unwrap_step_outage(error)
-        requested_s = error.delay if isinstance(error, Retry) else None
+        requested_s = error.delay_s if isinstance(error, Retry) else None
         return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
 
     def _failed(

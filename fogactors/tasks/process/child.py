@@ -257,7 +257,7 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
 def _failed(error: BaseException, policy: RetryPolicy, interceptor: Interceptor | None = None) -> Failed:
     release_locals(error)
     error = unwrap_step_outage(error)
-    delay_s = error.delay if isinstance(error, Retry) else None
+    delay_s = error.delay_s if isinstance(error, Retry) else None
     return Failed(error_info(error), policy.retries(error), delay_s, interceptor.reported if interceptor else {})
 
 

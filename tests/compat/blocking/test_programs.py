@@ -220,7 +220,7 @@ def test_process_forked_by_handler_can_be_stopped_by_signals(programs: Programs)
             bus.stop()
 
         with EventBus("memory://", source="shop") as bus:
-            bus.subscribe("#", handle, group="audit", timeout=20)
+            bus.subscribe("#", handle, group="audit", time_limit=20)
             bus.publish("a.b")
             bus.start_consuming()
         """

@@ -128,7 +128,7 @@ def test_handler_can_implement_custom_retry_logic_as_shown_in_guide(backend: Blo
             if task.data == "twice" and task.retry_count < 1:
                 raise RetryableError("not yet")
             if task.data == "never":
-                raise RetryableError("not now", delay=1)
+                raise RetryableError("not now", delay_s=1)
             if task.data == "hopeless":
                 raise PermanentError("it will never work")
         except RetryableError:

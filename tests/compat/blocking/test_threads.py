@@ -178,7 +178,7 @@ def test_event_is_not_retried_while_first_attempt_is_running(backend: BlockingBa
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:
         policy = RetryPolicy(attempts=2, first_s=1.0, jitter=False)
-        subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.8, concurrency=4, retry=policy)
+        subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", time_limit=0.8, concurrency=4, retry=policy)
         bus.publish(f"{s}.one", "slow")
         eventually_sync(lambda: subscription.stats.retried == 1, "it has failed")
         stays_alone(blocks, 1.5)
@@ -196,13 +196,13 @@ def test_event_is_delivered_to_another_process_if_no_thread_is_free(
     s, blocks, heard = word(), Blocks(), Heard()
     with EventBus(backend.url, "shop") as bus, EventBus(backend.url, "shop") as other:
         once = RetryPolicy(attempts=1)
-        stuck = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.5, retry=once)
+        stuck = bus.subscribe(f"{s}.#", blocks.event, group="a", time_limit=0.5, retry=once)
         bus.publish(f"{s}.one", "slow")
         eventually_sync(lambda: stuck.stats.dead_lettered == 1, "the first is given up")
         for number in range(3):
             bus.publish(f"{s}.one", number)
         eventually_sync(lambda: stuck.stats.retried == 3, "they go back")
-        other.subscribe(f"{s}.#", lambda event: heard.add((event.data, event.attempt)), group="a", timeout=0.5)
+        other.subscribe(f"{s}.#", lambda event: heard.add((event.data, event.attempt)), group="a", time_limit=0.5)
         assert sorted(heard.wait(3)) == [(0, 1), (1, 1), (2, 1)]  # no attempt was counted
         blocks.go.set()
     assert blocks.entered.all == ["slow"]
@@ -212,7 +212,7 @@ def test_event_is_delivered_to_another_process_if_no_thread_is_free(
 def test_unsubscribe_does_not_wait_for_abandoned_threads(backend: BlockingBackend):
     s, blocks, heard = word(), Blocks(), Heard()
     with EventBus(backend.url, "shop") as bus:
-        subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", timeout=0.8, retry=RetryPolicy(attempts=1))
+        subscription = bus.subscribe(f"{s}.#", blocks.event, group="a", time_limit=0.8, retry=RetryPolicy(attempts=1))
         bus.publish(f"{s}.one", "slow")
         bus.publish(f"{s}.one", 1)
         eventually_sync(lambda: subscription.stats.dead_lettered == 1, "the first is given up")

@@ -58,7 +58,7 @@ def anything(event: Event[dict[str, Any]]) -> None:
 
 def research(task: QueueTask[dict[str, str]]) -> dict[str, list[str]]:
     if task.retry_count < task.max_retries:
-        raise RetryableError("later", delay=1)
+        raise RetryableError("later", delay_s=1)
     if not task.data["query"]:
         raise PermanentError("nothing to look for")
     return {"papers": [task.task_id]}

@@ -1,0 +1,54 @@
+"""Tests that the public API accepts a `timedelta` wherever it accepts seconds."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import anyio
+import pytest
+
+from fogactors import Actor, ChildSpec, ResultTimeout, Retry, RetryPolicy, TaskFailed, task
+from fogactors.core import Backoff, Intensity
+from fogactors.testing import fog
+
+MINUTE = timedelta(minutes=1)
+MOMENT = timedelta(milliseconds=10)
+
+
+@task(time_limit=MOMENT, retry=1)
+async def hang_briefly() -> None:
+    await anyio.sleep_forever()
+
+
+@task
+async def later() -> None: ...
+
+
+def test_option_classes_store_seconds():
+    assert RetryPolicy(first_s=MINUTE, max_s=2 * MINUTE) == RetryPolicy(first_s=60, max_s=120)
+    assert Backoff(first_s=MINUTE, max_s=MINUTE) == Backoff(first_s=60, max_s=60)
+    assert Intensity(period_s=MINUTE).period_s == 60
+    assert ChildSpec(id="child", factory=Actor, shutdown_s=MINUTE).shutdown_s == 60
+    assert Retry(delay_s=MINUTE).delay_s == 60
+
+
+def test_task_options_store_seconds():
+    in_seconds = later.options(delay_s=60, deadline_s=120, time_limit=60, result_ttl=60)
+    given = later.options(delay_s=MINUTE, deadline_s=2 * MINUTE, time_limit=MINUTE, result_ttl=MINUTE)
+    assert given.settings == in_seconds.settings
+
+
+@pytest.mark.asyncio
+async def test_time_limit_is_enforced():
+    async with fog() as system:
+        handle = await system.submit(hang_briefly)
+        with pytest.raises(TaskFailed, match=r"time limit of 0\.01 s"):
+            await handle.result(timeout=MINUTE)
+
+
+@pytest.mark.asyncio
+async def test_wait_for_result_times_out():
+    async with fog() as system:
+        handle = await system.submit(later.options(delay_s=MINUTE))
+        with pytest.raises(ResultTimeout):
+            await handle.result(timeout=MOMENT)
