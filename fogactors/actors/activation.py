@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -52,7 +52,6 @@ from fogactors.errors import (
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
 from fogactors.tasks.invoke import invoke
 from fogactors.tasks.middleware import installed
-from fogactors.tasks.resources import current_values
 from fogactors.tasks.retry import Skip, delay_after, retry_traceback
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.util.tracing import join
@@ -234,7 +233,8 @@ class Activation:
         try:
             # The instance is reused only after a successful turn, because a failed turn may have changed it.
             actor, self._actor = self._actor or kind.state.decode(self._record.state), None
-            value = await self._call(method, partial(getattr(actor, method.name), *args, **kwargs), interceptor)
+            call, subject = partial(getattr(actor, method.name), *args, **kwargs), method.function.subject
+            value = await invoke(call, subject, kind.time_limit, self._host.limits, interceptor, uses=method.uses)
             reply = self._encode_reply(method, value) if message.reply_to or message.idempotency_key else _NULL
             state = self._encode_state(actor)
             turn.is_over = True
@@ -251,11 +251,6 @@ class Activation:
         finally:
             turn.is_over = True
             running.set(None)
-
-    async def _call(self, method: Method, call: Callable[..., Any], interceptor: Interceptor | None) -> Any:
-        if method.uses:
-            call = partial(call, **await current_values(method.uses))
-        return await invoke(call, method.function.subject, self._kind.time_limit, self._host.limits, interceptor)
 
     def _encode_reply(self, method: Method, value: Any) -> bytes:
         try:

@@ -20,6 +20,7 @@ from fogactors.errors import BusError, leaves
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.invoke import TimeLimits, invoke
+from fogactors.tasks.resources import Use
 from fogactors.tasks.threads import ThreadPool, ThreadSlot
 
 
@@ -57,10 +58,11 @@ class ConcurrentConsumer(ConsumerActor):
         seconds: float,
         interceptor: Interceptor | None,
         slot: ThreadSlot | None,
+        uses: dict[str, Use],
     ) -> Any:
         """Call a handler from a job with `invoke`. If `slot` is given, the handler runs in that slot's thread."""
         try:
-            return await invoke(call, name, seconds, self._limits, interceptor, slot)
+            return await invoke(call, name, seconds, self._limits, interceptor, slot, uses)
         finally:
             if self._jobs.is_closed:  # Raise the cancellation again, in case it was suppressed.
                 raise asyncio.CancelledError

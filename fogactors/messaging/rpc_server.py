@@ -42,6 +42,7 @@ from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
 from fogactors.tasks.interception import intercept
+from fogactors.tasks.resources import Use
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.util.durations import convert_durations
 from fogactors.util.tracing import join
@@ -270,6 +271,7 @@ class RequestHandler:
         function.subject = f"{function.name} is not a valid RPC handler"
         self.name = function.name
         self.is_async = function.is_async
+        self.uses = function.pop_injected(Use)
         self._fn = fn
         self._takes: Arguments | Decoder
         first = next(iter(function.parameters.values()), None)
@@ -424,7 +426,7 @@ class _ServerActor(ConcurrentConsumer):
                 return not self.is_stopping
         join(request.correlation_id or request.id, request.id, request.traceparent)
         interceptor = intercept(request, delivery.queue, mode="async" if handler.is_async else "thread")
-        called = self.call_handler(call, handler.name, deadline - self.ctx.now(), interceptor, slot)
+        called = self.call_handler(call, handler.name, deadline - self.ctx.now(), interceptor, slot, handler.uses)
         outcome = await self._run(request, called, deadline)
         if interceptor is not None and not isinstance(outcome, Raw):
             await interceptor.report(outcome or _LATE, "failed" if outcome else "time_limit", is_final=True)

@@ -43,6 +43,7 @@ from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
 from fogactors.tasks.interception import Interceptor, intercept, reason_of, report_unreadable
+from fogactors.tasks.resources import Use
 from fogactors.tasks.retry import RetryPolicy, Skip, delay_after, retry_traceback, step_for
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
 from fogactors.tasks.times import longest_s
@@ -236,6 +237,7 @@ class Subscription:
     def __post_init__(self) -> None:
         self.function = Function(self.handler)
         self.function.subject = f"{self.function.name} cannot handle events"
+        self.uses = self.function.pop_injected(Use)
         self.threads = ThreadLimiter(self.concurrency)
         self._data = self.function.data_decoder(Event, self.data_type)
         self._data.ready()
@@ -407,7 +409,7 @@ class Subscriber(ConcurrentConsumer):
         interceptor = self._intercept(wire, is_started=True)
         try:
             await self.call_handler(
-                partial(spec.handler, event), spec.function.name, spec.time_limit, interceptor, slot
+                partial(spec.handler, event), spec.function.name, spec.time_limit, interceptor, slot, spec.uses
             )
         except Skip:
             pass

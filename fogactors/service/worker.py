@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from functools import partial, wraps
-from typing import TYPE_CHECKING, Any
-
-import anyio.from_thread
+from functools import partial
+from typing import TYPE_CHECKING
 
 from fogactors.core import ActorSystem, Backoff, ChildSpec
 from fogactors.messaging import EventBus, RPCServer, Session
 from fogactors.roles import background
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
-from fogactors.tasks.resources import Use, current_values
-from fogactors.wire.calls import Function
+from fogactors.tasks.resources import injected
 
 if TYPE_CHECKING:
     from fogactors.config.settings import Settings
@@ -82,10 +79,10 @@ async def serve_messages(
             bus = EventBus(session, source=service.name, store=store, unknown_for_s=unknown_for_s, handled=handled)
             await stack.enter_async_context(bus)
             for each in service.event_handlers:
-                await bus.subscribe(each.pattern, _inject(each.handler, each.uses), group=each.group, **each.options)
+                await bus.subscribe(each.pattern, each.handler, group=each.group, **each.options)
         for function in service.functions.values():
             server = RPCServer(session, function.name, concurrency=function.concurrency)
-            server.register_handler(_inject(function.fn, function.uses), by_name=True)
+            server.register_handler(function.fn, by_name=True)
             await (await stack.enter_async_context(server)).start()
         yield
 
@@ -106,20 +103,7 @@ async def start_background(
             continue
         spec = job.target
         if callable(spec):
-            factory = partial(background.CoroutineActor, _inject(spec, job.uses))
+            factory = partial(background.CoroutineActor, injected(spec, job.uses))
             spec = ChildSpec(id="coroutine", factory=factory, restart="transient", shutdown_s=job.shutdown_s)
         tree = background.tree(f"{service.name}.{job.name}", spec, backoff)
         await system.start(tree, context=service.connection.lend())
-
-
-def _inject(fn: Callable[..., Any], uses: dict[str, Use]) -> Callable[..., Any]:
-    """Wrap a handler so that each call gets the current resource values, which change when a resource is reopened."""
-
-    async def call(*args: Any, **kwargs: Any) -> Any:
-        return await fn(*args, **kwargs | await current_values(uses))
-
-    def call_in_thread(*args: Any, **kwargs: Any) -> Any:
-        return fn(*args, **kwargs | anyio.from_thread.run(current_values, uses))
-
-    # The partial hides the resource parameters from callers.
-    return partial(wraps(fn)(call if Function(fn).is_async else call_in_thread), **uses) if uses else fn

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, cast
 
 from fogactors.errors import TimeLimitExceeded
 from fogactors.tasks.interception import Interceptor
+from fogactors.tasks.resources import Use, injected
 from fogactors.wire.calls import release_locals
 
 CANCEL_RETRY_S: Final = 1.0
@@ -28,6 +29,7 @@ async def invoke(
     limits: TimeLimits,
     interceptor: Interceptor | None = None,
     in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] | None = None,
+    uses: Mapping[str, Use] | None = None,
 ) -> Any:
     """Call a user's function in the current asyncio task, and return its result.
 
@@ -41,12 +43,16 @@ async def invoke(
         limits: The timer that enforces the time limit.
         interceptor: The middleware to run around the function, if there is any.
         in_thread: A function that calls a synchronous function in a thread.
+        uses: The resources to pass, by parameter name. The call waits for any that are being reopened. A task must not
+            wait, because another worker could run it, so `TaskDef.bind` passes its resources instead.
 
     Raises:
         TimeLimitExceeded: The function exceeded its time limit. The traceback shows where it was interrupted.
         BaseException: Any exception that the function raises is propagated.
     """
     job = cast("asyncio.Task[Any]", asyncio.current_task())
+    if uses:
+        call = injected(call, uses, is_async=in_thread is None)
     if interceptor is not None:
         call = interceptor.wrap(call, limit_s)
     is_closing = False

@@ -258,14 +258,20 @@ def with_resources(uses: Mapping[str, Use]) -> dict[str, Any]:
     return {name: each.resource.value for name, each in uses.items()}
 
 
-async def current_values(uses: Mapping[str, Use]) -> dict[str, Any]:
-    """Return the resources like `with_resources`, but first wait briefly for any that are being reopened."""
-    import anyio
+def injected(call: Callable[..., Any], uses: Mapping[str, Use], *, is_async: bool = True) -> Callable[[], Any]:
+    """Wrap a call so that it receives the open resources, after waiting briefly for any that are being reopened."""
+    import anyio.from_thread
 
-    with anyio.move_on_after(MAX_RETRY_S):
-        for each in uses.values():
-            await each.resource.wait_until_reopened()
-    return with_resources(uses)
+    async def values() -> dict[str, Any]:
+        with anyio.move_on_after(MAX_RETRY_S):
+            for each in uses.values():
+                await each.resource.wait_until_reopened()
+        return with_resources(uses)
+
+    async def call_async() -> Any:
+        return await call(**await values())
+
+    return call_async if is_async else lambda: call(**anyio.from_thread.run(values))
 
 
 @asynccontextmanager
