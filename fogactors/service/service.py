@@ -817,7 +817,7 @@ class Service:
                 "have the task send its result to the actor with tell",
                 code="deadlock",
             )
-        return await self.connection.run(lambda link: link.submitter.wait(task_id, to_seconds(timeout)))
+        return await self.connection.run(lambda link: link.submitter.wait(task_id, timeout))
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         """Cancel a queued or running task. See `Handle.cancel`.

@@ -183,7 +183,7 @@ class Fog:
         self.store.clock_moved()
 
     async def run_schedules(
-        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: float = 5.0
+        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: Duration = 5.0
     ) -> list[TaskResult]:
         """Advance the clock by the given period, pausing at each due time until the scheduled runs finish.
 
@@ -223,7 +223,7 @@ class Fog:
                 return results
 
     async def run_actors(
-        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: float = 5.0
+        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: Duration = 5.0
     ) -> None:
         """Wait until all durable actors have handled their messages, and advance the clock by the given period.
 
@@ -242,7 +242,7 @@ class Fog:
         """
         end = self.clock.monotonic() + timedelta(days, seconds, 0, 0, minutes, hours).total_seconds()
         while True:
-            with anyio.move_on_after(timeout):
+            with anyio.move_on_after(timeout := to_seconds(timeout)):
                 while self.store.busy_actors():  # noqa: ASYNC110 - the store emits no event when it becomes idle
                     await anyio.sleep(0.001)
             if busy := self.store.busy_actors():
@@ -253,7 +253,7 @@ class Fog:
                 return
             await anyio.sleep(0.001)
 
-    async def _wait_for_run(self, task_id: str, timeout: float) -> TaskResult:
+    async def _wait_for_run(self, task_id: str, timeout: Duration) -> TaskResult:
         # Poll the store directly. The submitter is notified only about tasks that it submitted, and would check other
         # tasks only once a second.
         await eventually(lambda: self.store.result(task_id) is not None, f"the result of {task_id}", timeout)
@@ -281,7 +281,7 @@ class Fog:
         """
         return await self.executor(tier).ask(GetLoad())
 
-    async def wait_idle(self, tier: str = "light", timeout: float = 5.0) -> None:
+    async def wait_idle(self, tier: str = "light", timeout: Duration = 5.0) -> None:
         """Wait until an executor has no running or waiting tasks and all its capacity is free.
 
         Args:
@@ -296,7 +296,7 @@ class Fog:
             load = await self.load(tier)
             return load.running == load.waiting == load.cpu_used == load.memory_used_mb == 0
 
-        with anyio.move_on_after(timeout):
+        with anyio.move_on_after(timeout := to_seconds(timeout)):
             while not await idle():  # noqa: ASYNC110 - executors emit no event when their load changes
                 await anyio.sleep(0.005)
             return
@@ -601,7 +601,7 @@ async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve:
         await anyio.lowlevel.checkpoint()
 
 
-async def eventually(condition: Callable[[], object], what: str, timeout: float = 5.0) -> None:
+async def eventually(condition: Callable[[], object], what: str, timeout: Duration = 5.0) -> None:
     """Poll until a condition is true. Prefer `EventRecorder.wait_for` if there is an event to wait for.
 
     Args:
@@ -612,7 +612,7 @@ async def eventually(condition: Callable[[], object], what: str, timeout: float 
     Raises:
         AssertionError: The condition was still false after `timeout`.
     """
-    with anyio.move_on_after(timeout):
+    with anyio.move_on_after(timeout := to_seconds(timeout)):
         # Asynchronous conditions usually query a server, so they are polled less often.
         while not (await result if isawaitable(result := condition()) else result):  # noqa: ASYNC110
             await anyio.sleep(0.02 if isawaitable(result) else 0.005)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from random import Random
 
 import anyio
 import pytest
 
 from fogactors import Actor, ChildSpec, ResultTimeout, Retry, RetryPolicy, TaskFailed, task
 from fogactors.core import Backoff, Intensity
+from fogactors.tasks.retry import delay
 from fogactors.testing import fog
 
 MINUTE = timedelta(minutes=1)
@@ -25,11 +27,15 @@ async def later() -> None: ...
 
 
 def test_option_classes_store_seconds():
-    assert RetryPolicy(first_s=MINUTE, max_s=2 * MINUTE) == RetryPolicy(first_s=60, max_s=120)
     assert Backoff(first_s=MINUTE, max_s=MINUTE) == Backoff(first_s=60, max_s=60)
     assert Intensity(period_s=MINUTE).period_s == 60
     assert ChildSpec(id="child", factory=Actor, shutdown_s=MINUTE).shutdown_s == 60
     assert Retry(delay_s=MINUTE).delay_s == 60
+
+
+def test_retry_delays_follow_the_policy():
+    policy = RetryPolicy(attempts=4, first_s=MINUTE, max_s=3 * MINUTE, jitter=False)
+    assert [delay(policy, attempt, Random()) for attempt in (1, 2, 3)] == pytest.approx([60, 120, 180])
 
 
 def test_task_options_store_seconds():

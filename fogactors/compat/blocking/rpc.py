@@ -31,7 +31,7 @@ from fogactors.messaging.rpc_client import RPCClient as AsyncRPCClient
 from fogactors.messaging.rpc_server import RPCServer as AsyncRPCServer
 from fogactors.messaging.rpc_server import RPCServerOptions
 from fogactors.messaging.session import Session
-from fogactors.util.durations import Duration
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.topology import RPC
 
 SERVER_START_S: Final = 2.0
@@ -188,7 +188,7 @@ class RPCClient(ClientMixin[AsyncRPCClient]):
             CallTimeout: No reply arrived before the timeout. This error is also a `TimeoutError`.
             RemoteError: The handler raised an exception. See `fogactors.RPCClient.call` for other errors.
         """
-        started, waited = time.monotonic(), 0.0
+        started, waited, timeout = time.monotonic(), 0.0, to_seconds(timeout)
         while True:
             try:
                 return self.ask(

@@ -54,6 +54,7 @@ from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
 from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
@@ -133,10 +134,10 @@ class Submitter:
         tiers: Tiers,
         hooks: ClientHooks,
         *,
-        publish_timeout_s: float = PUBLISH_TIMEOUT_S,
-        max_time_limit_s: float = longest_s(),
-        idempotency_ttl_s: float = IDEMPOTENCY_TTL_S,
-        result_ttl_s: float = RESULT_TTL_S,
+        publish_timeout_s: Duration = PUBLISH_TIMEOUT_S,
+        max_time_limit_s: Duration = longest_s(),
+        idempotency_ttl_s: Duration = IDEMPOTENCY_TTL_S,
+        result_ttl_s: Duration = RESULT_TTL_S,
         now: Callable[[], datetime] | None = None,
         routes: TaskRoutes | None = None,
         max_body: int | None = None,
@@ -153,13 +154,13 @@ class Submitter:
         self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
         self._placements = PlacementClient(bus, store, self._routes, timings)
         self._route = lru_cache(self._routes.of)
-        self._publish_timeout_s = publish_timeout_s
-        self._max_time_limit_s = max_time_limit_s
+        self._publish_timeout_s = to_seconds(publish_timeout_s)
+        self._max_time_limit_s = to_seconds(max_time_limit_s)
         self._now = now or store.clock.now
         self._max_body = max_body
         self._history = HistoryWriter(store) if history else None
-        self._idempotency_ttl_s = idempotency_ttl_s
-        self._keys = hooks.keys(store, idempotency_ttl_s, self._routes.name, timings)
+        self._idempotency_ttl_s, result_ttl_s = to_seconds(idempotency_ttl_s), to_seconds(result_ttl_s)
+        self._keys = hooks.keys(store, self._idempotency_ttl_s, self._routes.name, timings)
         self._tracker = Tracker(bus, store, hooks, result_ttl_s=result_ttl_s, now=self._now)
         self.direct = DirectRoute(
             bus, store, self._now, result_ttl_s, self._history, timings, self._route_stored, self._placements.prepare
@@ -360,8 +361,8 @@ class Submitter:
         *,
         tier: str | None = None,
         not_before: datetime | None = None,
-        delay_s: float | None = None,
-        deadline_s: float | None = None,
+        delay_s: Duration | None = None,
+        deadline_s: Duration | None = None,
         **fields: Any,
     ) -> Handle[Any]:
         """Submit a task by name, without importing its definition.
@@ -383,7 +384,7 @@ class Submitter:
             FogError: Any error that `submit` raises, except those that require the task's definition.
         """
         id_ = fields.pop("task_id", None) or self._ids.new()
-        times = self._times(name, not_before, delay_s, deadline_s)
+        times = self._times(name, not_before, to_seconds(delay_s), deadline_s := to_seconds(deadline_s))
         message = TaskMessage(id=id_, name=name, args=args, tier=tier or "", **times, **fields)
         return Handle(await self._send(_correlate(message), deadline_s), None, self, name=name)
 
@@ -496,7 +497,7 @@ class Submitter:
         """
         return await self._tracker.where(task_id)
 
-    async def wait(self, task_id: str, timeout: float) -> TaskResult:
+    async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
         """Wait for a task to finish.
 
         If the caller is itself a task, it releases its slot in the executor during the wait.
@@ -516,10 +517,10 @@ class Submitter:
             TaskError: The caller is a worker process, which cannot wait for tasks.
         """
         started = loop_time()
-        result = await waiting(lambda: self._wait(task_id, timeout))
+        result = await waiting(lambda: self._wait(task_id, to_seconds(timeout)))
         if (holder := holder_of(result)) is None:
             return result
-        rest_s = round(max(0.0, started + timeout - loop_time()), 3)
+        rest_s = round(max(0.0, started + to_seconds(timeout) - loop_time()), 3)
         try:
             return await waiting(lambda: self._wait(holder, rest_s))
         except ResultTimeout as error:
