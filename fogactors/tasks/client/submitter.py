@@ -135,7 +135,7 @@ class Submitter:
         hooks: ClientHooks,
         *,
         publish_timeout_s: Duration = PUBLISH_TIMEOUT_S,
-        max_time_limit_s: Duration = longest_s(),
+        max_time_limit_s: Duration = longest_s(),  # noqa: B008 - a pure function
         idempotency_ttl_s: Duration = IDEMPOTENCY_TTL_S,
         result_ttl_s: Duration = RESULT_TTL_S,
         now: Callable[[], datetime] | None = None,

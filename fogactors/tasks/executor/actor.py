@@ -182,15 +182,7 @@ class TierExecutor(Actor[Any]):
         self._limits = TimeLimits()
         self._pool = self._create_pool()
         self._threads = ThreadPool()
-        self._attempt = Attempt(
-            self._pool,
-            self._threads,
-            inline_bytes=config.result_inline_bytes,
-            time_limit_s=config.time_limit_s,
-            rng=self.ctx.system.rng,
-            limits=self._limits,
-            replace=self._replace,
-        )
+        self._attempt = Attempt(self._pool, self._threads, self._limits, config, self.ctx.system.rng, self._replace)
         self._guarded = guarded = GuardedStore(self._store, config, emit)
         self._holds = ResultHolds(self._store, config, emit)
         self._crashes = CrashCounter(guarded, config.worker)
@@ -205,25 +197,22 @@ class TierExecutor(Actor[Any]):
             crashes=self._crashes,
             history=self._history,
             emit=emit,
+            changed=self._schedule_step,
             is_cancelled=self._cancelled.has_id,
             wake=self._wake,
             stop=self._stop,
         )
         self._hooks = [each(context) for each in self._hook_classes]
-        self._admission = Admission(self._registry, self._tiers, config, self._store.clock, self._hooks)
-        self._settler = Settler(self._bus, guarded, self._crashes, config, self._routes, emit, self._history)
+        self._admission = Admission(context, self._hooks)
+        self._settler = Settler(context, self._routes)
         self._loss = LossWatcher(self._store, config.worker, emit, config.timings)
         self._preparer = Preparer(config, guarded, self._crashes)
-        self._reporter = Inspector(state, config, self._tiers, guarded, self._settler.passed_on, self.ctx.now)
-        self._statuses = StatusWriter(self._reporter, self._store, config.timings)
-        self._intake = Intake(
-            self._bus, state, config, self._routes.topology, deliver=self._admit, changed=self._schedule_step, emit=emit
-        )
+        self._inspector = Inspector(context, state, self._settler.passed_on, self.ctx.now)
+        self._statuses = StatusWriter(self._inspector, self._store, config.timings)
+        self._intake = Intake(context, state, self._routes.topology, self._admit)
         self._stuck = StuckThreads(state, config, emit)
-        self._quarantine = Quarantine(
-            state, self._bus, self._store, config, self._jobs, changed=self._schedule_step, emit=emit
-        )
-        self._watchdog = Watchdog(self._bus, state.sources, config, replace=self._on_stalled, emit=emit)
+        self._quarantine = Quarantine(context, state)
+        self._watchdog = Watchdog(context, state.sources, self._on_stalled)
         state.pause_queues(self._pause_state.queues)
         if self._pause_state.paused:
             state.block(PAUSED)
@@ -290,13 +279,13 @@ class TierExecutor(Actor[Any]):
     async def handle(self, message: Any) -> Load | Inspection | HeldTaskStatus | None:
         match message:
             case GetLoad():
-                return self._reporter.load()
+                return self._inspector.load()
             case Inspect():
-                return self._reporter.inspect()
+                return self._inspector.inspect()
             case GetStatus(task_id):
-                return self._reporter.status_of(task_id)
+                return self._inspector.status_of(task_id)
             case Cancel(task_id, generation):
-                status = self._reporter.status_of(task_id)
+                status = self._inspector.status_of(task_id)
                 self._cancelled.add(task_id, generation)
                 for hooks in self._hooks:
                     hooks.cancelled(task_id)

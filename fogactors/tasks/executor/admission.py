@@ -13,15 +13,13 @@ from fogactors.errors import MessageTooLarge, TaskDefinitionError, TaskExpired, 
 from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
 from fogactors.tasks.deadletter import DIED, from_delivery, from_task
 from fogactors.tasks.events import TaskRejected
-from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, is_always_registered
 from fogactors.tasks.executor.held import HeldTask
-from fogactors.tasks.executor.hooks import ExecutorHooks
+from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Outcome, TooLarge
 from fogactors.tasks.executor.sources import QueueConsumer
 from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import Registry, TaskDecorator, TaskDef
-from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import delay_error, longest_s, time_limit_error
 from fogactors.tasks.unknown import duration
 from fogactors.wire.calls import brief, error_info
@@ -68,42 +66,36 @@ class Rejection(Struct, frozen=True):
 class Admission:
     """The part of an executor that turns deliveries into tasks."""
 
-    def __init__(
-        self, registry: Registry, tiers: Tiers, config: ExecutorConfig, clock: Clock, hooks: Sequence[ExecutorHooks]
-    ) -> None:
+    def __init__(self, executor: ExecutorContext, hooks: Sequence[ExecutorHooks]) -> None:
         self._hooks = hooks
-        self._registry = registry
-        self._tiers = tiers
-        self._capacity = capacity = config.capacity_in(tiers)
-        self._shares = {tier.name: capacity.need(tier) for tier in tiers}
-        self._runs_everything = config.runs_everything
-        self._clock = clock
-        self._now = config.now
-        self._max_body = config.max_body_bytes
-        self._time_limit_s = config.time_limit_s
-        self._longest_s = longest_s(config.consumer_timeout_s)
-        self._unknown_for_s = config.unknown_for_s
+        self._registry = executor.registry
+        self._tiers = executor.tiers
+        self._capacity = capacity = executor.config.capacity_in(executor.tiers)
+        self._shares = {tier.name: capacity.need(tier) for tier in executor.tiers}
+        self._config = executor.config
+        self._clock = executor.store.clock
+        self._longest_s = longest_s(executor.config.consumer_timeout_s)
 
     def read(self, subscription: QueueConsumer[HeldTask], delivery: Delivery, now: float) -> HeldTask | Rejection:
         """Decode a delivery that arrived at `now`. If it cannot run here and now, the task's `outcome` is set."""
         try:
             task = decode(delivery.body, TaskMessage, delivery.content_type)
         except WireError:
-            return Rejection(subscription, delivery, from_delivery(delivery, self._now()))
+            return Rejection(subscription, delivery, from_delivery(delivery, self._config.now()))
         try:
             self._check(task, delivery)
             return self._hold(task, subscription, delivery, now)
         except Exception as error:  # Even an unexpected error must affect only this delivery.
             info, reason = error_info(error), _REASONS.get(type(error), "rejected")
             ran = task.attempt - 1 + task.crashes
-            dead_letter = from_task(task, delivery, reason, info, attempts=ran, at=self._now())
+            dead_letter = from_task(task, delivery, reason, info, attempts=ran, at=self._config.now())
             return Rejection(subscription, delivery, dead_letter, task)
 
     def _hold(
         self, task: TaskMessage, subscription: QueueConsumer[HeldTask], delivery: Delivery, now: float
     ) -> HeldTask:
         definition, tier, is_step = self._definition(task), subscription.source.tier, FLOW in task.id
-        limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s
+        limit_s = task.time_limit or definition.settings.time_limit or self._config.time_limit_s
         if definition.binary:  # Schedules and other clients do not set this field.
             task.binary = definition.binary
         outcome: Outcome | None = None
@@ -120,7 +112,7 @@ class Admission:
         else:
             capacity, is_process = self._capacity, definition.mode == "process"
             amount = capacity.need(self._tiers.get(tier), task.cpu, task.memory_mb, is_process=is_process)
-            if self._runs_everything and not capacity.size.fits(amount):
+            if self._config.runs_everything and not capacity.size.fits(amount):
                 amount = capacity.size
             elif not capacity.size.fits(amount):
                 outcome = TooLarge(f"the task needs {amount}, but this worker has only {capacity.size}")
@@ -146,7 +138,7 @@ class Admission:
         try:
             return self._registry.get(task.name)
         except UnknownTask as error:
-            if task.unknown_s < self._unknown_for_s:
+            if task.unknown_s < self._config.unknown_for_s:
                 return UNKNOWN_TASK
             if task.unknown_s:
                 raise UnknownTask(
@@ -155,18 +147,18 @@ class Admission:
             raise
 
     def _check_start_time(self, task: TaskMessage, delivery: Delivery) -> Early | FailedPermanently | None:
-        rest_s = early_by(task, delivery, self._now(), self._clock)
+        rest_s = early_by(task, delivery, self._config.now(), self._clock)
         # Validate the delay only when using the store's clock, because a wrong local clock would reject every task.
         if self._clock.is_shared and (problem := delay_error(rest_s)) is not None:
             return FailedPermanently("rejected", error_info(TaskDefinitionError(problem)))
         return Early(rest_s) if rest_s > 0 else None
 
     def _check(self, task: TaskMessage, delivery: Delivery) -> None:
-        size = len(delivery.body)
-        if size > self._max_body + GROWTH_BYTES:
+        size, limit = len(delivery.body), self._config.max_body_bytes
+        if size > limit + GROWTH_BYTES:
             # Other clients may publish larger messages. Such a task could run, but could not be retried or
             # dead-lettered.
-            text = f"the body is {size} bytes (limit {self._max_body}, [bus] max_body_bytes); submit a reference"
+            text = f"the body is {size} bytes (limit {limit}, [bus] max_body_bytes); submit a reference"
             raise MessageTooLarge(text)
         if task.crashes > CRASHES_ALLOWED:
             # Republishing resets the broker's delivery count, so the message carries the earlier crashes.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, cast
 
@@ -25,6 +26,7 @@ from fogactors.errors import (
     TimeLimitExceeded,
 )
 from fogactors.tasks.context import AttemptInfo
+from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
     Crashed,
@@ -64,51 +66,30 @@ def _flow_id(task: TaskMessage) -> str | None:
     return cause if cause and task.id.startswith(f"{cause}.") and node_of(cause) else None
 
 
-def _bind(definition: TaskDef[..., Any], task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    try:
-        return definition.bind(task)
-    except Exception:
-        raise
-    except BaseException as error:  # An exit or a panic in a user's validator must not stop the executor.
-        raise _Raised(error) from error
-
-
 def _outlined(definition: TaskDef[..., Any], /, *args: Any, **kwargs: Any) -> object:
     """Call a task function. If it returns a flow, read the flow in this thread, because its generators may block."""
     return definition.outline(definition.fn(*args, **kwargs))
 
 
+@dataclass(frozen=True, slots=True)
 class Attempt:
     """The part of an executor that calls task functions.
 
-    Args:
+    Attributes:
         pool: The child processes, for tasks with `process=True`.
         threads: The threads for other synchronous tasks.
-        inline_bytes: The maximum size of a stored result, in bytes.
-        time_limit_s: The default time limit, in seconds.
-        rng: The random number generator for retry delays.
         limits: The timer that enforces the time limits of coroutines and threads.
+        config: The executor's configuration.
+        rng: The random number generator for retry delays.
         replace: A function that replaces a task with the flow that it returned.
     """
 
-    def __init__(
-        self,
-        pool: ProcessPool,
-        threads: ThreadPool,
-        *,
-        inline_bytes: int,
-        time_limit_s: float,
-        rng: random.Random,
-        limits: TimeLimits,
-        replace: Callable[[TaskMessage, Outline], Awaitable[AttemptOutcome]],
-    ) -> None:
-        self._pool = pool
-        self._inline_bytes = inline_bytes
-        self._time_limit_s = time_limit_s
-        self._rng = rng
-        self._threads = threads
-        self._limits = limits
-        self._replace = replace
+    pool: ProcessPool
+    threads: ThreadPool
+    limits: TimeLimits
+    config: ExecutorConfig
+    rng: random.Random
+    replace: Callable[[TaskMessage, Outline], Awaitable[AttemptOutcome]]
 
     async def run(
         self,
@@ -131,22 +112,23 @@ class Attempt:
             interceptor: The attempt's middleware, if there is any.
             memory_mb: The memory limit for a task in a child process, in MiB.
         """
-        limit_s = task.time_limit or definition.settings.time_limit or self._time_limit_s
+        limit_s = task.time_limit or definition.settings.time_limit or self.config.time_limit_s
         join(task.correlation_id or task.id, task.id, task.traceparent)
+        policy, is_in_user_code = definition.settings.retry, False
+        thread = _InThread(self.threads, on_abandoned) if definition.mode == "thread" else None
         try:
             if definition.mode == "process":
-                return await self._in_process(task, definition, limit_s, memory_mb, queue)
-            fn, (args, kwargs) = definition.fn, _bind(definition, task)
-            if definition.mode == "thread" and definition.returns_flow:
-                fn = partial(_outlined, definition)
+                return await self._in_process(task, definition, limit_s, memory_mb, queue, interceptor)
+            is_in_user_code = True  # Decoding the arguments runs the user's validators.
+            args, kwargs = definition.bind(task)
+            fn = partial(_outlined, definition) if thread and definition.returns_flow else definition.fn
             call = partial(fn, *args, **kwargs) if args or kwargs else fn
-            returned = await self._call(
-                call, limit_s, interceptor, on_abandoned if definition.mode == "thread" else None
-            )
+            returned = await invoke(call, "the task", limit_s, self.limits, interceptor, thread)
+            is_in_user_code = False
             if isinstance(returned, _FLOWS):
                 returned = definition.outline(cast("object", returned))
                 if isinstance(returned, Outline):
-                    return await self._replace(task, returned)
+                    return await self.replace(task, returned)
         except Skip:
             return Succeeded(_NULL, skipped=True)
         except ChildCrashed as error:
@@ -155,21 +137,18 @@ class Attempt:
             return NotRun(str(error))
         except TaskArgumentError as error:
             return FailedPermanently("bad_arguments", error_info(error))
-        except _Remote as remote:
-            failed = remote.failed
-            if interceptor is not None:
-                interceptor.reported = failed.reported
-            if failed.error.type == TaskArgumentError.__name__:
-                return FailedPermanently("bad_arguments", failed.error)
-            return self._failed(task, definition.settings.retry, failed.error, failed.retryable, failed.retry_after_s)
         except (TimeLimitExceeded, MemoryLimitExceeded) as error:
+            if thread and thread.is_interrupted:
+                error.args = (f"{error} (set process=True to make it killable)",)
             reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "memory_limit"
-            retryable = definition.settings.retry.retries(error)
-            return self._failed(task, definition.settings.retry, error_info(error), retryable, None, reason=reason)
-        except Exception as caught:
-            return self._raised(
-                task, definition.settings.retry, caught.error if isinstance(caught, _Raised) else caught
-            )
+            return self._failed(task, policy, error_info(error), policy.retries(error), None, reason)
+        except BaseException as error:
+            # `sys.exit()` or a panic in user code must fail the task without stopping the executor.
+            if not isinstance(error, Exception) and (not is_in_user_code or (thread and thread.is_interrupted)):
+                raise
+            error = unwrap_step_outage(error)
+            requested_s = error.delay_s if isinstance(error, Retry) else None
+            return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
         # The work is done, so a value that cannot be stored must not cause another attempt.
         try:
             return self._bounded(Succeeded(definition.encode_result(returned)))
@@ -177,15 +156,10 @@ class Attempt:
             return Succeeded(_NULL, str(error))
 
     def _bounded(self, done: Succeeded) -> Succeeded:
-        if (size := len(done.value)) <= self._inline_bytes:
+        if (size := len(done.value)) <= self.config.result_inline_bytes:
             return done
-        limit = f"{self._inline_bytes} ([store] result_inline_bytes)"
+        limit = f"{self.config.result_inline_bytes} ([store] result_inline_bytes)"
         return Succeeded(_NULL, f"the result is {size} bytes, more than {limit}; return a reference to the data")
-
-    def _raised(self, task: TaskMessage, policy: RetryPolicy, error: BaseException) -> AttemptOutcome:
-        error = unwrap_step_outage(error)
-        requested_s = error.delay_s if isinstance(error, Retry) else None
-        return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
 
     def _failed(
         self,
@@ -201,35 +175,19 @@ class Attempt:
             return NotRun(error.message)
         # The submitter sets the number of attempts. The task definition sets the delays and which errors are retried.
         allowed = replace(policy, attempts=max(1, task.max_attempts))
-        delay_s = next_delay(allowed, task.attempt, self._rng, retryable=retryable, requested_s=requested_s)
+        delay_s = next_delay(allowed, task.attempt, self.rng, retryable=retryable, requested_s=requested_s)
         return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)
 
-    async def _call(
-        self,
-        call: Callable[[], Any],
-        limit_s: float,
-        interceptor: Interceptor | None,
-        on_abandoned: Callable[[], Callable[[], None]] | None,
-    ) -> Any:
-        """Call a task function in the event loop or, if `on_abandoned` is given, in a thread."""
-        thread = on_abandoned and _InThread(self._threads, on_abandoned)
-        try:
-            return await invoke(call, "the task", limit_s, self._limits, interceptor, thread)
-        except TimeLimitExceeded as error:
-            if thread and thread.is_interrupted:
-                error.args = (f"{error} (set process=True to make it killable)",)
-            raise
-        except Exception:
-            raise
-        except BaseException as error:
-            if thread and thread.is_interrupted:
-                raise
-            raise _Raised(error) from error  # `sys.exit()` must fail the task without stopping the executor.
-
     async def _in_process(
-        self, task: TaskMessage, definition: TaskDef[..., Any], limit_s: float, memory_mb: float | None, queue: str
+        self,
+        task: TaskMessage,
+        definition: TaskDef[..., Any],
+        limit_s: float,
+        memory_mb: float | None,
+        queue: str,
+        interceptor: Interceptor | None,
     ) -> AttemptOutcome:
-        outcome = await self._pool.run(
+        outcome = await self.pool.run(
             definition.module,
             definition.name,
             bytes(task.args),
@@ -242,13 +200,17 @@ class Attempt:
         )
         match outcome:
             case Done(nodes=list(nodes)):
-                return await self._replace(task, Outline(nodes))
+                return await self.replace(task, Outline(nodes))
             case Done(value, note, skipped):
                 return self._bounded(Succeeded(Raw(value), note, skipped))
             case Mismatched(reason):
                 return Mismatch(reason)
-            case Failed():
-                raise _Remote(outcome)
+            case Failed(error=error):
+                if interceptor is not None:
+                    interceptor.reported = outcome.reported
+                if error.type == TaskArgumentError.__name__:
+                    return FailedPermanently("bad_arguments", error)
+                return self._failed(task, definition.settings.retry, error, outcome.retryable, outcome.retry_after_s)
 
 
 class _InThread:
@@ -268,19 +230,3 @@ class _InThread:
             thread.abandon(self._on_abandoned)
             raise
         return thread.result()
-
-
-class _Raised(Exception):
-    """A wrapper for a `BaseException` that a task raised, such as `SystemExit`."""
-
-    def __init__(self, error: BaseException) -> None:
-        super().__init__()
-        self.error = error
-
-
-class _Remote(Exception):
-    """A failure reported by a child process."""
-
-    def __init__(self, failed: Failed) -> None:
-        super().__init__(failed.error.message)
-        self.failed = failed

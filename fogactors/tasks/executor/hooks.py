@@ -26,10 +26,12 @@ from fogactors.tasks.task import Outline, Registry, TaskDef
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutorContext:
-    """The parts of an executor that hooks may use.
+    """The parts of an executor that its components and hooks share.
 
     Attributes:
         guarded: The store, protected by the executor's circuit breaker.
+        emit: Receives log events.
+        changed: Schedules the next step of the state machine, after an event was reported to it.
         is_cancelled: Returns whether the task or flow with a given ID is known to be cancelled.
         wake: Prepares a task again after `acquire` has told it to await a permit.
         stop: Stops a task, and settles it with the given outcome.
@@ -45,6 +47,7 @@ class ExecutorContext:
     crashes: CrashCounter
     history: HistoryWriter | None
     emit: Callable[[object], None]
+    changed: Callable[[], None]
     is_cancelled: Callable[[str], bool]
     wake: Callable[[HeldTask], None]
     stop: Callable[[HeldTask, Outcome], None]

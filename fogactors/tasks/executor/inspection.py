@@ -15,14 +15,12 @@ import msgspec.inspect as types
 from msgspec import Struct, field
 
 from fogactors.tasks.context import progress_of
-from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.passed_on import PassedOn
 from fogactors.tasks.executor.state import WAITING, WorkerState
-from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import TaskDef
-from fogactors.tasks.tiers import Tiers
 from fogactors.wire.messages import AttemptCount, Count, Load, Number, Priority, Seconds, Text
 
 _LIMITED: Final = "waiting for a limit permit"
@@ -48,18 +46,12 @@ class Inspector:
     """The part of an executor that replies to requests about its load and its tasks."""
 
     def __init__(
-        self,
-        state: WorkerState[HeldTask],
-        config: ExecutorConfig,
-        tiers: Tiers,
-        store: GuardedStore,
-        passed_on: PassedOn,
-        clock: Callable[[], float],
+        self, executor: ExecutorContext, state: WorkerState[HeldTask], passed_on: PassedOn, clock: Callable[[], float]
     ) -> None:
         self._state = state
-        self._config = config
-        self._tier = config.tiers_in(tiers)[-1].name
-        self._store = store
+        self._config = executor.config
+        self._tier = executor.config.tiers_in(executor.tiers)[-1].name
+        self._store = executor.guarded
         self._passed_on = passed_on
         self._clock = clock
 

@@ -9,12 +9,12 @@ from typing import Final
 
 import anyio
 
-from fogactors.bus.base import Bus, Consumer, Delivery
+from fogactors.bus.base import Consumer, Delivery
 from fogactors.clock import loop_time
 from fogactors.errors import BusError, QueueMissing
 from fogactors.tasks.events import QueueUnavailable
-from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.sources import (
     CloseChannel,
     ConsumerInstruction,
@@ -43,32 +43,25 @@ class Intake:
     """The consumers of one executor.
 
     Args:
-        bus: The broker connection.
+        executor: The executor's shared parts.
         state: The state machine, to which each reply from the broker is reported.
-        config: The executor's configuration.
         topology: The queues to declare before consuming, if any.
         deliver: Called for each delivery. It must not block.
-        changed: Called after each event is reported to the state machine.
-        emit: Receives log events.
     """
 
     def __init__(
         self,
-        bus: Bus,
+        executor: ExecutorContext,
         state: WorkerState[HeldTask],
-        config: ExecutorConfig,
         topology: Topology | None,
-        *,
         deliver: Callable[[QueueConsumer[HeldTask], Delivery], None],
-        changed: Callable[[], None],
-        emit: Callable[[object], None],
     ) -> None:
-        self._bus = bus
+        self._bus = executor.bus
         self._state = state
-        self._config = config
+        self._config = executor.config
         self._deliver = deliver
-        self._changed = changed
-        self._emit = emit
+        self._changed = executor.changed
+        self._emit = executor.emit
         self._consumers: dict[QueueConsumer[HeldTask], Consumer] = {}
         self._declaring = anyio.Lock()
         self._declarations: dict[Source[HeldTask], _Declaration] = {}

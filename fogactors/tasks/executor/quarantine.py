@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import anyio
 
-from fogactors.bus.base import Bus
 from fogactors.entropy import random_hex
 from fogactors.errors import BusError, StoreError
-from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined
-from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
-from fogactors.tasks.executor.jobs import Jobs
+from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.outcomes import (
     Crashed,
     FailedPermanently,
@@ -51,28 +47,18 @@ class Quarantine:
         suspects: The queues that are paused or awaiting a probe. While there are any, call `check_start` for each task.
     """
 
-    def __init__(
-        self,
-        state: WorkerState[HeldTask],
-        bus: Bus,
-        store: Store,
-        config: ExecutorConfig,
-        jobs: Jobs,
-        *,
-        changed: Callable[[], None],
-        emit: Callable[[object], None],
-    ) -> None:
+    def __init__(self, executor: ExecutorContext, state: WorkerState[HeldTask]) -> None:
         self.suspects: set[Source[HeldTask]] = set()
         self._id = random_hex(16)  # Two workers on one machine may have the same name.
         self._state = state
-        self._bus = bus
-        self._store = store.quarantine
-        self._round_trip = store.round_trip
-        self._config = config
-        self._timings = config.timings
-        self._jobs = jobs
-        self._changed = changed
-        self._emit = emit
+        self._bus = executor.bus
+        self._store = executor.store.quarantine
+        self._round_trip = executor.store.round_trip
+        self._config = executor.config
+        self._timings = executor.config.timings
+        self._jobs = executor.jobs
+        self._changed = executor.changed
+        self._emit = executor.emit
         self._records = defaultdict[Source[HeldTask], TrackRecord](TrackRecord)
         self._reviewing: set[Source[HeldTask]] = set()
 

@@ -41,9 +41,9 @@ from fogactors.tasks.events import (
 )
 from fogactors.tasks.executor.admission import expired_outcome, now_of
 from fogactors.tasks.executor.attempt import intercept_task
-from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.crashes import RECYCLE_DELAY_S, CrashCounter
+from fogactors.tasks.executor.crashes import RECYCLE_DELAY_S
 from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.outcomes import (
     Cancelled,
     Crashed,
@@ -62,8 +62,7 @@ from fogactors.tasks.executor.outcomes import (
     TooLarge,
 )
 from fogactors.tasks.executor.passed_on import PassedOn
-from fogactors.tasks.executor.store import GuardedStore
-from fogactors.tasks.history import HistoryWriter, State
+from fogactors.tasks.history import State
 from fogactors.tasks.interception import reason_of, report_unreadable
 from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
 from fogactors.tasks.routes import TaskRoutes
@@ -86,28 +85,16 @@ class Settler:
         passed_on: The tasks that were republished for other workers.
     """
 
-    def __init__(
-        self,
-        bus: Bus,
-        store: GuardedStore,
-        crashes: CrashCounter,
-        config: ExecutorConfig,
-        routes: TaskRoutes,
-        emit: Callable[[object], None],
-        history: HistoryWriter | None = None,
-    ) -> None:
-        self.passed_on = PassedOn(config.worker)
-        self._bus = bus
-        self._store = store
-        self._crashes = crashes
+    def __init__(self, executor: ExecutorContext, routes: TaskRoutes) -> None:
+        self.passed_on = PassedOn(executor.config.worker)
+        self._bus = executor.bus
+        self._store = executor.guarded
+        self._crashes = executor.crashes
         self._routes = routes
-        self._emit = emit
-        self._history = history
-        self._worker = config.worker
-        self._now = config.now
-        self._feed = config.feed
-        self._publish_timeout_s = config.publish_timeout_s
-        self._unknown_for_s = config.unknown_for_s
+        self._emit = executor.emit
+        self._history = executor.history
+        self._worker = executor.config.worker
+        self._config = executor.config
 
     async def settle(self, held: HeldTask, outcome: Outcome) -> bool:
         """Carry out an outcome. Return false if the broker did not accept a message that the outcome requires."""
@@ -160,14 +147,14 @@ class Settler:
         """
         try:
             try:
-                await retry_publish(self._bus, step, self._publish_timeout_s)
+                await retry_publish(self._bus, step, self._config.publish_timeout_s)
             except BusError:
                 raise
             except Exception as error:
-                dead_letter = unhandled(delivery, error, self._now())
+                dead_letter = unhandled(delivery, error, self._config.now())
                 await report_unreadable("task", dead_letter, delivery.queue)
                 reject = partial(self._reject, delivery, dead_letter, None)
-                await retry_publish(self._bus, reject, self._publish_timeout_s)
+                await retry_publish(self._bus, reject, self._config.publish_timeout_s)
         except BusError:
             return False
         except Exception:
@@ -235,7 +222,7 @@ class Settler:
 
     async def _retry_later(self, held: HeldTask, outcome: RetryLater) -> None:
         await _report(held, outcome.error, reason_of(outcome.error.type), is_final=False)
-        due = self._store.clock.now_for(held.task.clock_offset, self._now()) + timedelta(seconds=outcome.delay_s)
+        due = self._store.clock.now_for(held.task.clock_offset, self._config.now()) + timedelta(seconds=outcome.delay_s)
         changes = {
             "attempt": held.task.attempt + 1,
             "crashes": 0,
@@ -252,7 +239,7 @@ class Settler:
 
     async def _fail_permanently(self, held: HeldTask, outcome: FailedPermanently) -> None:
         dead_letter = from_task(
-            held.task, held.delivery, outcome.reason, outcome.error, attempts=held.attempts, at=self._now()
+            held.task, held.delivery, outcome.reason, outcome.error, attempts=held.attempts, at=self._config.now()
         )
         if held.task.parameter is not None and len(held.task.args) <= STEP_ARGS_BYTES:
             # The dead letter outlives the flow, so include the previous step's result in the arguments for a replay.
@@ -270,7 +257,7 @@ class Settler:
         await self._dead_letter(dead_letter)
         result = result_of(dead_letter, task)
         if result is not None and await self._write(result) == "recorded":
-            announce(self._bus, result, task.reply_to if task is not None else None, feed=self._feed)
+            announce(self._bus, result, task.reply_to if task is not None else None, feed=self._config.feed)
             if task is not None and self._history is not None:
                 self._history.add(task, delivery.queue, result.state, result.finished, error=result.error)
         await delivery.ack()
@@ -301,7 +288,7 @@ class Settler:
         due: dict[str, Any] = {"wait_s": min(rest_s, MAX_DELAY_S)}
         # Set an absolute start time, so that time spent waiting for space in a full queue does not extend the delay.
         if held.task.not_before is None and self._store.clock.is_shared:
-            due["not_before"] = now_of(held.task, self._now(), self._store.clock) + timedelta(seconds=rest_s)
+            due["not_before"] = now_of(held.task, self._config.now(), self._store.clock) + timedelta(seconds=rest_s)
         return await self._requeue_copy(held, rest_s, **due)
 
     async def _pass_on(self, held: HeldTask, outcome: Mismatch | TooLarge) -> Outcome | None:
@@ -309,7 +296,7 @@ class Settler:
 
         A mismatched task waits for at most `unknown_for_s`. Its message carries the sum of its delays so far.
         """
-        task, at = held.task, self._now()
+        task, at = held.task, self._config.now()
         if held.may_have_run and (earlier := await self._store.earlier_outcome(task)):
             return earlier
         expired = expired_outcome(task, at, self._store.clock)
@@ -318,13 +305,13 @@ class Settler:
         if isinstance(outcome, TooLarge):
             reason, delay_s = outcome.reason, backoff_for_hops(task.hops)
             await self._requeue_copy(held, delay_s)
-        elif (rest_s := self._unknown_for_s - task.unknown_s) <= 0:
+        elif (rest_s := self._config.unknown_for_s - task.unknown_s) <= 0:
             error = TaskArgumentError(unmatched(outcome.reason, task.unknown_s))
             return FailedPermanently("bad_arguments", error_info(error))
         else:
             if self.passed_on.is_new_name(task.name):
                 fields = self._event_fields(held)
-                self._emit(TaskUnknown(**fields, timeout_s=self._unknown_for_s, mismatch=outcome.reason))
+                self._emit(TaskUnknown(**fields, timeout_s=self._config.unknown_for_s, mismatch=outcome.reason))
             detail = f" with these arguments ({outcome.reason})" if outcome.reason else ""
             reason, delay_s = f"it does not recognize this task{detail}", next_delay_s(task.unknown_s)
             await self._requeue_copy(held, min(rest_s, delay_s), unknown_s=task.unknown_s + min(rest_s, delay_s))
@@ -335,7 +322,7 @@ class Settler:
 
     def _add_history(self, held: HeldTask, state: State, error: ErrorInfo | None = None) -> None:
         if self._history is not None:
-            at = held.finished or self._now()
+            at = held.finished or self._config.now()
             self._history.add(held.task, held.delivery.queue, state, at, held.started, error=error)
 
     async def _record(self, held: HeldTask, result: TaskResult) -> None:
@@ -370,12 +357,12 @@ class Settler:
         if self._history is not None:
             queue = held.delivery.queue
             self._history.add(task, queue, result.state, result.finished, held.started, result.value, result.error)
-        if self._feed or task.reply_to:
-            announce(self._bus, result, task.reply_to, feed=self._feed)
+        if self._config.feed or task.reply_to:
+            announce(self._bus, result, task.reply_to, feed=self._config.feed)
 
     async def _dead_letter(self, dead_letter: DeadLetter) -> None:
         dead_letter.worker = self._worker
-        await publish_dead_letter(self._bus, DLX, dead_letter, timeout=self._publish_timeout_s)
+        await publish_dead_letter(self._bus, DLX, dead_letter, timeout=self._config.publish_timeout_s)
         self._emit(dead_lettered(dead_letter, self._worker))
 
     async def _requeue_copy(self, held: HeldTask, delay_s: float, **changes: Any) -> None:
@@ -403,7 +390,7 @@ class Settler:
         await self._publish(retry_exchange(step), self._routes.retry_routing_key(held.delivery.queue), message)
 
     async def _publish(self, exchange: str, key: str, message: Message) -> None:
-        await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._publish_timeout_s)
+        await self._bus.publish(exchange, key, message, mandatory=True, timeout=self._config.publish_timeout_s)
 
     # -- building results and events
 
@@ -421,7 +408,7 @@ class Settler:
             worker=self._worker,
             created=task.created,
             started=held.started,
-            finished=held.finished or self._now(),
+            finished=held.finished or self._config.now(),
             correlation_id=task.correlation_id,
             traceparent=task.traceparent,
             result_ttl=task.result_ttl,
@@ -431,7 +418,7 @@ class Settler:
         return result
 
     def _event_fields(self, held: HeldTask) -> dict[str, Any]:
-        return held.event_fields(self._worker, self._now())
+        return held.event_fields(self._worker, self._config.now())
 
 
 async def _report(held: HeldTask, error: ErrorInfo, reason: Reason, *, is_final: bool) -> None:

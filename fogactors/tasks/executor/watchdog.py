@@ -15,11 +15,10 @@ import anyio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogactors.bus.base import Bus
 from fogactors.clock import loop_time
 from fogactors.errors import BusError
 from fogactors.tasks.events import ConsumerStalled
-from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.sources import Source
 
 CHECKS: Final = 5
@@ -67,19 +66,13 @@ class Watchdog:
     """The watchdog of one executor. For each stalled queue, it calls `replace`, which must not block."""
 
     def __init__(
-        self,
-        bus: Bus,
-        sources: Sequence[Source[Any]],
-        config: ExecutorConfig,
-        *,
-        replace: Callable[[Source[Any]], None],
-        emit: Callable[[object], None],
+        self, executor: ExecutorContext, sources: Sequence[Source[Any]], replace: Callable[[Source[Any]], None]
     ) -> None:
-        self._bus = bus
+        self._bus = executor.bus
         self._sources = sources
-        self._config = config
+        self._config = executor.config
         self._replace = replace
-        self._emit = emit
+        self._emit = executor.emit
         self._seen: dict[Source[Any], Silence] = {}
 
     async def run(self) -> None:

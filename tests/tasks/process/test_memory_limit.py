@@ -15,6 +15,7 @@ import pytest
 from fogactors.errors import MemoryLimitExceeded, StartFailed
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.attempt import Attempt
+from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import FailedPermanently, Outcome, RetryLater
 from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.process import memory
@@ -212,15 +213,7 @@ async def attempt(number: int) -> Outcome:
         created=datetime.now(UTC),
     )
     async with ProcessPool(1) as pool:
-        attempts = Attempt(
-            pool,
-            ThreadPool(),
-            inline_bytes=1000,
-            time_limit_s=20,
-            rng=random.Random(1),
-            replace=None,
-            limits=TimeLimits(),
-        )
+        attempts = Attempt(pool, ThreadPool(), TimeLimits(), ExecutorConfig(node="n"), random.Random(1), None)
         return await attempts.run(task, tasks.eat, lambda: pytest.fail("abandoned"), memory_mb=128)
 
 
