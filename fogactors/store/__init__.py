@@ -18,15 +18,12 @@ from fogactors.store.groups import (
     PAUSED_QUEUES,
     placements_key,
 )
-from fogactors.store.heartbeats import HeartbeatWriter
 from fogactors.store.idempotency import Claim
 from fogactors.store.leases import Lease
 from fogactors.store.results import CANCEL_KEEP_S, RESULT_TTL_S, Recorded, done_channel
-from fogactors.store.transport import Notifications
 
 __all__ = [
     "AttemptStart",
-    "HeartbeatWriter",
     "CANCEL_KEEP_S",
     "CLUSTER_MASTER",
     "CLUSTER_MEMBERS",
@@ -36,7 +33,6 @@ __all__ = [
     "Clock",
     "Keyspace",
     "Lease",
-    "Notifications",
     "PAUSED_QUEUES",
     "RESULT_TTL_S",
     "Recorded",
