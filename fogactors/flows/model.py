@@ -6,11 +6,12 @@ from typing import Final, Literal
 
 from msgspec import Raw, Struct
 
+from fogactors.wire.ids import FLOW_END
 from fogactors.wire.messages import UTC, TaskResult, TaskState
 
 START: Final = 0
 """The number of the node that represents the start of a flow. Steps that depend on this node are ready immediately."""
-END: Final = "0:0"
+END: Final = FLOW_END
 
 PAGE: Final = 500
 PAGE_BYTES: Final = 256 * 1024

@@ -66,6 +66,13 @@ def test_every_file_is_used():
     assert set(FILES) == {each.name for each in SCRIPTS} | included | {"_slice"}
 
 
+@pytest.mark.parametrize("feature", ["actors", "deadletters", "flows", "limits", "schedules", "steps"])
+def test_only_the_composition_root_depends_on_the_scripts_of_a_feature(feature):
+    uses = re.compile(rf"--- @(include |import fogactors\.){feature}\b")
+    users = {name.partition("/")[0] for name, text in FILES.items() if uses.search(text)}
+    assert users - {"features"} == {feature}
+
+
 def test_files_use_named_arguments_and_short_lines():
     lines = [f"{name}: {line}" for name, text in FILES.items() for line in text.splitlines()]
     assert [line for line in lines if re.search(r"\b(ARGV|KEYS)\b", line) or len(line.partition(": ")[2]) > 120] == []

@@ -2,7 +2,7 @@
 
 --- @include limits/_list
 --- @import fogactors.wire.messages: GUARANTEE_EVERY, PRIORITIES
---- @import fogactors.flows.model: END
+--- @import fogactors.wire.ids: FLOW_END
 --- @import fogactors.limits.store: KEEP_S, KEYED, KEY_INDEX, PRUNE
 --- @import fogactors.store.results: CANCELLED
 --- @keys state, permits
@@ -54,7 +54,7 @@ local function is_dead(other)
   local task = string.match(other, '^%S* %d %S+ (.+)$') or ''
   if type(redis.pcall('ZSCORE', CANCELLED, task)) == 'string' then return true end
   local flow = string.match(task, '^0:(.+%.flow)%.%d+$')
-  return flow and (not checked('ZSCORE', 'fog:flow:due', flow) or redis.pcall('HGET', 'fog:flow:' .. flow, END))
+  return flow and (not checked('ZSCORE', 'fog:flow:due', flow) or redis.pcall('HGET', 'fog:flow:' .. flow, FLOW_END))
 end
 
 -- Removes another task's entry if that task will never run. Returns whether it did.
