@@ -44,9 +44,7 @@ def options_of(kind: type[T], given: T) -> dict[str, Any]:
     return {each.name: getattr(given, each.name) for each in fields(cast("Any", kind))}
 
 
-def like(
-    method: Callable[Concatenate[Any, P], Any],
-) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
+def like(method: Callable[Concatenate[Any, P], Any]) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
     """Return a decorator that copies an asynchronous method's signature and docstring to a blocking method."""
     return lambda blocking: update_wrapper(blocking, method)
 

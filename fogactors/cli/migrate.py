@@ -38,8 +38,7 @@ async def migrate(
         str | None, typer.Option("--store", metavar="URL", help="The new Redis, redis://user:password@host/0.")
     ] = None,
     data: Annotated[
-        Path | None,
-        typer.Option("--data", metavar="DIR", help="The source directory. Defaults to the project's data."),
+        Path | None, typer.Option("--data", metavar="DIR", help="The source directory. Defaults to the project's data.")
     ] = None,
     json: Json = False,
 ) -> int:

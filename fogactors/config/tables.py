@@ -39,21 +39,18 @@ from fogactors.wire.url import MEMORY
 CONSOLE_PORT: Final = 8460
 
 Name = Annotated[
-    str,
-    Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _"),
+    str, Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _")
 ]
 Label = Annotated[str, Meta(pattern=rf"^{LABEL.pattern}\Z", description="at most 63 letters, digits, - and _")]
 ServiceName = Annotated[
-    str,
-    Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}\Z", description="at most 200 letters, digits and . _ : -"),
+    str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}\Z", description="at most 200 letters, digits and . _ : -")
 ]
 ScheduleId = Annotated[
     str,
     Meta(pattern=r"^[a-z0-9_-]{1,50}/[A-Za-z0-9_.:@-]{1,100}\Z", description='"<service>/<name>", as in "shop/report"'),
 ]
 Entity = Annotated[
-    str,
-    Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,126}\Z", description="at most 127 letters, digits and . _ : -"),
+    str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:-]{0,126}\Z", description="at most 127 letters, digits and . _ : -")
 ]
 Sha256 = Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z", description="64 hexadecimal digits")]
 Secret = Annotated[str, Meta(pattern=r"^(.{12,})?\Z", description="at least 12 characters")]

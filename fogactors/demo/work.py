@@ -22,14 +22,7 @@ CHUNK_BYTES: Final = 1024 * 1024
 """The number of bytes to read at a time."""
 
 LAYOUT: Final = frozenset(
-    (
-        tokenize.COMMENT,
-        tokenize.NL,
-        tokenize.NEWLINE,
-        tokenize.INDENT,
-        tokenize.DEDENT,
-        tokenize.ENDMARKER,
-    )
+    (tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER)
 )
 """Token types that do not count as code."""
 

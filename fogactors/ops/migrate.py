@@ -167,10 +167,7 @@ async def _move_queues(broker: MemoryBroker, target: BrokerAdmin, deadline: floa
             full += moved.full
     depths = [each for name, each in broker.depths().items() if name in names]
     return MigrationProgress(
-        counts=counts,
-        left=sum(each.ready for each in depths),
-        held=sum(each.unsettled for each in depths),
-        full=full,
+        counts=counts, left=sum(each.ready for each in depths), held=sum(each.unsettled for each in depths), full=full
     )
 
 

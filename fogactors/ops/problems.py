@@ -151,10 +151,7 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem("store_unavailable", store.error, impact, "redis-cli ping    (on its machine)")
     elif "READONLY" in store.write_error or (store.write_error and store.role == "slave"):
         yield Problem(
-            "store_is_replica",
-            f"the store at {store.address} is a replica",
-            impact,
-            "point [store] url at the master",
+            "store_is_replica", f"the store at {store.address} is a replica", impact, "point [store] url at the master"
         )
     elif any(word in store.write_error for word in ("OOM", "maxmemory", "store is full")):
         yield Problem("store_full", f"the store at {store.address} is full", impact, _more_memory(store))

@@ -170,8 +170,7 @@ class Schedules:
             raise ScheduleError("the default service cannot have schedules; create a `Service` for the task")
         if not _NAME.fullmatch(name):
             raise ScheduleError(
-                f"invalid schedule name {name!r:.120}: use 1 to 100 letters, digits and _ . : @ -",
-                code="invalid_name",
+                f"invalid schedule name {name!r:.120}: use 1 to 100 letters, digits and _ . : @ -", code="invalid_name"
             )
         return f"{self._service.name}/{name}"
 

@@ -101,10 +101,7 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
         case "delivery_limit":
             reason, error = "worker_lost", ErrorInfo(type="WorkerLost", message=DIED)
         case "expired":
-            reason, error = (
-                "expired",
-                ErrorInfo(type="TaskExpired", message=OVERDUE),
-            )
+            reason, error = "expired", ErrorInfo(type="TaskExpired", message=OVERDUE)
         case detail:
             reason, error = "rejected", ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
     # Infer the number of attempts from the dead-letter reason, because the broker's delivery count is unreliable. Only

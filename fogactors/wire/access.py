@@ -229,12 +229,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             _READ_NODES,
         ),
     ),
-    "metrics-sink": Grant(
-        write=(REPLIES,),
-        read=(CONTROL, "metrics.node"),
-        control=True,
-        redis=_HEARTBEATS,
-    ),
+    "metrics-sink": Grant(write=(REPLIES,), read=(CONTROL, "metrics.node"), control=True, redis=_HEARTBEATS),
     "node-sentinel": Grant(
         write=(CLUSTER, METRICS, REPLIES),
         read=(CONTROL,),

@@ -135,13 +135,7 @@ class MemoryBus:
         offset: int | Literal["first", "next"] | None = None,
     ) -> Consumer:
         return self._broker.subscribe(
-            self._require(),
-            queue,
-            on_delivery,
-            prefetch=prefetch,
-            priority=priority,
-            on_lost=on_lost,
-            offset=offset,
+            self._require(), queue, on_delivery, prefetch=prefetch, priority=priority, on_lost=on_lost, offset=offset
         )
 
     async def inspect(self, queue: str) -> QueueInfo:

@@ -101,11 +101,7 @@ class State(Struct, kw_only=True, omit_defaults=True):
                 errors = [*errors, _failure(kind, brief(outcome.error) or outcome.state)]
         result = TaskResult(
             task=replace(
-                task,
-                priority=self.priority,
-                queue_name=self.queue_name,
-                backend=self.backend,
-                run_after=self.run_after,
+                task, priority=self.priority, queue_name=self.queue_name, backend=self.backend, run_after=self.run_after
             ),
             id=id,
             status=status,

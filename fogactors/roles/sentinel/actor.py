@@ -344,8 +344,7 @@ class NodeSentinel(SentinelActor):
                     state.master = None
                 self._latest = await self._incarnations.in_redis()
                 return plan.StoreView(
-                    master=await store.holder(CLUSTER_MASTER),
-                    recovering=await store.holder(CLUSTER_RECOVERING),
+                    master=await store.holder(CLUSTER_MASTER), recovering=await store.holder(CLUSTER_RECOVERING)
                 )
         except (StoreError, TimeoutError):
             state.master = None
