@@ -44,7 +44,7 @@ class Offer(NamedTuple):
 
 
 class ActorsReady(Struct, frozen=True):
-    """The notification that blocked actors are on offer or, if there are no offers, that other actors are ready."""
+    """The notification that actors are ready to run. `offers` lists any blocked actors that a worker is handing off."""
 
     offers: list[Offer] = []
 

@@ -1,7 +1,7 @@
 """Repair the durable actors in an embedded store whose journal has been salvaged.
 
-Every actor that has messages becomes ready, because its lease or its entry in the ready list may have been lost. If
-states of an actor class may have been lost, actors of that class that have no stored state are blocked until an
+Every actor that has messages becomes ready, because its lease or its entry in the ready list may have been lost. If any
+state of an actor class may have been lost, actors of that class that have no stored state are blocked until an
 operator acknowledges the damage. See `fogactors.store.damage`.
 """
 

@@ -278,7 +278,7 @@ class Facade(Generic[A]):
         return held
 
     def _check_outside_handler(self, method: str, fix: str) -> None:
-        """Raise `ConfigError` if the caller is one of this object's handlers, for which `method` would wait."""
+        """Raise `ConfigError` if the caller is one of this object's handlers, because `method` would deadlock."""
         if _within.get() is self:
             raise ConfigError(f"{self!r}: calling {method}() from a handler would deadlock; {fix}", code="deadlock")
 

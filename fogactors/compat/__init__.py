@@ -1,4 +1,5 @@
-"""The APIs of the older, pika-based messaging library. See docs/reference-map.md for the differences.
+"""The APIs of the legacy, pika-based messaging library. See docs/reference-map.md for the differences.
 
-`taskqueue` has the asynchronous `TaskQueue`, and `blocking` has the synchronous classes. New code should use `Service`.
+`taskqueue` provides the asynchronous `TaskQueue`, and `blocking` provides the synchronous classes. New code should use
+`Service`.
 """

@@ -1,4 +1,4 @@
-"""The features' parts of every process."""
+"""The components that features add to every process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The features' parts of workers and reapers."""
+"""The components that features add to workers and reapers."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Let clients wait for, look up and cancel a flow by its ID, as they do a task."""
+"""Let clients wait for, look up and cancel a flow by its ID, as they do for a task."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class FlowTracking(ResultHooks):
         seen = self._finished.get(task_id)
         if stored is None and seen in (None, "cancelled") and await self._finish_if_lost(task_id, bool(seen)):
             stored = await self.store.result(task_id)
-        if stored is not None and stored.state != "failed":  # A failed flow may be resumed, and then be lost.
+        if stored is not None and stored.state != "failed":  # A failed flow may be resumed and then lost.
             self._finished[task_id] = stored.state
             if len(self._finished) > REMEMBERED_FLOWS:
                 del self._finished[next(iter(self._finished))]

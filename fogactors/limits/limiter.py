@@ -149,7 +149,7 @@ class _Waiting:
 
 
 class Limiter(ExecutorHooks):
-    """The hooks of limited tasks, which keep the permits and pending permit requests of one executor."""
+    """The hooks for limited tasks. They manage the permits and pending permit requests of one executor."""
 
     postpones = True
 
@@ -162,7 +162,7 @@ class Limiter(ExecutorHooks):
         self._loop = asyncio.get_running_loop()
         self._service = config.scope
         self._deadlines: dict[HeldTask, PermitDeadline] = {}
-        """For each task that needs a process and holds a permit, when to kill it unless the permit is renewed."""
+        """The time at which each process task that holds a permit is killed, unless the permit is renewed."""
         self._channel = f"fog:limit:turns:{self._service}"
         self._requests: dict[HeldTask, _Request] = {}
         self._waiting: dict[tuple[str, int], _Waiting] = {}

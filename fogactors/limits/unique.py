@@ -69,7 +69,7 @@ class UniqueKeys(IdempotencyKeys):
 
 
 class UniqueHooks(ExecutorHooks):
-    """The hooks that keep a unique task's key locked until the task finishes or, if so defined, starts."""
+    """The hooks that keep a unique task's key locked until the task finishes or starts, depending on `unique_until`."""
 
     def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
         return task.unique_until is not None
@@ -88,7 +88,7 @@ class UniqueHooks(ExecutorHooks):
             await self._renew(held.task, delay_s, has_started=held.started is not None)
 
     async def _renew(self, task: TaskMessage, busy_s: float, *, has_started: bool) -> None:
-        """Extend the lock of a task that is about to run, or to be delayed, for `busy_s` seconds."""
+        """Extend a task's lock to cover the `busy_s` seconds for which the task will run or be delayed."""
         store, config = self._executor.store, self._executor.config
         now = store.clock.now_for(task.clock_offset, config.now())
         key, times = scoped_key(config.scope, task), (lock_s(task, busy_s), window_s(task, now))

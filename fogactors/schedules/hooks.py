@@ -1,4 +1,4 @@
-"""Prevent a schedule from starting another run while a thread of its previous run is still running."""
+"""Prevent a schedule from starting another run while a thread from its previous run is still running."""
 
 from __future__ import annotations
 

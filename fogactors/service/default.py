@@ -1,4 +1,4 @@
-"""The service of the tasks that are defined with a bare `@task`."""
+"""The default service, for tasks that are defined with a bare `@task`."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from fogactors.tasks.task import TaskDecorator, default_registry
 
 
 class _DefaultService(Service):
-    """The service without a name. Its workers are plain executors, so it can have only tasks."""
+    """The unnamed service. Its workers are plain executors, so it supports only tasks and flows."""
 
     _name_pattern = re.compile("")
 
@@ -26,4 +26,4 @@ class _DefaultService(Service):
 
 
 default_service: Final[Service] = _DefaultService()
-"""The service that `@task` functions belong to. Its tasks wait in the tiers' own queues, such as `tasks.normal`."""
+"""The service that `@task` functions belong to. Its tasks wait in the tier queues, such as `tasks.normal`."""

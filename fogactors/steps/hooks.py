@@ -1,4 +1,4 @@
-"""The executor's support for steps: it stores their results, and expires them when their task has finished."""
+"""The executor's support for steps, which stores step results and expires them after their task has finished."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _TASK_ID: Final = re.compile(rf'"({GENERATED}(?:(?:_[0-9a-f]+)?\.flow)?)"')
 
 
 class StepHooks(ExecutorHooks):
-    """The hooks of the tasks that take a `Context`, and the store client that all their steps share."""
+    """The hooks for tasks that take a `Context`, and the store client that all their steps share."""
 
     prepares = False
 
@@ -113,7 +113,7 @@ class StepHooks(ExecutorHooks):
             raise
 
     async def _expire(self, task_id: str) -> None:
-        """Make a finished task's steps, and the results that they refer to, expire like a result."""
+        """Apply the result TTL to a finished task's steps, and to the results that they refer to."""
         with suppress(StoreError):  # If this fails, the steps expire at their original time.
             await StepStore(self._store).expire(task_id, self._executor.config.result_ttl_s)
 

@@ -1,6 +1,6 @@
 """Detection of store outages, shared by all the store clients in a process.
 
-An outage of the connection is a period in which the store does not reply. An error reply, such as from a full store,
+A connection outage is a period in which the store does not reply. An error reply, such as from a full store,
 is an outage only for the components that receive it.
 """
 
@@ -47,7 +47,7 @@ class StoreOutageStarted(Struct, frozen=True):
 
 
 class StoreOutageEnded(Struct, frozen=True):
-    """The outage that `StoreOutageStarted` reported for the same `component` and `worker` is over."""
+    """The outage that `StoreOutageStarted` reported for the same `component` and `worker` has ended."""
 
     downtime_s: float
     component: str | None = None
@@ -58,7 +58,7 @@ class StoreOutageEnded(Struct, frozen=True):
 
 @dataclass(slots=True)
 class ComponentOutage:
-    """The state of one component's access to the store, which passes each change to `emit`."""
+    """The state of one component's access to the store. Each change is reported to `emit`."""
 
     component: str
     worker: str

@@ -1,6 +1,6 @@
 """Load the Lua scripts in the `lua` directory of each package, and run them with named arguments.
 
-The name of `flows/lua/take.lua` is `flows/take`. Names omit the package for the files in `store/lua`.
+The script in `flows/lua/take.lua` is named `flows/take`. The names of the scripts in `store/lua` omit the package.
 
 Redis has no `require`, so each script is assembled from several files, as in BullMQ. The names of include-only files
 start with an underscore. A file declares its dependencies and parameters in comments that start with `--- @`:

@@ -1,4 +1,4 @@
-"""Watch the store for data loss. See `fogactors.store.loss` for the method."""
+"""Watch the store for data loss. See `fogactors.store.loss` for the detection method."""
 
 from __future__ import annotations
 

@@ -41,10 +41,10 @@ async def invoke(
         subject: The name of the function in error messages.
         limit_s: The time limit, in seconds.
         limits: The timer that enforces the time limit.
-        interceptor: The middleware to run around the function, if there is any.
+        interceptor: The middleware to run around the function, if any.
         in_thread: A function that calls a synchronous function in a thread.
-        uses: The resources to pass, by parameter name. The call waits for any that are being reopened. A task must not
-            wait, because another worker could run it, so `TaskDef.bind` passes its resources instead.
+        uses: The resources to pass, by parameter name. The call waits for any that are being reopened. Tasks get their
+            resources from `TaskDef.bind` instead, because a task must not wait when another worker could run it.
 
     Raises:
         TimeLimitExceeded: The function exceeded its time limit. The traceback shows where it was interrupted.

@@ -1,4 +1,4 @@
--- The features that take part in storing a result. See `store/lua/results/_hooks.lua`.
+-- The feature hooks that run when a result is stored. See `store/lua/results/_hooks.lua`.
 
 --- @include flows/_hooks
 --- @include limits/unique/_hooks

@@ -1,4 +1,4 @@
--- The flow hooks of every script that stores results.
+-- The hooks that flows add to every script that stores results.
 
 --- @include budget/_core
 --- @import fogactors.flows.model: END

@@ -41,7 +41,7 @@ async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load
 
 
 def total(loads: Sequence[Load]) -> Load:
-    """Add up loads. Those of the same tier share their capacity, so it is counted once."""
+    """Sum the loads. Loads of the same tier share their capacity, so that capacity is counted once."""
     sizes = {each.tier: each for each in loads}.values()
     amounts: dict[str, Any] = {name: round(sum(map(attrgetter(name), sizes)), 3) for name in _RESOURCES}
     amounts |= {name: sum(map(attrgetter(name), loads)) for name in _COUNTS}

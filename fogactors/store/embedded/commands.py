@@ -1,9 +1,9 @@
 """The Redis commands that the embedded store implements, as specified at https://redis.io/commands.
 
-These are the data commands that the ACLs in `fogactors.wire.access` allow. Each function is named after its command,
-unless several commands share it, and returns a RESP2 reply: `bytes`, `int`, `None`, a list, or `str` for a status.
-Options that are not implemented raise `NotImplementedError`. SCAN and ZSCAN return everything in one batch, which Redis
-also permits.
+These are the data commands that the ACLs in `fogactors.features.access` allow. Each function is named after its
+command, unless several commands share it, and returns a RESP2 reply: `bytes`, `int`, `None`, a list, or `str` for a
+status. Options that are not implemented raise `NotImplementedError`. SCAN and ZSCAN return everything in one batch,
+which Redis also permits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The hooks through which a feature takes part in submitting and tracking tasks. See `fogactors.features.client`."""
+"""The hooks that let a feature extend task submission and tracking. See `fogactors.features.client`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class ResultHooks:
-    """A feature's part of a client that reads or records results. By default, every hook does nothing.
+    """The hooks that a feature adds to a client that reads or records results. By default, every hook does nothing.
 
     The hooks are called for every task, and raise `StoreError` if a store request fails.
 
@@ -33,7 +33,7 @@ class ResultHooks:
     emit: Callable[[object], None] = log_event
 
     async def read(self, task_id: str, stored: TaskResult | None) -> TaskResult | None:
-        """Return a task's result, given the one that was found in the store."""
+        """Return the result to report for a task, given its stored result."""
         return stored
 
     async def status(self, task_id: str) -> TaskStatus | None:
@@ -47,7 +47,7 @@ class ResultHooks:
         """Raise an error if a task cannot be cancelled."""
 
     async def recorded(self, result: TaskResult) -> None:
-        """React to a result that was recorded after its executor had settled the task."""
+        """Handle a result that was recorded after its executor had settled the task."""
 
 
 @dataclass(frozen=True, slots=True)

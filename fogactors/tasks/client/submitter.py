@@ -87,7 +87,7 @@ class DirectRoute:
     """The parts of a submitter that a feature needs to store tasks, and to publish them directly to their queues.
 
     Attributes:
-        bus: The broker that has the queues. For an edge site, this is the central broker.
+        bus: The broker that hosts the queues. For an edge site, this is the central broker.
         store: The store that holds the results.
         route: A thread-safe function that checks a task's message, and fills in its tier and queue.
         prepare: A function that creates the queues for a placement, if they do not exist.
@@ -423,7 +423,7 @@ class Submitter:
         return self._route(priority, self._select_tier(tier, cpu, memory_mb)).queue
 
     def _route_stored(self, task: TaskMessage) -> TaskMessage:
-        """Check that a task that is published later can run, and fill in its tier and queue."""
+        """Validate a task that will be published later, and fill in its tier and queue."""
         self._check_name(task.name)
         # The task may be published immediately, so `not_before` is measured from now.
         delay_s = (task.not_before - self._now()).total_seconds() if task.not_before else task.wait_s

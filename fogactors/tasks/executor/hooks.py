@@ -1,4 +1,4 @@
-"""The hooks through which a feature takes part in running tasks. `fogactors.features.worker` lists their classes."""
+"""The hooks that let a feature extend task execution. `fogactors.features.worker` lists their implementations."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ class ExecutorContext:
     Attributes:
         guarded: The store, protected by the executor's circuit breaker.
         emit: Receives log events.
-        changed: Schedules the next step of the state machine, after an event was reported to it.
+        changed: Schedules the next step of the state machine, after an event has been reported to it.
         is_cancelled: Returns whether the task or flow with a given ID is known to be cancelled.
-        wake: Prepares a task again after `acquire` has told it to await a permit.
+        wake: Prepares a task again after `acquire` has made it wait for a permit.
         stop: Stops a task, and settles it with the given outcome.
     """
 
@@ -54,7 +54,7 @@ class ExecutorContext:
 
 
 class ExecutorHooks:
-    """A feature's part of one executor. By default, every hook does nothing.
+    """The hooks that a feature adds to one executor. By default, every hook does nothing.
 
     The hooks that take a `HeldTask` are listed in the order in which they are called, and are called only if
     `applies_to` selected the task. If a hook returns an outcome, the task is settled with it instead of running.
@@ -63,7 +63,7 @@ class ExecutorHooks:
     prepares: ClassVar[bool] = True
     """Whether the task needs preparation. If not, only `enter`, `stuck`, `finished` and `forget` are always called."""
     postpones: ClassVar[bool] = False
-    """Whether `acquire` may postpone a task many times. Its result is then looked up after `acquire`, not before."""
+    """Whether `acquire` may postpone a task repeatedly. If so, the check for an existing result follows `acquire`."""
 
     def __init__(self, executor: ExecutorContext) -> None:
         self._executor = executor
@@ -72,16 +72,16 @@ class ExecutorHooks:
         """Return whether a delivered task uses this feature."""
         raise NotImplementedError
 
-    # -- the path of a task
+    # -- a task's lifecycle
 
     async def prepare(self, held: HeldTask) -> Outcome | None:
-        """Complete the task's message, before its deadline is checked."""
+        """Add any missing data to the task's message, before its deadline is checked."""
 
     async def acquire(self, held: HeldTask) -> Verdict | Outcome | None:
         """Acquire anything that the task needs in order to run, after its deadline is checked."""
 
     def wait(self, held: HeldTask) -> None:
-        """Arrange to wake a task that has started to await a permit."""
+        """Arrange to wake a task that has started waiting for a permit."""
 
     async def start(self, held: HeldTask) -> Outcome | None:
         """Make any change that must happen only once the task has passed all other checks."""
@@ -90,20 +90,20 @@ class ExecutorHooks:
         """Set the context variables that the task's function needs."""
 
     async def stuck(self, held: HeldTask) -> None:
-        """React to an attempt that is over although one of its threads is still running."""
+        """Handle an attempt that has finished while one of its threads is still running."""
 
     def finished(self, held: HeldTask) -> None:
         """Release anything that the attempt held, now that its function and all its threads have exited."""
 
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
-        """React to an outcome before it is recorded or published. This is repeated if a publish fails."""
+        """Handle an outcome before it is recorded or published. This hook is called again if publishing fails."""
 
     async def defer(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> bool:
-        """Keep an updated copy of the task for `delay_s` seconds, or return false to use a delay queue."""
+        """Keep an updated copy of the task for `delay_s` seconds, or return `False` to use a delay queue."""
         return False
 
     def settled(self, held: HeldTask, outcome: Outcome) -> None:
-        """React to an outcome that is now safe."""
+        """Handle an outcome after the task has been settled."""
 
     def forget(self, held: HeldTask) -> None:
         """Discard the state of a task that the executor no longer holds."""
@@ -114,21 +114,21 @@ class ExecutorHooks:
         """Run the work that a task has returned, and return the outcome of the task's attempt."""
 
     def rejected(self, task: TaskMessage) -> None:
-        """React to a task that was dead-lettered on delivery."""
+        """Handle a task that was dead-lettered on delivery."""
 
     def cancelled(self, task_id: str) -> None:
-        """React to a command that cancels a task or a flow."""
+        """Handle a command that cancels a task or a flow."""
 
     # -- the executor's lifecycle
 
     async def run(self) -> None:
-        """Do background work until cancelled."""
+        """Run background work until cancelled."""
 
     def tick(self) -> None:
-        """Do periodic housekeeping."""
+        """Perform periodic maintenance."""
 
     async def flush(self) -> None:
-        """Finish any writes that must precede the redelivery of the executor's tasks. This needs a timeout."""
+        """Finish any writes that must precede the redelivery of tasks. An implementation must apply a timeout."""
 
     async def close(self) -> None:
         """Release all resources when the executor exits."""

@@ -13,7 +13,7 @@ then run twice, but it is never lost, and only one result is recorded.
 | `Duplicate`, `Recorded` | Acknowledge |
 | Any other | Publish a copy, acknowledge |
 
-A feature may keep a task instead of a delay queue (see `ExecutorHooks.defer`).
+A feature may store a delayed task itself instead of using a delay queue (see `ExecutorHooks.defer`).
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ class GuardedStore:
         return await self._breaker.try_call(function, can_close=False)
 
     async def write(self, function: Callable[[], Awaitable[T]]) -> T | None:
-        """Send a request that writes. Return `None` if the store does not reply."""
+        """Send a write request. Return `None` if the store does not reply."""
         return await self._breaker.try_call(function)
 
     async def read_clock(self) -> None:

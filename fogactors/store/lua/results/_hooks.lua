@@ -1,4 +1,4 @@
--- The functions through which features take part in storing a result, so that both changes are atomic. Each does
+-- The hooks that let a feature update its state in the same atomic operation that stores a result. Each hook does
 -- nothing unless a feature replaces it.
 
 local function nothing() end
