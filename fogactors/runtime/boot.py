@@ -23,9 +23,10 @@ import threading
 import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import anyio
 
@@ -174,13 +175,24 @@ def run_loop(main: Callable[[], Awaitable[T]]) -> T:
     # Messages create many small, short-lived objects. At Python's default threshold of 700, garbage collection takes a
     # tenth of the run time. `tasks.garbage` limits the memory that reference cycles can hold between collections.
     gc.set_threshold(GC_AFTER)
-    use_uvloop = find_spec("uvloop") is not None
+    default = getattr(asyncio, "ProactorEventLoop", asyncio.SelectorEventLoop)  # The first exists only on Windows.
+    base: Any = import_module("uvloop").Loop if find_spec("uvloop") else default
+
+    class Loop(base):
+        def run_until_complete(self, future: Any) -> Any:
+            # asyncio stops the loop if any task exits, even one that user code has started. Resume it, so that the
+            # exception reaches the code that awaits the task.
+            future = asyncio.ensure_future(future, loop=cast("Any", self))
+            while not future.done():
+                with suppress(SystemExit):
+                    base.run_until_complete(self, future)
+            return future.result()
 
     async def quiet_main() -> T:
         asyncio.get_running_loop().set_exception_handler(_on_stray_error)
         return await main()
 
-    return anyio.run(quiet_main, backend_options={"use_uvloop": use_uvloop})
+    return anyio.run(quiet_main, backend_options={"loop_factory": Loop})
 
 
 def notify_ready() -> None:

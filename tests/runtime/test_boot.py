@@ -132,3 +132,23 @@ def test_connection_error_raised_by_a_forgotten_task_is_logged(caplog):
 
     assert run(main) == 0
     assert "Connection reset by peer" in caplog.text
+
+
+def test_exit_in_a_child_task_is_raised_to_the_task_that_awaits_it():
+    async def leave() -> None:
+        raise SystemExit(3)
+
+    async def main() -> int:
+        with pytest.raises(SystemExit):
+            await asyncio.gather(leave())
+        return 0
+
+    assert run(main) == 0
+
+
+def test_exit_in_the_main_task_ends_the_program():
+    async def main() -> int:
+        raise SystemExit(3)
+
+    with pytest.raises(SystemExit):
+        run(main)
