@@ -50,7 +50,7 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
-from fogactors.tasks.invoke import invoke
+from fogactors.tasks.invoke import invoke, user_failure
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.retry import Skip, delay_after, retry_traceback
 from fogactors.tasks.unknown import next_delay_s, unmatched
@@ -240,9 +240,10 @@ class Activation:
             turn.is_over = True
             await self._host.wait_for_next_commit_if_full()
             self._commit(body, message, turn, state, Raw(reply))
-        except (_Pause, KeyboardInterrupt, GeneratorExit):
-            raise
         except BaseException as error:
+            is_interrupt = not isinstance(error, asyncio.CancelledError) and user_failure(error) is None
+            if is_interrupt or isinstance(error, _Pause):
+                raise
             if self._host.is_interrupted:
                 raise asyncio.CancelledError from None
             turn.is_over, self._actor = True, None

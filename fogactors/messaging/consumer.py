@@ -13,13 +13,11 @@ import anyio
 from fogactors.bus.base import Bus
 from fogactors.bus.consuming import CLOSE_S, ConsumerActor
 from fogactors.core import StopRequested
-from fogactors.core.failure import failure_of
 from fogactors.core.scopes import background, move_on_when
-from fogactors.core.signals import ctrl_c_raises
-from fogactors.errors import BusError, leaves
+from fogactors.errors import BusError
 from fogactors.tasks.executor.jobs import Jobs
 from fogactors.tasks.interception import Interceptor
-from fogactors.tasks.invoke import TimeLimits, invoke
+from fogactors.tasks.invoke import TimeLimits, invoke, user_failure
 from fogactors.tasks.resources import Use
 from fogactors.tasks.threads import ThreadPool, ThreadSlot
 
@@ -69,9 +67,7 @@ class ConcurrentConsumer(ConsumerActor):
 
     def failure_of(self, error: BaseException) -> BaseException | None:
         """Return the error to report for a handler, or `None` if this actor cancelled the handler while stopping."""
-        if any(isinstance(each, KeyboardInterrupt) for each in leaves(error)) and not ctrl_c_raises():
-            return error
-        return None if self._jobs.is_closed and isinstance(error, asyncio.CancelledError) else failure_of(error)
+        return None if self._jobs.is_closed and isinstance(error, asyncio.CancelledError) else user_failure(error)
 
     async def handle(self, message: Any) -> None:
         if isinstance(message, Exception):  # A job failed, which indicates a bug in fogactors.

@@ -13,7 +13,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from fogactors.errors import TimeLimitExceeded
+from fogactors.core.failure import failure_of
+from fogactors.core.signals import ctrl_c_raises
+from fogactors.errors import TimeLimitExceeded, leaves
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.resources import Use, injected
 from fogactors.wire.calls import release_locals
@@ -81,6 +83,15 @@ async def invoke(
                 await asyncio.sleep(0)  # This delivers a pending cancellation.
             while job.uncancel():
                 pass
+
+
+def user_failure(error: BaseException) -> BaseException | None:
+    """Return the failure to report for an exception from `invoke`, or `None` if the caller must re-raise it.
+
+    This is like `failure_of`, but `KeyboardInterrupt` is also a failure unless it can have come from Ctrl-C.
+    """
+    is_interrupt = any(isinstance(each, KeyboardInterrupt) for each in leaves(error))
+    return error if is_interrupt and not ctrl_c_raises() else failure_of(error)
 
 
 class TimeLimits:

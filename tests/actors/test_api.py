@@ -377,6 +377,10 @@ async def hang_in_cleanup(_):
         await asyncio.Event().wait()
 
 
+def throw(error):
+    raise error
+
+
 def cancel_itself(_):
     asyncio.current_task().cancel()
     return asyncio.sleep(0)
@@ -393,6 +397,8 @@ def cancel_itself(_):
         (lambda box: box.after("1", box.clear), "seconds, not '1'"),
         (lambda box: box.after(1, box.clear()), "pass the method Box.clear without calling it"),
         (lambda _: sys.exit(3), "SystemExit"),
+        (lambda _: throw(KeyboardInterrupt()), "KeyboardInterrupt"),
+        (lambda _: throw(GeneratorExit()), "GeneratorExit"),
         (cancel_itself, "StrayCancellation"),
         (lambda _: asyncio.sleep(60), "Box.run exceeded its time limit of 0.5 s"),
         (hang_in_cleanup, "Box.run exceeded its time limit of 0.5 s"),
