@@ -47,7 +47,7 @@ class BlockingService(Facade["Service"]):
         self._service = service
 
     def __repr__(self) -> str:
-        return f"service {self._service.name}"
+        return self._service.label
 
     def _create(self) -> AbstractAsyncContextManager[Service]:
         return self._service

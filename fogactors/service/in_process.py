@@ -51,8 +51,8 @@ class Fallback:
             return
         if find(self._service, self._origin):
             raise ConfigError(
-                f"`fogactors up` has been started for service {self._service}, but this process still uses an "
-                "in-memory broker; restart this process to connect to `fogactors up`"
+                f"`fogactors up` has been started for service {self._service or 'default'}, but this process still "
+                "uses an in-memory broker; restart this process to connect to `fogactors up`"
             )
         self._next_check = monotonic() + RECHECK_S
 

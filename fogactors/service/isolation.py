@@ -30,7 +30,7 @@ def check_instance(service: str, link: Path) -> None:
     """Raise `ConfigError` if a test's subprocess would use a `fogactors up` instance that no test has started."""
     if is_under_pytest() and os.environ.get(LIVE) != "1" and (found := read_instance(link)) and not found.is_test:
         raise ConfigError(
-            f"a test's subprocess is connecting service {service} to the `fogactors up` instance in {found.project}; "
+            f"a test's subprocess is connecting {service} to the `fogactors up` instance in {found.project}; "
             f"set FOGACTORS_RUNTIME_DIR to an empty directory to hide that instance, or set {LIVE}=1"
         )
 
@@ -42,7 +42,7 @@ def check_isolation(service: str, settings: Settings) -> None:
     """
     urls = {"bus.url": settings.bus.url, "store.url": settings.store.url}
     texts = {
-        key: f"a test is connecting service {service} to {masked(url)}; use its testing() method, or set {LIVE}=1"
+        key: f"a test is connecting {service} to {masked(url)}; use its testing() method, or set {LIVE}=1"
         for key, url in urls.items()
         if not url.startswith("memory:")
     }

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from importlib import import_module
 from traceback import walk_tb
-from typing import Any
+from typing import Any, Final
 
 from fogactors.config.check import Finding, overlong
 from fogactors.config.settings import Settings
@@ -16,6 +16,8 @@ from fogactors.service.service import Service
 from fogactors.tasks.placement import place
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.tasks.tiers import Tiers
+
+BARE: Final = "to run tasks that are defined with a bare @task, use `fogactors up --import MODULE`"
 
 
 def find_service(target: str, load: Callable[[str], object] = import_module) -> Service:
@@ -30,7 +32,7 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
     """
     module, _, name = target.partition(":")
     if not module or not name.isidentifier():
-        raise ConfigError(f"invalid service {target!r}: expected MODULE:NAME, such as shop.jobs:shop")
+        raise ConfigError(f"invalid service {target!r}: expected MODULE:NAME, such as shop.jobs:shop; {BARE}")
     if "" not in sys.path:  # An installed script does not have the working directory on its import path.
         sys.path.insert(0, "")
     try:
@@ -41,9 +43,11 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
             raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {details}") from error
         raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {error}{_location(error)}") from error
     if not isinstance(found, Service):
-        names = [each for each, value in vars(sys.modules[module]).items() if isinstance(value, Service)]
-        hint = f"; did you mean {module}:{names[0]}?" if names else ""
+        names = [each for each, value in vars(sys.modules[module]).items() if isinstance(value, Service) and value.name]
+        hint = f"; did you mean {module}:{names[0]}?" if names else f"; {BARE}"
         raise ConfigError(f"{target} is not a Service{hint}")
+    if not found.name:
+        raise ConfigError(f"{target} is the default service; {BARE}")
     if not (found.registry.names() or found.has_messaging or found.background_jobs or found.actor_types):
         raise ConfigError(f"{target} has no tasks; define one with @{name}.task, in a module that {module} imports")
     return found

@@ -103,14 +103,31 @@ async def test_error_for_use_outside_async_with_suggests_fix():
         await charge.submit("order-7")
 
 
-async def test_bare_task_runs_in_the_default_service(monkeypatch):
+@pytest.fixture
+def add_one(monkeypatch):
     monkeypatch.setattr(default_service.registry, "_tasks", {})
 
     @task(name="add_one")
     async def add_one(number: int) -> int:
         return number + 1
 
-    async with default_service:
+    return add_one
+
+
+async def test_named_service_rejects_bare_task(add_one):
+    async with shop.testing():
+        with raises(TaskDefinitionError, "add_one", "default_service"):
+            await shop.submit(add_one, 1)
+
+
+async def test_error_names_the_default_service(add_one):
+    with raises(ConfigError, "default_service", "async with"):
+        await add_one.submit(1)
+
+
+@pytest.mark.parametrize("in_test_kit", [False, True])
+async def test_bare_task_runs_in_the_default_service(add_one, in_test_kit):
+    async with default_service.testing() if in_test_kit else default_service:
         assert await (await add_one.submit(1)).result(timeout=10) == 2
         assert await (await chain(add_one.call(1), add_one).submit()).result(timeout=10) == 3
 
