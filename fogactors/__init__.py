@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from fogactors.errors import (
         AskTimeout,
         BusUnavailable,
+        CallLost,
         CallTimeout,
         ConfigError,
         FogError,
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
         TaskCancelled,
         TaskExpired,
         TaskFailed,
+        WireError,
     )
     from fogactors.flows.define import Flow, chain, gather
     from fogactors.flows.handle import FlowHandle
@@ -118,6 +120,7 @@ __all__ = [
     # errors; `fogactors.errors` has the less common ones
     "AskTimeout",
     "BusUnavailable",
+    "CallLost",
     "CallTimeout",
     "ConfigError",
     "FogError",
@@ -135,6 +138,7 @@ __all__ = [
     "TaskCancelled",
     "TaskExpired",
     "TaskFailed",
+    "WireError",
 ]
 
 _EXPORTS = {
@@ -173,3 +177,7 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_HOME.get(name, 'errors')}"), _DEFINED_AS.get(name, name))
+
+
+def __dir__() -> list[str]:
+    return [*globals(), *__all__]

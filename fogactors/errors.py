@@ -46,6 +46,10 @@ class FogError(Exception):
         self.code: ErrorCode | None = code
         super().__init__(message if message is not None else (type(self).__doc__ or "").strip().splitlines()[0])
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default, a copy is created with `cls(*args)`, but the arguments of some subclasses differ from `args`.
+        return type(self).__new__, (type(self),), vars(self) | {"args": self.args}
+
 
 # -- configuration
 

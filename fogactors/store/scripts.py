@@ -35,7 +35,8 @@ from collections.abc import Awaitable, Iterator
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
-from pathlib import Path
+from importlib.resources import files
+from importlib.resources.abc import Traversable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from msgspec import json
@@ -166,9 +167,17 @@ def find_script(sha: str) -> LuaScript | None:
 @cache
 def read_files() -> dict[str, str]:
     """Read all files at once, so that a running process is unaffected if the package is later upgraded or removed."""
-    root = Path(__file__).parents[1]
-    paths = {each.relative_to(root).as_posix().replace("/lua/", "/"): each for each in root.glob("*/lua/**/*.lua")}
-    return {name.removeprefix("store/").removesuffix(".lua"): path.read_text("utf-8") for name, path in paths.items()}
+    packages = [each for each in files("fogactors").iterdir() if (each / "lua").is_dir()]
+    found = (each for package in packages for each in _read(package / "lua", package.name))
+    return {name.removeprefix("store/"): text for name, text in found}
+
+
+def _read(path: Traversable, name: str) -> Iterator[tuple[str, str]]:
+    for each in path.iterdir():
+        if each.is_dir():
+            yield from _read(each, f"{name}/{each.name}")
+        elif each.name.endswith(".lua"):
+            yield f"{name}/{each.name.removesuffix('.lua')}", each.read_text("utf-8")
 
 
 @cache
