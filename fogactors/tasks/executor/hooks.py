@@ -56,8 +56,9 @@ class ExecutorContext:
 class ExecutorHooks:
     """The hooks that a feature adds to one executor. By default, every hook does nothing.
 
-    The hooks that take a `HeldTask` are listed in the order in which they are called, and are called only if
-    `applies_to` selected the task. If a hook returns an outcome, the task is settled with it instead of running.
+    The hooks that take a `HeldTask` are called only if `applies_to` selected the task. They are listed in the order in
+    which they are called, except that a stuck thread delays `finished`. If a hook returns an outcome, the task is
+    settled with it instead of running.
     """
 
     prepares: ClassVar[bool] = True

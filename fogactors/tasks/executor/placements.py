@@ -19,18 +19,14 @@ from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Amount, Tiers
 from fogactors.wire.topology import Topology
 
+Consume = Callable[[list[Source[HeldTask]], Topology], None]
+
 
 class Placements(Loader):
     """The placements that one executor serves. `consume` is called with the queues of each new placement."""
 
     def __init__(
-        self,
-        bus: Bus,
-        store: Store,
-        config: ExecutorConfig,
-        tiers: Tiers,
-        routes: TaskRoutes,
-        consume: Callable[[list[Source[HeldTask]], Topology], None],
+        self, bus: Bus, store: Store, config: ExecutorConfig, tiers: Tiers, routes: TaskRoutes, consume: Consume
     ) -> None:
         super().__init__(self._load, config.timings)
         self._bus = bus
