@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 from difflib import get_close_matches
 from itertools import count, islice, takewhile
-from typing import Any, Final, TypedDict, get_args
+from typing import Any, Final, TypedDict, cast, get_args
 from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
@@ -59,6 +59,8 @@ def create_timing(cron: str, options: TimingOptions) -> Timing:
     }
     if unknown := given.keys() - TimingOptions.__optional_keys__:
         raise ScheduleError(f"unknown schedule option {min(unknown)}; pass task options to the task's decorator")
+    if isinstance(cast("object", cron), timedelta):
+        raise ScheduleError("pass a timedelta as the `seconds` option, as in seconds=timedelta(minutes=5)")
     interval = [(given.pop(unit), unit_s) for unit, unit_s in UNITS_S.items() if unit in given]
     if not isinstance(cron, str) or bool(cron) == bool(interval):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ScheduleError('specify either a cron expression, such as "30 2 * * *", or an interval, such as minutes=5')

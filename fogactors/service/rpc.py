@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
@@ -78,8 +79,12 @@ class RemoteFunction(Generic[P, R, C]):
 
         Returns:
             The copy. The original is unchanged.
+
+        Raises:
+            ValueError: The timeout is not positive and finite.
         """
-        timeout = to_seconds(timeout)
+        if not 0 < (timeout := to_seconds(timeout)) < math.inf:
+            raise ValueError(f"timeout must be a positive, finite number of seconds, not {timeout!r}")
         derived = copy.copy(self)
         derived._timeout = timeout
         return derived

@@ -200,9 +200,8 @@ class Schedules:
             )
         template = Template(name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields())
         # Encode and decode the definition, so that an option of the wrong type fails here instead of in every worker.
-        return decode(
-            encode(Definition(timing=timing, task=template, retry_s=to_seconds(settings.retry.max_s))), Definition
-        )
+        definition = Definition(timing=timing, task=template, retry_s=to_seconds(settings.retry.max_s))
+        return decode(encode(definition), Definition)
 
 
 @contextmanager

@@ -236,25 +236,19 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             is_number = isinstance(amount, types) and not isinstance(amount, bool)
             if amount is not None and not (is_number and 0 < amount < math.inf):
                 raise TaskDefinitionError(f"{field} must be a positive {expected}, not {amount!r}")
-        if (
-            self.deadline_s is not None and not 0 < self.deadline_s <= MAX_DELAY_S
-        ):  # The upper bound prevents an overflow when the value is added to a datetime.
-            raise TaskDefinitionError(
-                f"deadline_s must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {self.deadline_s!r}"
-            )
-        if self.delay_s is not None and not 0 <= self.delay_s <= MAX_DELAY_S:
+        if self.delay_s is not None and not (_is_number(self.delay_s) and 0 <= self.delay_s <= MAX_DELAY_S):
             raise TaskDefinitionError(f"delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {self.delay_s!r}")
-        if self.not_before is not None and self.not_before.tzinfo is None:
-            raise TaskDefinitionError("not_before must have a time zone, as in datetime.now(UTC)")
+        if self.not_before is not None and getattr(self.not_before, "tzinfo", None) is None:
+            raise TaskDefinitionError("not_before must be a datetime with a time zone, as in datetime.now(UTC)")
         if self.not_before is not None and self.delay_s is not None:
             raise TaskDefinitionError("not_before and delay_s are mutually exclusive; specify only one of them")
         if self.unique not in (None, "args"):
             raise TaskDefinitionError(f"unique must be 'args' or None, not {self.unique!r}")
         if self.unique_until not in (None, "finished", "started"):
             raise TaskDefinitionError(f"unique_until must be 'finished', 'started' or None, not {self.unique_until!r}")
-        for field in ("unique_s", "result_ttl"):
-            seconds = getattr(self, field)
-            if seconds is not None and not (type(seconds) in (int, float) and 0 < seconds <= MAX_DELAY_S):
+        for field in ("deadline_s", "unique_s", "result_ttl"):
+            seconds = getattr(self, field)  # The upper bound prevents an overflow when this is added to a datetime.
+            if seconds is not None and not (_is_number(seconds) and 0 < seconds <= MAX_DELAY_S):
                 raise TaskDefinitionError(
                     f"{field} must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {seconds!r}"
                 )
@@ -1017,6 +1011,10 @@ def _import_name(module: str) -> str:
     return "__main__"
 
 
+def _is_number(value: object) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool)
+
+
 def _check_option_names(caller: str, given: Collection[str], known: frozenset[str]) -> None:
     if not known.issuperset(given):
         unknown, names = min(set(given) - known), ", ".join(sorted(known))
@@ -1026,7 +1024,9 @@ def _check_option_names(caller: str, given: Collection[str], known: frozenset[st
 def _changed(name: str, settings: TaskOptions, /, **given: Any) -> TaskOptions:
     try:
         if "retry" in given and not isinstance(given["retry"], RetryPolicy):
-            given["retry"] = RetryPolicy(attempts=1 + (given["retry"] or 0))
+            if not isinstance(retries := given["retry"] or 0, int):
+                raise TaskDefinitionError(f"retry must be a number of retries or a RetryPolicy, not {retries!r}")
+            given["retry"] = RetryPolicy(attempts=1 + retries)
         changed = replace(settings, **{option: to_seconds(value) for option, value in given.items()})
         if given.get("unique_until") and changed.held_until is None:
             raise TaskDefinitionError("unique_until requires unique='args', and does not apply to an idempotency_key")

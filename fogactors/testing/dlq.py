@@ -11,6 +11,7 @@ from fogactors.actors.define import dead_letter_names
 from fogactors.bus import MemoryBroker
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.task import TaskDef
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire import decode
 from fogactors.wire.messages import DeadLetter, Reason
 from fogactors.wire.topology import DLQ_STREAM
@@ -55,7 +56,7 @@ class DeadLetters(Sequence[DeadLetter]):
         task_id: str | None = None,
         reason: Reason | None = None,
         count: int = 1,
-        timeout: float = 5.0,
+        timeout: Duration = 5.0,
     ) -> DeadLetter:
         """Wait until `count` dead letters match all the given filters.
 
@@ -77,7 +78,7 @@ class DeadLetters(Sequence[DeadLetter]):
         names = dead_letter_names(name) if callable(name) else {name}
         wanted = {"name": names, "task_id": {task_id}, "reason": {reason}}
         filters = {key: values for key, values in wanted.items() if None not in values}
-        with anyio.move_on_after(timeout):
+        with anyio.move_on_after(timeout := to_seconds(timeout)):
             while True:
                 change = self._broker.next_change()
                 matching = [each for each in self if all(getattr(each, key) in filters[key] for key in filters)]

@@ -183,7 +183,7 @@ class Fog:
         self.store.clock_moved()
 
     async def run_schedules(
-        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: Duration = 5.0
+        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: Duration = 0, timeout: Duration = 5.0
     ) -> list[TaskResult]:
         """Advance the clock by the given period, pausing at each due time until the scheduled runs finish.
 
@@ -204,7 +204,7 @@ class Fog:
         Raises:
             AssertionError: A schedule has an error, or a run did not finish within `timeout`.
         """
-        end = self.now() + timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+        end = self.now() + timedelta(days=days, hours=hours, minutes=minutes, seconds=to_seconds(seconds))
         results: list[TaskResult] = []
         # Cap the scheduler's clock at `end`. Otherwise, runs that take longer than their interval would loop forever.
         scheduler = replace(self.scheduler, client=ScheduleClient(self.scheduler.store, lambda: min(self.now(), end)))
@@ -223,7 +223,7 @@ class Fog:
                 return results
 
     async def run_actors(
-        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0, timeout: Duration = 5.0
+        self, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: Duration = 0, timeout: Duration = 5.0
     ) -> None:
         """Wait until all durable actors have handled their messages, and advance the clock by the given period.
 
@@ -240,7 +240,7 @@ class Fog:
         Raises:
             AssertionError: An actor still had messages after `timeout`.
         """
-        end = self.clock.monotonic() + timedelta(days, seconds, 0, 0, minutes, hours).total_seconds()
+        end = self.clock.monotonic() + timedelta(days, to_seconds(seconds), 0, 0, minutes, hours).total_seconds()
         while True:
             with anyio.move_on_after(timeout := to_seconds(timeout)):
                 while self.store.busy_actors():  # noqa: ASYNC110 - the store emits no event when it becomes idle

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import anyio
 
 from fogactors.core import ActorSystem, Events
+from fogactors.util.durations import Duration, to_seconds
 
 E = TypeVar("E")
 
@@ -73,7 +74,7 @@ class EventRecorder:
         *,
         path: str | None = None,
         count: int = 1,
-        timeout: float = 5.0,
+        timeout: Duration = 5.0,
         where: Callable[[E], bool] | None = None,
         **fields: Any,
     ) -> E:
@@ -93,7 +94,7 @@ class EventRecorder:
         Raises:
             AssertionError: The timeout expired. The message lists the recorded events.
         """
-        with anyio.move_on_after(timeout):
+        with anyio.move_on_after(timeout := to_seconds(timeout)):
             while True:
                 matching = (event for event in self.of(kind, path) if _matches(event, fields))
                 matches = [event for event in matching if where is None or where(event)]

@@ -661,7 +661,7 @@ async def test_rejected_runtime_change_leaves_schedules_unchanged():
             (add("x", shop.report, days=1), "report.call()"),
             (add("x", Shop().report.call(), days=1), ("report", "service")),
             (add("x", shop.report.options(delay_s=1).call(), days=1), ("delay_s", "idempotency_key")),
-            (add("x", shop.report.options(deadline_s=True).call(), days=1), "deadline_s"),
+            (add("x", shop.report.options(tier=1).call(), days=1), "tier"),
             (add("x", shop.report.call("x" * 20_000), days=1), "bytes"),
         ):
             with raises(ScheduleError, error):

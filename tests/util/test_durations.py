@@ -8,10 +8,12 @@ from random import Random
 import anyio
 import pytest
 
-from fogactors import Actor, ChildSpec, ResultTimeout, Retry, RetryPolicy, TaskFailed, task
+from fogactors import Actor, ChildSpec, ResultTimeout, Retry, RetryPolicy, Service, TaskFailed, task
 from fogactors.core import Backoff, Intensity
+from fogactors.errors import ScheduleError, TaskDefinitionError
 from fogactors.tasks.retry import delay
 from fogactors.testing import fog
+from tests.support.errors import raises
 
 MINUTE = timedelta(minutes=1)
 MOMENT = timedelta(milliseconds=10)
@@ -58,3 +60,16 @@ async def test_wait_for_result_times_out():
         handle = await system.submit(later.options(delay_s=MINUTE))
         with pytest.raises(ResultTimeout):
             await handle.result(timeout=MOMENT)
+
+
+@pytest.mark.parametrize("option", [{"retry": MINUTE}, {"not_before": MINUTE}, {"delay_s": "5"}, {"deadline_s": True}])
+def test_task_option_of_the_wrong_type_is_rejected(option):
+    with raises(TaskDefinitionError, *option):
+        later.options(**option)
+
+
+def test_schedule_explains_how_to_pass_a_timedelta():
+    async def report() -> None: ...
+
+    with raises(ScheduleError, "seconds=timedelta"):
+        Service("shop").every(MINUTE)(report)

@@ -29,6 +29,7 @@ from fogactors.errors import ConfigError, FogError, QueueMissing, Unroutable
 from fogactors.messaging.event import check_event_type
 from fogactors.messaging.session import Session
 from fogactors.tasks.interception import sending
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire import messages
 from fogactors.wire.codec import encode
 from fogactors.wire.definitions import policy_from_arguments
@@ -68,7 +69,7 @@ class MessageQueueClient:
         url: str | None = None,
         connection_name: str | None = None,
         heartbeat: int = 60,
-        blocked_connection_timeout: float = 300,
+        blocked_connection_timeout: Duration = 300,
         *,
         owner: Facade[Any] | None = None,
         events_exchange: str = EVENTS,
@@ -76,7 +77,7 @@ class MessageQueueClient:
         self.url = broker_url(url)
         self.connection_name = connection_name or program_name()
         self.heartbeat = heartbeat
-        self.blocked_connection_timeout = blocked_connection_timeout
+        self.blocked_connection_timeout = to_seconds(blocked_connection_timeout)
         self._owner: Facade[Any] = owner or _Connection(self.url, self.connection_name)
         self._events_exchange = events_exchange
         self._tags = count(1)
