@@ -39,7 +39,7 @@ for module in pkgutil.walk_packages(fogactors.__path__, "fogactors."):
         importlib.import_module(module.name)
 
 from fogactors import EventBus, task
-from fogactors import blocking
+from fogactors.compat import blocking
 from fogactors.testing import fog
 
 

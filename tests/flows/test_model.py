@@ -24,6 +24,7 @@ from fogactors.flows.returned import Replacer, outline
 from fogactors.flows.store import FlowStore
 from fogactors.flows.submit import draft, with_task
 from fogactors.store import Store
+from fogactors.tasks.client.submitter import DirectRoute
 from fogactors.tasks.task import Outline
 from fogactors.timings import Timings
 from fogactors.wire.codec import decode
@@ -153,7 +154,8 @@ class Run:
         elif part.kind == "fail" or (not task.is_optional and self.has_fault(0.2)):
             result = replace(result, state="failed", error=ERROR)
         elif part.kind == "replace":
-            replacer = Replacer(self.flows, route, prepare, Timings(flow_submit_s=0))
+            timings = Timings(flow_submit_s=0)
+            replacer = Replacer(DirectRoute(None, self.store, lambda: AT, 600, None, timings, route, prepare))
             if self.rng.random() < 0.3:
                 await self.stage_and_crash(step)
             if not isinstance(returned := outline(work, part.parts[0].build()), Outline):

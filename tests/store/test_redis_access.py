@@ -260,9 +260,9 @@ async def test_scripts_cannot_use_the_keys_of_other_roles(walled: AclRedis):
 async def test_role_that_records_a_failure_releases_the_unique_key(walled: AclRedis, role):
     key, task_id = f"shop task args:{role}", f"{role}-1"
     async with client(walled.url_of("submitter")) as submitter, client(walled.url_of(role)) as recorder:
-        await submitter.unique.claim(key, task_id, 60, 60)
-        await submitter.unique.confirm(key, task_id, 60, 2.0)
-        assert (await submitter.unique.claim(key, "next", 60, 60, holder=task_id, now=1.0)).task_id == task_id
+        await UniqueStore(submitter).claim(key, task_id, 60, 60)
+        await UniqueStore(submitter).confirm(key, task_id, 60, 2.0)
+        assert (await UniqueStore(submitter).claim(key, "next", 60, 60, holder=task_id, now=1.0)).task_id == task_id
         if role in WORKERS:
             await UniqueStore(recorder).renew(key, task_id, 0, 60, 60, may_acquire=True)
         await recorder.record(replace(RESULT, task_id=task_id, state="failed"))

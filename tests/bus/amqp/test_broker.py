@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import anyio
 import pytest
 
@@ -53,7 +55,8 @@ async def test_memory_alarm_blocks_only_publishing(rabbit: RabbitMQ, n: Names):
                 await use_during_alarm(AmqpBus("", connector=it.bus._connector), n)
                 await eventually(lambda: [type(event) for event in events] == [BusBlocked])
                 async with anyio.create_task_group() as tasks:
-                    tasks.start_soon(send, it.bus, n, b"patient")
+                    # `rabbitmqctl` can take longer than the default timeout to start on a busy machine.
+                    tasks.start_soon(partial(it.bus.publish, n("x"), "k", Message(b"patient"), timeout=120))
                     await anyio.wait_all_tasks_blocked()
                     await rabbit.ctl("set_vm_memory_high_watermark", "absolute", "1GiB")
             finally:

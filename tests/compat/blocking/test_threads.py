@@ -155,7 +155,7 @@ def test_thread_that_exceeds_timeout_still_occupies_its_slot(backend: BlockingBa
     s, blocks = word(), Blocks()
     with EventBus(backend.url, "shop") as bus:
         subscription = bus.subscribe(
-            f"{s}.#", blocks.event, group="a", timeout=0.8, retry=RetryPolicy(attempts=2, first_s=1.0, jitter=False)
+            f"{s}.#", blocks.event, group="a", time_limit=0.8, retry=RetryPolicy(attempts=2, first_s=1.0, jitter=False)
         )
         for data in ("slow", 1, 2):
             bus.publish(f"{s}.one", data)
