@@ -25,6 +25,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from importlib.util import find_spec
+from inspect import CO_COROUTINE
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar, cast
 
@@ -184,8 +185,13 @@ def run_loop(main: Callable[[], Awaitable[T]]) -> T:
             # exception reaches the code that awaits the task.
             future = asyncio.ensure_future(future, loop=cast("Any", self))
             while not future.done():
-                with suppress(SystemExit):
+                try:
                     base.run_until_complete(self, future)
+                except SystemExit as error:
+                    if not any(
+                        each.f_code.co_flags & CO_COROUTINE for each, _ in traceback.walk_tb(error.__traceback__)
+                    ):
+                        raise  # A callback, such as a signal handler, has requested the exit.
             return future.result()
 
     async def quiet_main() -> T:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
+import sys
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
@@ -144,6 +145,16 @@ def test_exit_in_a_child_task_is_raised_to_the_task_that_awaits_it():
         return 0
 
     assert run(main) == 0
+
+
+def test_exit_in_a_callback_ends_the_program():
+    async def main() -> int:
+        asyncio.get_running_loop().call_soon(sys.exit, 3)
+        await asyncio.sleep(1)
+        return 0
+
+    with pytest.raises(SystemExit):
+        run(main)
 
 
 def test_exit_in_the_main_task_ends_the_program():
