@@ -47,7 +47,7 @@ class BlockingService(Facade["Service"]):
         self._service = service
 
     def __repr__(self) -> str:
-        return self._service.label
+        return self._service.title
 
     def _create(self) -> AbstractAsyncContextManager[Service]:
         return self._service

@@ -101,8 +101,8 @@ class ServiceConnection:
     worker's loop; see `remote_hosts`.
     """
 
-    def __init__(self, label: str, open_link: Callable[[], AbstractAsyncContextManager[Link]]) -> None:
-        self._label = label
+    def __init__(self, title: str, open_link: Callable[[], AbstractAsyncContextManager[Link]]) -> None:
+        self._title = title
         self._open_link = open_link
         self._states: WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopState] = WeakKeyDictionary()
         self._pinned: dict[Process, asyncio.AbstractEventLoop | None] = {}
@@ -210,7 +210,7 @@ class ServiceConnection:
             await self.acquire()  # This link holds no connections, so it is never released.
         if state.link is None:
             raise ConfigError(
-                f"{self._label} is not connected; use it in an `async with` block, or use its `blocking` API"
+                f"{self._title} is not connected; use it in an `async with` block, or use its `blocking` API"
             )
         if creates_work:
             state.link.check()
@@ -223,7 +223,7 @@ class ServiceConnection:
             if current_turn() is None:
                 raise
             # `StartFailed` blocks the actor, so an outage does not use up the message's attempts.
-            raise StartFailed(f"{self._label} cannot connect: {error}") from error
+            raise StartFailed(f"{self._title} cannot connect: {error}") from error
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop | None:

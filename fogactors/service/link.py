@@ -145,11 +145,11 @@ async def discover(service: Service, settings: Settings) -> Settings:
         ConfigError: The instance belongs to another user, or a test would use the servers in `actors.toml`.
     """
     if is_isolated():
-        check_isolation(service.label, settings)
+        check_isolation(service.title, settings)
     elif not settings.is_unconfigured:
         remember(service.name, settings.bus.url)
     elif path := find(service.name, service.origin):
-        check_instance(service.label, path)
+        check_instance(service.title, path)
         instance = await attach(path, service.name, settings.bus.boot_wait_s, service.origin)
         host = current_host.get()
         if host is not None and host.settings.bus.is_embedded and instance.pid == os.getpid():
@@ -255,7 +255,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
         link.drain, link.nodes = drain, _only(Node(settings.node.name, settings.node.labels))
         if settings.is_unconfigured and not is_isolated():
             link.check = Fallback(service.name, service.origin).check
-        _log.warning("%s runs in memory and is not durable; use `fogactors up` to keep its work", service.label)
+        _log.warning("%s runs in memory and is not durable; use `fogactors up` to keep its work", service.title)
         with service.connection.pinned():
             await worker.enter_async_context(serve(service, program, store=None))
             yield link

@@ -178,7 +178,7 @@ class Service:
                 code="invalid_name",
             )
         self.name = name
-        self.label = f"service {name}" if name else "default_service"
+        self.title = f"service {name}" if name else "default_service"
         """The name of the service in error messages."""
         self.url = url
         self.store = store
@@ -189,7 +189,7 @@ class Service:
         self.background_jobs: dict[str, BackgroundJob] = {}
         self.actor_types: dict[str, ActorType] = {}
         self._resources: list[Resource[Any]] = []
-        self.connection = ServiceConnection(self.label, self._open_link)
+        self.connection = ServiceConnection(self.title, self._open_link)
         self.origin = _caller_directory()
         relay.services[name] = self
 
@@ -621,7 +621,7 @@ class Service:
         from fogactors.testing.kit import BACKOFF, fog
 
         if self.connection.is_open:
-            raise ConfigError(f"{self.label} is already connected; use testing() outside its `async with` block")
+            raise ConfigError(f"{self.title} is already connected; use testing() outside its `async with` block")
         schedules = self.schedules.declared()
         options = {"registry": self.registry, **options}
         async with opened(self.resources), fog(service=self.name, schedules=schedules, **options) as system:
@@ -784,7 +784,7 @@ class Service:
         """Raise an error if the task belongs to another service, because it would be sent to the wrong workers."""
         owner = getattr(task, "service", None)
         if isinstance(owner, Service) and owner is not self:
-            raise TaskDefinitionError(f"task {task.name} belongs to {owner.label}; use that service instead")
+            raise TaskDefinitionError(f"task {task.name} belongs to {owner.title}; use that service instead")
         return True
 
     def handle(self, task_id: str) -> Handle[Any]:
