@@ -233,8 +233,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             ("time_limit", (int, float), "number of seconds"),
         ):
             amount = getattr(self, field)
-            is_number = isinstance(amount, types) and not isinstance(amount, bool)
-            if amount is not None and not (is_number and 0 < amount < math.inf):
+            if amount is not None and not (_is_number(amount) and isinstance(amount, types) and 0 < amount < math.inf):
                 raise TaskDefinitionError(f"{field} must be a positive {expected}, not {amount!r}")
         if self.delay_s is not None and not (_is_number(self.delay_s) and 0 <= self.delay_s <= MAX_DELAY_S):
             raise TaskDefinitionError(f"delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {self.delay_s!r}")
