@@ -36,7 +36,7 @@ class Replay:
 
     @property
     def is_task(self) -> bool:
-        """Whether the message is a task. Unlike other messages, tasks have a generation number that counts replays."""
+        """Return whether the message is a task. Only tasks have a generation number that counts replays."""
         return self.message.type == _TASK
 
 

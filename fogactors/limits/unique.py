@@ -20,7 +20,7 @@ from fogactors.tasks.task import TaskDef
 from fogactors.wire.messages import TaskMessage
 
 QUEUED_S: Final = 86_400.0
-"""How long a unique task may wait in its queue, in addition to `unique_s`, before it is presumed lost, in seconds."""
+"""The time in seconds, in addition to `unique_s`, after which a queued unique task is presumed lost."""
 
 
 CONCURRENT_REQUESTS: Final = 8

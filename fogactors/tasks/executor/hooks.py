@@ -62,9 +62,9 @@ class ExecutorHooks:
     """
 
     prepares: ClassVar[bool] = True
-    """Whether the task needs preparation. If not, only `enter`, `stuck`, `finished` and `forget` are always called."""
+    """If false, the task may skip preparation, and only `enter`, `stuck`, `finished` and `forget` are always called."""
     postpones: ClassVar[bool] = False
-    """Whether `acquire` may postpone a task repeatedly. If so, the check for an existing result follows `acquire`."""
+    """If true, `acquire` may postpone a task repeatedly, so the check for an existing result follows `acquire`."""
 
     def __init__(self, executor: ExecutorContext) -> None:
         self._executor = executor
