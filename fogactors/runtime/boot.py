@@ -176,13 +176,13 @@ def run_loop(main: Callable[[], Awaitable[T]]) -> T:
     # Messages create many small, short-lived objects. At Python's default threshold of 700, garbage collection takes a
     # tenth of the run time. `tasks.garbage` limits the memory that reference cycles can hold between collections.
     gc.set_threshold(GC_AFTER)
-    default = getattr(asyncio, "ProactorEventLoop", asyncio.SelectorEventLoop)  # The first exists only on Windows.
+    default = getattr(asyncio, "ProactorEventLoop", asyncio.SelectorEventLoop)  # The proactor is Windows-only.
     base: Any = import_module("uvloop").Loop if find_spec("uvloop") else default
 
     class Loop(base):
         def run_until_complete(self, future: Any) -> Any:
-            # asyncio stops the loop if any task exits, even one that user code has started. Resume it, so that the
-            # exception reaches the code that awaits the task.
+            # asyncio stops the loop if any task raises `SystemExit`, even one started by user code. Resume the loop so
+            # that the exception reaches the code that awaits the task.
             future = asyncio.ensure_future(future, loop=cast("Any", self))
             while not future.done():
                 try:

@@ -88,7 +88,7 @@ async def invoke(
 def user_failure(error: BaseException) -> BaseException | None:
     """Return the failure to report for an exception from `invoke`, or `None` if the caller must re-raise it.
 
-    This is like `failure_of`, but `KeyboardInterrupt` is also a failure unless it can have come from Ctrl-C.
+    This is like `failure_of`, but `KeyboardInterrupt` is also a failure unless it could have come from Ctrl-C.
     """
     is_interrupt = any(isinstance(each, KeyboardInterrupt) for each in leaves(error))
     return error if is_interrupt and not ctrl_c_raises() else failure_of(error)

@@ -246,7 +246,7 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
         if self.unique_until not in (None, "finished", "started"):
             raise TaskDefinitionError(f"unique_until must be 'finished', 'started' or None, not {self.unique_until!r}")
         for field in ("deadline_s", "unique_s", "result_ttl"):
-            seconds = getattr(self, field)  # The upper bound prevents an overflow when this is added to a datetime.
+            seconds = getattr(self, field)  # The upper bound prevents overflow when the value is added to a datetime.
             if seconds is not None and not (_is_number(seconds) and 0 < seconds <= MAX_DELAY_S):
                 raise TaskDefinitionError(
                     f"{field} must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {seconds!r}"

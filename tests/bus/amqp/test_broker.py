@@ -55,7 +55,7 @@ async def test_memory_alarm_blocks_only_publishing(rabbit: RabbitMQ, n: Names):
                 await use_during_alarm(AmqpBus("", connector=it.bus._connector), n)
                 await eventually(lambda: [type(event) for event in events] == [BusBlocked])
                 async with anyio.create_task_group() as tasks:
-                    # `rabbitmqctl` can take longer than the default timeout to start on a busy machine.
+                    # On a busy machine, starting `rabbitmqctl` can take longer than the default timeout.
                     tasks.start_soon(partial(it.bus.publish, n("x"), "k", Message(b"patient"), timeout=120))
                     await anyio.wait_all_tasks_blocked()
                     await rabbit.ctl("set_vm_memory_high_watermark", "absolute", "1GiB")
