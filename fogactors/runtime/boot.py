@@ -20,13 +20,13 @@ import signal
 import socket
 import sys
 import threading
-import traceback
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from importlib import import_module
 from importlib.util import find_spec
 from inspect import CO_COROUTINE
 from pathlib import Path
+from traceback import format_exception, walk_tb
 from typing import Any, Final, NoReturn, TypeVar, cast
 
 import anyio
@@ -188,9 +188,7 @@ def run_loop(main: Callable[[], Awaitable[T]]) -> T:
                 try:
                     base.run_until_complete(self, future)
                 except SystemExit as error:
-                    if not any(
-                        each.f_code.co_flags & CO_COROUTINE for each, _ in traceback.walk_tb(error.__traceback__)
-                    ):
+                    if not any(each.f_code.co_flags & CO_COROUTINE for each, _ in walk_tb(error.__traceback__)):
                         raise  # A callback, such as a signal handler, has requested the exit.
             return future.result()
 
@@ -229,7 +227,7 @@ def report(error: BaseException, *, debug: bool) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_PIPE
     if debug:
-        print(printable("".join(traceback.format_exception(error)), keep="\n\t"), file=sys.stderr, end="")
+        print(printable("".join(format_exception(error)), keep="\n\t"), file=sys.stderr, end="")
     # Any error other than a `FogError` is a bug, so include its type.
     lines = [
         str(each) if isinstance(each, FogError) and str(each) else f"{type(each).__name__}: {each}" for each in causes
