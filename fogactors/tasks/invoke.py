@@ -11,7 +11,7 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from fogactors.core.failure import failure_of
 from fogactors.core.signals import ctrl_c_raises
@@ -52,7 +52,7 @@ async def invoke(
         TimeLimitExceeded: The function exceeded its time limit. The traceback shows where it was interrupted.
         BaseException: Any exception that the function raises is propagated.
     """
-    job = cast("asyncio.Task[Any]", asyncio.current_task())
+    job: Any = asyncio.current_task(limits.loop)  # Looking up the running loop costs a system call in Python 3.11.
     if uses:
         call = injected(call, uses, is_async=in_thread is None)
     if interceptor is not None:
@@ -102,7 +102,7 @@ class TimeLimits:
     """
 
     def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self._deadlines: dict[asyncio.Task[Any], float] = {}
         self._expired: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -110,7 +110,7 @@ class TimeLimits:
 
     def start(self, job: asyncio.Task[Any], seconds: float) -> None:
         """Cancel a job after `seconds`, and then repeatedly until `remove` is called."""
-        deadline = self._deadlines[job] = self._loop.time() + seconds
+        deadline = self._deadlines[job] = self.loop.time() + seconds
         if deadline < self._check_at:
             self._schedule_check(deadline)
 
@@ -136,10 +136,10 @@ class TimeLimits:
     def _schedule_check(self, deadline: float) -> None:
         self.close()
         self._check_at = deadline
-        self._timer = self._loop.call_at(deadline, self._check_deadlines)
+        self._timer = self.loop.call_at(deadline, self._check_deadlines)
 
     def _check_deadlines(self) -> None:
-        self._check_at, now = math.inf, self._loop.time()
+        self._check_at, now = math.inf, self.loop.time()
         for job, deadline in self._deadlines.items():
             if deadline <= now:
                 self._expired.add(job)

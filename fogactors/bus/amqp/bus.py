@@ -162,7 +162,7 @@ class AmqpBus:
     ) -> None:
         check_publish(exchange, key, message, self._max_body, self._max_payload)
         message_id = message.message_id or next(self._message_ids)
-        now = asyncio.get_running_loop().time()
+        now = (self._publisher.connection.loop if self._publisher else asyncio.get_running_loop()).time()
         pending = Publish(exchange, key, message, message_id, mandatory, now, timeout)
         try:
             while True:

@@ -111,7 +111,7 @@ _ALWAYS: Final = _FLAGS["content_type"] | _FLAGS["delivery_mode"] | _FLAGS["mess
 def publish_frames(channel: int, exchange: str, key: str, message: Message, message_id: str, mandatory: bool) -> bytes:
     """Return the method and header frames. Raises `ValueError` or `OverflowError` for strings over 255 bytes."""
     flags = _ALWAYS
-    properties = _short(message.content_type) + (b"\x02" if message.persistent else b"\x01")
+    properties = _common_short(message.content_type) + (b"\x02" if message.persistent else b"\x01")
     # The properties must be written in the order that the specification defines.
     if message.priority is not None:
         flags |= _FLAGS["priority"]
@@ -128,7 +128,7 @@ def publish_frames(channel: int, exchange: str, key: str, message: Message, mess
     properties += _short(message_id)
     if message.type:
         flags |= _FLAGS["message_type"]
-        properties += _short(message.type)
+        properties += _common_short(message.type)
     header = _CONTENT.pack(commands.Basic.frame_id, 0, len(message.body), flags) + properties
     return _method_frame(channel, exchange, key, mandatory) + frame_of(HEADER, channel, header)
 
@@ -145,14 +145,18 @@ def _short(text: str) -> bytes:
     return len(data).to_bytes() + data
 
 
+_common_short: Final = lru_cache(_short)
+
+
 def frame_of(kind: int, channel: int, payload: bytes) -> bytes:
     return _HEAD.pack(kind, channel, len(payload)) + payload + _END
 
 
 def body_frames(channel: int, body: bytes, frame_max: int) -> bytes:
     max_size = frame_max - 8  # The frame header and end marker take 8 bytes.
-    parts = (body,) if 0 < len(body) <= max_size else [body[at : at + max_size] for at in range(0, len(body), max_size)]
-    return b"".join([piece for part in parts for piece in (_HEAD.pack(BODY, channel, len(part)), part, _END)])
+    if 0 < len(body) <= max_size:
+        return frame_of(BODY, channel, body)
+    return b"".join([frame_of(BODY, channel, body[at : at + max_size]) for at in range(0, len(body), max_size)])
 
 
 def read_body_size(header: bytes) -> int:

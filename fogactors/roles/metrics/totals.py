@@ -148,9 +148,7 @@ class Totals:
 
     def _totals_for(self, event: TaskEvent) -> QueueTotals:
         key = event.queue_tier, event.priority
-        if key not in self.queue_totals:
-            self.queue_totals[key] = _no_tasks(*key)
-        return self.queue_totals[key]
+        return self.queue_totals.get(key) or self.queue_totals.setdefault(key, _no_tasks(*key))
 
 
 def _source_of(event: StoreOutageStarted | StoreOutageEnded) -> str:

@@ -563,17 +563,16 @@ class Submitter:
     ) -> dict[str, Any]:
         """Return the `TaskMessage` fields for the creation time, the earliest start time and the deadline."""
         clock = self._store.clock
-        offset, is_shared = clock.offset, clock.is_shared
-        now = self._now() if offset is None else clock.now_at(offset)
+        now = self._now() if (offset := clock.offset) is None else clock.now_at(offset)
         if delay_s:
             not_before = now + timedelta(seconds=delay_s)
         times: dict[str, Any] = {"created": now, "clock_offset": offset}
         if not_before is not None:
             times["wait_s"] = _until(not_before, now)
             check_deadline(name, times["wait_s"], deadline_s)
-            times["not_before"] = not_before if is_shared else None
+            times["not_before"] = not_before if clock.is_shared else None
         if deadline_s:
-            times["deadline"] = now + timedelta(seconds=deadline_s + clock.error_s) if is_shared else None
+            times["deadline"] = now + timedelta(seconds=deadline_s + clock.error_s) if clock.is_shared else None
         return times
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:

@@ -176,7 +176,8 @@ class TierExecutor(Actor[Any]):
     # -- lifecycle
 
     async def on_start(self) -> None:
-        config, emit, state = self._config, self.ctx.emit, self._state
+        config, state = self._config, self._state
+        emit, self._now = self.ctx.system.events.emit, self.ctx.system.clock  # Skip the wrappers on the hot path.
         current_node.set(config.node)  # Set this before creating `Jobs`, which copies the context.
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
@@ -207,7 +208,7 @@ class TierExecutor(Actor[Any]):
         self._settler = Settler(context, self._routes)
         self._loss = LossWatcher(self._store, config.worker, emit, config.timings)
         self._preparer = Preparer(config, guarded, self._crashes)
-        self._inspector = Inspector(context, state, self._settler.passed_on, self.ctx.now)
+        self._inspector = Inspector(context, state, self._settler.passed_on, self._now)
         self._statuses = StatusWriter(self._inspector, self._store, config.timings)
         self._intake = Intake(context, state, self._routes.topology, self._admit)
         self._stuck = StuckThreads(state, config, emit)
@@ -311,11 +312,11 @@ class TierExecutor(Actor[Any]):
         return None
 
     def _long_running(self) -> list[TaskMessage]:
-        since = self.ctx.now() - self._config.timings.executor_tick_s
+        since = self._now() - self._config.timings.executor_tick_s
         return [held.task for held in self._state.tasks if held.stage in STARTED and held.since <= since]
 
     def _housekeeping(self) -> None:
-        now = self.ctx.now()
+        now = self._now()
         for held in tuple(self._state.tasks):
             if held.stage in WAITING and now - held.since > self._config.max_wait_s(held.limit_s):
                 self._state.stop(held, Returned("it would exceed the broker's consumer timeout"), now)
@@ -351,10 +352,10 @@ class TierExecutor(Actor[Any]):
                     async with anyio.create_task_group() as loading:
                         loading.start_soon(self._paused_queues.reload)
                         loading.start_soon(self._placements.reload)
-            self._state.connected(self.ctx.now())
+            self._state.connected(self._now())
             self._schedule_step()
             await self._bus.wait_lost()
-            self._state.disconnected(self.ctx.now())
+            self._state.disconnected(self._now())
             self._schedule_step()
 
     def _add_sources(self, sources: list[Source[HeldTask]], topology: Topology) -> None:
@@ -373,7 +374,7 @@ class TierExecutor(Actor[Any]):
 
     def _step(self) -> None:
         self._is_step_scheduled = False
-        state, now, actions = self._state, self.ctx.now(), self._actions
+        state, now, actions = self._state, self._now(), self._actions
         state.round_trip_s = max(self._bus.round_trip_s, self._store.round_trip.seconds)
         for instruction in state.step(now):
             if isinstance(instruction, tuple):
@@ -397,7 +398,7 @@ class TierExecutor(Actor[Any]):
     # -- the path of a task: admit, prepare, run, settle and forget
 
     def _admit(self, subscription: QueueConsumer[HeldTask], delivery: Delivery) -> None:
-        now = self.ctx.now()
+        now = self._now()
         held = self._admission.read(subscription, delivery, now)
         if isinstance(held, Rejection):
             self._state.rejecting(subscription, now)
@@ -422,7 +423,7 @@ class TierExecutor(Actor[Any]):
     async def _reject(self, rejection: Rejection) -> None:
         self.ctx.emit(rejection.event(self._config.worker))
         await self._settler.reject(rejection.delivery, rejection.dead_letter, rejection.task)
-        self._state.rejected(rejection.subscription, self.ctx.now())
+        self._state.rejected(rejection.subscription, self._now())
         self._schedule_step()
         if rejection.task is not None:
             for hooks in self._hooks:
@@ -437,7 +438,7 @@ class TierExecutor(Actor[Any]):
             verdict = await prepare(held)
         except Exception as error:  # A bug in fogactors must fail only this task.
             verdict = FailedPermanently("failed", error_info(error))
-        self._state.prepared(held, verdict, self.ctx.now())
+        self._state.prepared(held, verdict, self._now())
         self._schedule_step()
         if held.stage == "limited":
             for hooks in held.hooks:
@@ -466,14 +467,14 @@ class TierExecutor(Actor[Any]):
             self._release(held, slot)
         # If the job group is closed, the executor is exiting and the broker will redeliver the task.
         if not self._jobs.is_closed:
-            self._state.finished(held, outcome, self.ctx.now(), is_stuck=held.stuck_threads > 0)
+            self._state.finished(held, outcome, self._now(), is_stuck=held.stuck_threads > 0)
             self._schedule_step()
 
     async def _execute(self, held: HeldTask, slot: TaskSlot) -> Outcome:
         """Run one attempt until it finishes or is interrupted, and return its outcome."""
         task, source, config = held.task, held.subscription.source, self._config
         held.started = now = config.now()
-        self.ctx.emit(
+        self.ctx.system.events.emit(
             TaskStarted(
                 at=now,
                 worker=config.worker,
@@ -543,7 +544,7 @@ class TierExecutor(Actor[Any]):
             settled: set[HeldTask] = set()
             with suppress(Exception):  # One task caused this error, and it must not affect the others.
                 await self._settler.settle_successes(batch, settled.add)
-            now = self.ctx.now()
+            now = self._now()
             for held, _ in batch:
                 if held in settled:
                     state.settled(held, now)
@@ -562,7 +563,7 @@ class TierExecutor(Actor[Any]):
         for hooks in held.hooks:
             hooks.settled(held, outcome)
         self._loss.touch()
-        self._state.settled(held, self.ctx.now(), is_recorded=is_recorded)
+        self._state.settled(held, self._now(), is_recorded=is_recorded)
         self._schedule_step()
 
     def _forget(self, held: HeldTask) -> None:
@@ -588,7 +589,7 @@ class TierExecutor(Actor[Any]):
             self._jobs.start(self._crashes.flush())
 
     def _on_stalled(self, source: Source[HeldTask]) -> None:
-        self._state.stalled(source, self.ctx.now())
+        self._state.stalled(source, self._now())
         self._schedule_step()
 
     # -- stopping tasks
@@ -598,7 +599,7 @@ class TierExecutor(Actor[Any]):
             self._stop(held, Cancelled(with_flow=self._cancelled.has_flow_of(held.task)))
 
     def _stop(self, held: HeldTask, outcome: Outcome) -> None:
-        self._state.stop(held, outcome, self.ctx.now())
+        self._state.stop(held, outcome, self._now())
         self._schedule_step()
 
     def _interrupt(self, held: HeldTask) -> None:
@@ -624,7 +625,7 @@ class TierExecutor(Actor[Any]):
     # -- tasks that wait for something else
 
     def _wake(self, held: HeldTask) -> None:
-        self._state.permit_may_be_free(held, self.ctx.now())
+        self._state.permit_may_be_free(held, self._now())
         self._schedule_step()
 
     def _suspend(self, held: HeldTask) -> None:
