@@ -23,10 +23,10 @@ import msgspec
 from msgspec import Raw
 
 from fogactors.bus.base import Bus, Delivery, Message
-from fogactors.bus.consuming import ConsumerActor
+from fogactors.bus.consuming import CLOSE_S, ConsumerActor
 from fogactors.bus.replies import ReplyQueue
 from fogactors.clock import utc_now
-from fogactors.core import ChildSpec
+from fogactors.core import ChildSpec, Exit
 from fogactors.entropy import random_hex
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, WireError
 from fogactors.wire.access import control_queue
@@ -170,6 +170,8 @@ class ControlActor(ConsumerActor):
         on_listening: A callback that runs once the actor has subscribed.
     """
 
+    _queue = ""
+
     def __init__(
         self,
         bus: Bus,
@@ -193,9 +195,9 @@ class ControlActor(ConsumerActor):
         # Use a new name each time, because the broker may keep the old queue for a while after a lost connection.
         name = control_queue(self.bus.user, self._node, self._role, random_hex(4))
         exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
-        queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
+        self._queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
         # If the mailbox is full, the command is dropped without a reply.
-        await self.consume(queue, self.put, COMMAND_PREFETCH)
+        await self.consume(self._queue, self.put, COMMAND_PREFETCH)
 
     async def run(self) -> None:
         if not self.consumers:
@@ -209,6 +211,13 @@ class ControlActor(ConsumerActor):
     async def on_message(self, message: Delivery) -> None:
         await self._execute(message)
         await message.ack()
+
+    async def on_stop(self, exit: Exit) -> None:  # noqa: A002
+        """Delete the queue, which would otherwise collect commands for as long as the connection stays open."""
+        with anyio.move_on_after(CLOSE_S, shield=True), suppress(BusError):
+            await super().on_stop(exit)
+            if self._queue and self.bus.is_open:
+                await self.bus.delete(self._queue)
 
     async def _execute(self, delivery: Delivery) -> None:
         try:
