@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import cache, partial
 from typing import Any, Final, cast
 
@@ -168,7 +168,7 @@ class RedisTransport(Transport):
         finally:
             self._subscriptions.discard(notifications)
             notifications.closed = True
-            with anyio.move_on_after(REPLY_TIMEOUT_S, shield=True), _ignore_errors():
+            with suppress(StoreUnavailable), _translated("listen"), anyio.move_on_after(REPLY_TIMEOUT_S, shield=True):
                 await pubsub.aclose()
 
     def blocking(self) -> BlockingTransport:
@@ -423,7 +423,7 @@ def _translated(operation: str) -> Generator[None]:
         )
         raise kind(f"{operation}: {type(error).__name__}: {error}") from error
     except RuntimeError as error:
-        if not _is_closed_transport(error):
+        if "the handler is closed" not in str(error):  # redis-py does not translate this error from uvloop.
             raise
         raise StoreUnreachable(f"{operation}: the connection to Redis was closed") from error
 
@@ -434,20 +434,3 @@ def _request_timeout(operation: str, timeout_s: float = CALL_TIMEOUT_S) -> Gener
         yield
     if scope.cancelled_caught:
         raise StoreUnreachable(f"{operation}: Redis did not reply within {timeout_s:g} s")
-
-
-@contextmanager
-def _ignore_errors() -> Generator[None]:
-    """Ignore connection errors while closing."""
-    try:
-        yield
-    except (RedisError, OSError):
-        return
-    except RuntimeError as error:
-        if not _is_closed_transport(error):
-            raise
-
-
-def _is_closed_transport(error: RuntimeError) -> bool:
-    """Return whether uvloop rejected a write on a closed connection. redis-py does not translate this error."""
-    return "the handler is closed" in str(error)

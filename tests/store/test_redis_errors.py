@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from fogactors.errors import StoreUnavailable
-from fogactors.store.redis import _ignore_errors, _translated
+from fogactors.store.redis import _translated
 
 
 def write_with(guard: AbstractContextManager[None], writer: asyncio.StreamWriter) -> None:
@@ -32,12 +32,10 @@ def test_write_on_connection_closed_by_uvloop_raises_unavailable() -> None:
                 await writer.wait_closed()
             with pytest.raises(StoreUnavailable):
                 write_with(_translated("record a result"), writer)
-            write_with(_ignore_errors(), writer)
 
     uvloop.run(write())
 
 
-@pytest.mark.parametrize("guard", [_ignore_errors, lambda: _translated("record a result")])
-def test_other_runtime_errors_are_not_translated(guard) -> None:
-    with pytest.raises(RuntimeError, match="no such loop"), guard():
+def test_other_runtime_errors_are_not_translated() -> None:
+    with pytest.raises(RuntimeError, match="no such loop"), _translated("record a result"):
         raise RuntimeError("no such loop")
