@@ -72,6 +72,16 @@ def test_concurrent_tasks_survive_random_crashes(first):
     assert not failed, "\n".join(failed)
 
 
+def test_crash_during_store_outage_does_not_run_expired_task():
+    scenes = "expired,store_away,retry_refused 4121"
+    failed = failures([Schedule.read(f"{scenes} tier-executor:{call}:before") for call in range(15, 36)])
+    assert not failed, "\n".join(failed)
+
+
+def test_restarted_control_actor_leaves_no_queue_behind():
+    assert failures([Schedule.read("paused,retried,alone,queues_lost 1352 tier-executor:9:before")]) == []
+
+
 @pytest.mark.slow
 def test_tasks_survive_thousands_of_random_crashes():
     failed = failures([Schedule.random(seed, MIXED) for seed in range(SEEDS + 1, SEEDS + LONG_RUN)])

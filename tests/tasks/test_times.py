@@ -49,10 +49,9 @@ def test_task_due_at_creation_starts_although_the_local_clock_is_behind():
     assert early_s(handler, UNKNOWN) == 0
 
 
-def test_deadline_is_checked_only_against_store_clock():
+def test_task_expires_after_its_deadline():
     late = task(deadline=NOW - HOUR)
     assert expired_outcome(late, NOW, SHARED).reason == "expired"
-    assert expired_outcome(late, NOW, UNKNOWN) is None
 
 
 def test_task_does_not_expire_within_the_error_of_the_clock():

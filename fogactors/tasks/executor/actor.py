@@ -162,8 +162,8 @@ class TierExecutor(Actor[Any]):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._drained: anyio.Event | None = None
-        self._actions: dict[Action, Callable[[HeldTask], None]] = {
-            "prepare": self._start_preparing,
+        self._actions: dict[Action, Callable[[HeldTask], object]] = {
+            "prepare": lambda held: self._jobs.start(self._prepare(held)),
             "run": self._start_running,
             "interrupt": self._interrupt,
             "resume": self._resume,
@@ -428,9 +428,6 @@ class TierExecutor(Actor[Any]):
         if rejection.task is not None:
             for hooks in self._hooks:
                 hooks.rejected(rejection.task)
-
-    def _start_preparing(self, held: HeldTask) -> None:
-        self._jobs.start(self._prepare(held))
 
     async def _prepare(self, held: HeldTask) -> None:
         prepare = self._preparer.prepare_isolated if held is self._state.suspect else self._preparer.prepare

@@ -195,9 +195,9 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
 def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPermanently | None:
     """Return the outcome of a task whose deadline passed before its first start, otherwise `None`.
 
-    Tasks do not expire until the store's clock has been read, because a wrong local clock could expire every task.
+    The result is only a guess until the store's clock has been read, because the local clock may be wrong.
     """
-    if task.deadline is None or task.attempt > 1 or not clock.is_shared:
+    if task.deadline is None or task.attempt > 1:
         return None
     now = now_of(task, now, clock)
     if (now - task.deadline).total_seconds() <= clock.error_s:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from fogactors.errors import WorkerLost
 from fogactors.tasks.deadletter import DIED
 from fogactors.tasks.executor.admission import expired_outcome
@@ -14,7 +16,7 @@ from fogactors.tasks.executor.crashes import (
     possible_crashes,
 )
 from fogactors.tasks.executor.held import HeldTask
-from fogactors.tasks.executor.outcomes import Duplicate, FailedPermanently, Outcome
+from fogactors.tasks.executor.outcomes import Duplicate, FailedPermanently, NotRun, Outcome
 from fogactors.tasks.executor.state import Verdict
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.wire.calls import error_info
@@ -36,7 +38,7 @@ class Preparer:
         for hooks in held.hooks:
             if outcome := await hooks.prepare(held):
                 return outcome
-        if outcome := await self._check_deadline(held):
+        if outcome := await check_deadline(self._now(), self._store, self._crashes, held):
             return outcome
         for hooks in held.hooks:
             if verdict := await hooks.acquire(held):
@@ -55,8 +57,8 @@ class Preparer:
     async def prepare_isolated(self, held: HeldTask) -> Verdict | Outcome:
         """Finish preparing an isolated task, now that no other task is running."""
         # Another worker may have finished the task while it was waiting.
-        outcome = await self._finished(held) or await self._check_deadline(held) or await self._register(held)
-        return outcome or await self._start(held)
+        outcome = await self._finished(held) or await check_deadline(self._now(), self._store, self._crashes, held)
+        return outcome or await self._register(held) or await self._start(held)
 
     async def _start(self, held: HeldTask) -> Verdict | Outcome:
         for hooks in held.hooks:
@@ -67,11 +69,6 @@ class Preparer:
     async def _finished(self, held: HeldTask) -> Outcome | None:
         return await self._store.earlier_outcome(held.task) if _needs_lookup(held) else None
 
-    async def _check_deadline(self, held: HeldTask) -> Outcome | None:
-        """Return an outcome if a task missed the deadline for its first start, otherwise `None`."""
-        expired = expired_outcome(held.task, self._now(), self._store.clock)
-        return None if expired is None or await self._crashes.has_started_before(held) else expired
-
     async def _register(self, held: HeldTask) -> Outcome | None:
         if not await self._crashes.register(held):
             return Duplicate()
@@ -79,6 +76,16 @@ class Preparer:
             held.crashes = crashes
             return FailedPermanently("worker_lost", error_info(WorkerLost(DIED)))
         return None
+
+
+async def check_deadline(now: datetime, store: GuardedStore, crashes: CrashCounter, held: HeldTask) -> Outcome | None:
+    """Return an outcome if a task missed the deadline for its first start, or if only the store could rule that out."""
+    if (expired := expired_outcome(held.task, now, store.clock)) is None:
+        return None
+    is_late = store.clock.is_shared and not await crashes.has_started_before(held)
+    if store.is_unavailable and (held.may_have_run or not is_late):
+        return NotRun("its deadline may have passed, and the store is unavailable")
+    return expired if is_late else None
 
 
 def _needs_lookup(held: HeldTask) -> bool:

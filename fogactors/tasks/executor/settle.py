@@ -39,7 +39,7 @@ from fogactors.tasks.events import (
     TaskUnknown,
     WorkerCrashed,
 )
-from fogactors.tasks.executor.admission import expired_outcome, now_of
+from fogactors.tasks.executor.admission import now_of
 from fogactors.tasks.executor.attempt import intercept_task
 from fogactors.tasks.executor.crashes import RECYCLE_DELAY_S
 from fogactors.tasks.executor.held import HeldTask
@@ -62,6 +62,7 @@ from fogactors.tasks.executor.outcomes import (
     TooLarge,
 )
 from fogactors.tasks.executor.passed_on import PassedOn
+from fogactors.tasks.executor.preparation import check_deadline
 from fogactors.tasks.history import State
 from fogactors.tasks.interception import reason_of, report_unreadable
 from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
@@ -299,8 +300,7 @@ class Settler:
         task, at = held.task, self._config.now()
         if held.may_have_run and (earlier := await self._store.earlier_outcome(task)):
             return earlier
-        expired = expired_outcome(task, at, self._store.clock)
-        if expired is not None and not await self._crashes.has_started_before(held):
+        if expired := await check_deadline(at, self._store, self._crashes, held):
             return expired
         if isinstance(outcome, TooLarge):
             reason, delay_s = outcome.reason, backoff_for_hops(task.hops)
