@@ -1,7 +1,7 @@
 """fogactors: a task queue and actor system that runs work reliably on fog and edge machines.
 
 This module exports the public API. Each name is imported on first use, so `from fogactors import task` loads only the
-task layer in a worker process.
+task layer in a child process.
 """
 
 from __future__ import annotations

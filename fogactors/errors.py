@@ -342,7 +342,7 @@ class MemoryLimitExceeded(TaskError):
 
 
 class ChildCrashed(TaskError):
-    """A worker process crashed while running a task."""
+    """A child process crashed while running a task."""
 
 
 class ScheduleError(ConfigError):

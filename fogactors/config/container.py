@@ -15,7 +15,7 @@ from fogactors.tasks.tiers import Amount, Tiers
 OWN_MB: Final = 192
 """The memory in MiB that an executor's container needs in addition to the memory for running tasks.
 
-The executor itself uses about 80 MiB. The rest is reserved for idle worker processes and files in /tmp.
+The executor itself uses about 80 MiB. The rest is reserved for idle child processes and files in /tmp.
 """
 
 _NO_LIMIT: Final = 1 << 60

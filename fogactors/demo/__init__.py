@@ -1,4 +1,4 @@
 """The job that `fogactors demo` runs. It processes every file in a directory tree, using three resource tiers.
 
-Nothing is re-exported here, because worker processes import only `work`.
+Nothing is re-exported here, because child processes import only `work`.
 """

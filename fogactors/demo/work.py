@@ -1,6 +1,6 @@
 """The demo's three file-processing tasks, ordered from least to most resource-intensive.
 
-Worker processes import this module, so it has few imports. Files are read in chunks, so memory usage does not depend on
+Child processes import this module, so it has few imports. Files are read in chunks, so memory usage does not depend on
 file size.
 """
 
@@ -92,7 +92,7 @@ def _ratio(size: int, compressed: int) -> float:
 
 @task(name="demo.tokens", tier="heavy", cpu=True)
 def tokens(path: Path) -> Tokens | Unparsable:
-    """Count the tokens of a source file. This runs in a worker process to avoid blocking the event loop."""
+    """Count the tokens of a source file. This runs in a child process to avoid blocking the event loop."""
     try:
         return _count_tokens(path)
     except (SyntaxError, tokenize.TokenError) as error:

@@ -1,6 +1,6 @@
 """Formatters and a filter for the `logging` module, and the CLI's default logging configuration.
 
-Worker processes import this module at startup, so keep its imports to a minimum.
+Child processes import this module at startup, so keep its imports to a minimum.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def add_ids(record: logging.LogRecord) -> bool:
 def configure_logging(style: LogStyle) -> None:
     """Log to standard error, unless the application has added a handler to the root logger.
 
-    Only the CLI and its worker processes call this function.
+    Only the CLI and its child processes call this function.
     """
     _set_default_level("fogactors", style.level)
     if logging.root.handlers:
@@ -75,7 +75,7 @@ def _set_default_level(name: str, level: str) -> None:
 
 
 def log_style() -> LogStyle | None:
-    """Return the log style for worker processes, or `None` if the application configures logging itself."""
+    """Return the log style for child processes, or `None` if the application configures logging itself."""
     return next((each.style for each in logging.root.handlers if isinstance(each, _StderrHandler)), None)
 
 

@@ -252,7 +252,7 @@ def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
     finished = counter("tasks_finished", "Tasks that reached a final state", "state")
     retried = counter("tasks_retried", "Failed attempts that will be retried")
     requeued = counter("tasks_requeued", "Tasks returned to their queue without using up an attempt")
-    crashed = counter("worker_crashes", "Worker processes that died while running a task")
+    crashed = counter("worker_crashes", "Child processes that died while running a task")
     wait = HistogramMetricFamily("fogactors_task_wait_seconds", "Time that a ready task waited to start", labels=QUEUE)
     run = HistogramMetricFamily("fogactors_task_run_seconds", "Duration of a task's last attempt", labels=QUEUE)
     for seen in alive:

@@ -18,7 +18,7 @@ from anyio.lowlevel import RunVar
 
 from fogactors.actors.turn import current_turn, outside_turn
 from fogactors.errors import BusUnavailable, ConfigError, StartFailed, StoreUnavailable
-from fogactors.tasks.process import is_worker_process
+from fogactors.tasks.process import is_child_process
 from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import Process, current_process
@@ -206,7 +206,7 @@ class ServiceConnection:
         if state.link is None and (host := current_host.get()) is not None:
             await self._connect_on_first_use()
             host.stack.push_async_callback(self.release)
-        if state.link is None and is_worker_process():
+        if state.link is None and is_child_process():
             await self.acquire()  # This link holds no connections, so it is never released.
         if state.link is None:
             raise ConfigError(

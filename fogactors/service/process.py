@@ -47,7 +47,7 @@ BATCH: Final = 100
 
 
 class ProcessLink:
-    """The replacement for a service's `Link` and its `Submitter` in a worker process."""
+    """The replacement for a service's `Link` and its `Submitter` in a child process."""
 
     drain = None
 
@@ -192,7 +192,7 @@ def _relayed(call: TaskCall[Any]) -> RelayedCall:
 
 
 async def perform(operation: ServiceOperation, link: Link) -> object:
-    """Perform an operation for a worker process, and return a result that can be encoded as JSON."""
+    """Perform an operation for a child process, and return a result that can be encoded as JSON."""
 
     async def submit(call: RelayedCall) -> str | RelayedError:
         try:

@@ -42,7 +42,7 @@ from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError
 from fogactors.service.connection import ServiceConnection
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.process import is_worker_process, relay
+from fogactors.tasks.process import is_child_process, relay
 from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, Work, call_of
@@ -217,7 +217,7 @@ class Service:
             @shop.task
             async def charge(order: str, pool: Pool = use(db)) -> None: ...
 
-        For tasks with `process=True`, each worker process opens the resource when it first runs such a task.
+        For tasks with `process=True`, each child process opens the resource when it first runs such a task.
 
         Args:
             function: A synchronous or asynchronous generator function without parameters. It opens the resource, yields
@@ -645,7 +645,7 @@ class Service:
         return await settings_of(self)
 
     def _open_link(self) -> AbstractAsyncContextManager[Link]:
-        if is_worker_process():
+        if is_child_process():
             from fogactors.service.process import ProcessLink
 
             return nullcontext(cast("Link", ProcessLink(self.name)))
@@ -654,7 +654,7 @@ class Service:
         return open_link(self)
 
     async def perform(self, operation: ServiceOperation) -> object:
-        """Perform an operation for a task in a worker process. Workers use this method internally.
+        """Perform an operation for a task in a child process. Workers use this method internally.
 
         Args:
             operation: The operation that the task requested.

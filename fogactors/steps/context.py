@@ -99,7 +99,7 @@ class Context(AttemptContext):
         return self._step(name, fn, args, kwargs).run_blocking()
 
     def _step(self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step:
-        from fogactors.steps.step import Step  # Imported lazily so that worker processes start without anyio.
+        from fogactors.steps.step import Step  # Imported lazily so that child processes start without anyio.
 
         if not callable(fn):
             raise TaskDefinitionError(

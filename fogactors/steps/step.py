@@ -19,7 +19,7 @@ import anyio.to_thread
 from fogactors.errors import TaskDefinitionError, TaskResultError
 from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
-from fogactors.tasks.process import is_worker_process
+from fogactors.tasks.process import is_child_process
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import MAX_FRAME, GetStep, PutStep
 from fogactors.tasks.process.relay import current_steps
@@ -34,7 +34,7 @@ NAME_LIMIT: Final = 200
 
 
 class _RelayedSteps:
-    """The stand-in for `StepHooks` in a worker process. It accesses the store through the worker."""
+    """The stand-in for `StepHooks` in a child process. It accesses the store through the worker."""
 
     def __init__(self) -> None:
         self.max_bytes = channel.job.step_bytes if channel.job else MAX_FRAME
@@ -68,7 +68,7 @@ class Step:
         self._name = name
         self._stored_name = f"{name} #{fingerprint}" if fingerprint else name
         self._call = call
-        self._store = (_RelayedSteps() if is_worker_process() else current_steps.get()) if task_id else None
+        self._store = (_RelayedSteps() if is_child_process() else current_steps.get()) if task_id else None
         # A built-in function may have no signature.
         function = Function(
             (lambda: None) if inspect.isbuiltin(call.func) else call.func, f"step {name!r}", TaskDefinitionError

@@ -75,7 +75,7 @@ class ProgressReporter:
 
 
 class AttemptInfo(Struct, frozen=True, array_like=True):
-    """The details of one attempt, in the form that is sent to a worker process."""
+    """The details of one attempt, in the form that is sent to a child process."""
 
     id: str = ""
     attempt: int = 1

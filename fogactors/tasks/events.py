@@ -148,7 +148,7 @@ class QuarantineEnded(WorkerEvent, frozen=True, kw_only=True):
 
 
 class WorkerCrashed(TaskEvent, frozen=True, kw_only=True):
-    """The worker process crashed while running the task. The broker will redeliver the task."""
+    """The child process crashed while running the task. The broker will redeliver the task."""
 
     error: str
 

@@ -1,6 +1,6 @@
 """Call the middleware hooks. `sending` wraps a submission, and an `Interceptor` wraps an attempt.
 
-Worker processes import this module at startup, so anyio and asyncio are imported only where they are used.
+Child processes import this module at startup, so anyio and asyncio are imported only where they are used.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def sending(message: Envelope, destination: str, *, is_flow: bool = False) -> Se
 
 @contextmanager
 def relayed(stamp: Stamp | None) -> Generator[None]:
-    """Within the block, apply `stamp` instead of the submit hooks, because a worker process has already run them."""
+    """Within the block, apply `stamp` instead of the submit hooks, because a child process has already run them."""
     token = _relayed.set(stamp)
     try:
         yield

@@ -4,7 +4,7 @@ Hooks are context managers, so they nest and can keep their state in local varia
 callbacks instead. Temporal and Procrastinate pass a `next` function to each hook. That design is not used, because each
 hook would then need a synchronous and an asynchronous version, and could skip the operation or run it twice.
 
-Worker processes import this module at startup, so keep its imports to a minimum.
+Child processes import this module at startup, so keep its imports to a minimum.
 """
 
 from __future__ import annotations

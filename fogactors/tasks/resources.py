@@ -1,6 +1,6 @@
 """Resources that a worker opens once and shares among its tasks, such as a database connection pool.
 
-Worker processes import this module along with the tasks, so anything that needs an event loop is imported lazily.
+Child processes import this module along with the tasks, so anything that needs an event loop is imported lazily.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ class Resource(Generic[T]):
 
 
 class ProcessResources:
-    """The resources of a worker process. Each one is opened on first use, and closed when `stack` exits."""
+    """The resources of a child process. Each one is opened on first use, and closed when `stack` exits."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack

@@ -16,7 +16,7 @@ from weakref import ref
 import anyio
 
 from fogactors.errors import TaskError
-from fogactors.tasks.process import is_worker_process
+from fogactors.tasks.process import is_child_process
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import at_fork
 
@@ -120,12 +120,12 @@ def _call(function: Callable[[], object]) -> object:
 
 
 def cannot_wait() -> TaskError:
-    """Return the error to raise when a task in a worker process tries to wait for another task.
+    """Return the error to raise when a task in a child process tries to wait for another task.
 
     The process would keep its memory while other tasks used its slot.
     """
     return TaskError(
-        "a worker process cannot wait for a task, because both may need the same slot; define the waiting task "
+        "a child process cannot wait for a task, because both may need the same slot; define the waiting task "
         "without process=True, and put a script's top-level code under `if __name__ == '__main__'`"
     )
 
@@ -134,9 +134,9 @@ async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
     """Wait for another task or for the store. If the caller is itself a task, release its slot during the wait.
 
     Raises:
-        TaskError: The caller is a worker process, which cannot release its slot. The error is raised immediately.
+        TaskError: The caller is a child process, which cannot release its slot. The error is raised immediately.
     """
-    if is_worker_process():
+    if is_child_process():
         raise cannot_wait()
     slot = current.get()
     return await (wait() if slot is None else slot.released_during(wait))

@@ -6,7 +6,7 @@ For example::
     async def shrink(source: Path, width: int = 640) -> Path: ...
 
 An `async` function runs in the executor's event loop, and a synchronous function runs in a thread. With `process=True`
-(or `cpu=True`), the function runs in a worker process. Only a worker process can be killed when it exceeds a time or
+(or `cpu=True`), the function runs in a child process. Only a child process can be killed when it exceeds a time or
 memory limit. The decorated function can still be called directly, so unit tests do not need a broker.
 """
 
@@ -85,7 +85,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 Mode = Literal["async", "thread", "process"]
-"""Where a task runs: in the event loop, in a thread or in a worker process."""
+"""Where a task runs: in the event loop, in a thread or in a child process."""
 
 UniqueUntil = Literal["finished", "started"]
 """The point at which a unique task stops preventing duplicates, regardless of its time window."""
@@ -329,7 +329,7 @@ class TaskDef(Generic[P, R]):
     Attributes:
         fn: The undecorated function.
         name: The name that identifies the task in messages.
-        module: The module from which a worker process imports the task.
+        module: The module from which a child process imports the task.
         qualname: The qualified name of the function within its module.
         mode: Where the task runs: `async` (in the event loop), `thread` or `process`.
         settings: The validated options of the task.
@@ -520,7 +520,7 @@ class TaskDef(Generic[P, R]):
 
     def restore_handle(self, task_id: str, submitter: TaskClient) -> Handle[R]:
         """Rebuild the handle of an earlier submission from its ID. `Context.step` uses this method internally."""
-        from fogactors.tasks.client.handle import Handle  # Imported lazily so that worker processes start faster.
+        from fogactors.tasks.client.handle import Handle  # Imported lazily so that child processes start faster.
 
         if self.returns_flow:
             return self.service.restore_flow(self, task_id)
@@ -541,7 +541,7 @@ class TaskDef(Generic[P, R]):
             tier: The name of the resource tier that runs the task.
             on: The label that a worker must have to run the task, or the name of a node.
             cpu: The number of CPU cores to reserve for each attempt.
-            memory_mb: The memory to reserve for each attempt, in MiB. In a worker process, this is also a hard limit.
+            memory_mb: The memory to reserve for each attempt, in MiB. In a child process, this is also a hard limit.
             time_limit: The maximum duration of each attempt, in seconds.
             retry: A `RetryPolicy`, or the maximum number of retries after the first attempt.
             deadline_s: The number of seconds after submission within which the first attempt must start. Otherwise,
@@ -671,7 +671,7 @@ class TaskDef(Generic[P, R]):
     def fill(
         self, raw: Raw | bytes, about: AttemptInfo, on_progress: Callable[[float, str], None] | None = None
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return `(args, kwargs)` like `bind`, but omit resources, because a worker process opens its own."""
+        """Return `(args, kwargs)` like `bind`, but omit resources, because a child process opens its own."""
         args, kwargs = self.decode_args(raw)
         if self.contexts:
             context = next(iter(self.contexts.values())).of(about, self.name)
@@ -778,7 +778,7 @@ class AsyncTaskDef(TaskDef[P, R]):
 
 
 class SyncTaskDef(TaskDef[P, R]):
-    """A task whose function is synchronous, so it runs in a thread or in a worker process."""
+    """A task whose function is synchronous, so it runs in a thread or in a child process."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         return self.fn(*args, **kwargs)
@@ -845,7 +845,7 @@ class Registry:
             definition.ready()
 
     def _unknown(self, name: str) -> UnknownTask:
-        from difflib import get_close_matches  # Imported lazily so that worker processes start faster.
+        from difflib import get_close_matches  # Imported lazily so that child processes start faster.
 
         # Compare names without their module prefix first. Omitting the module is the most likely mistake, and the
         # full names of tasks in the same module all look similar.
@@ -913,10 +913,10 @@ class TaskDecorator:
             cpu: The number of CPU cores to reserve for each attempt. A task that specifies no requirements reserves
                 the resources of one slot in the lightest tier. `cpu=True` is an alias for `process=True`.
             memory_mb: The memory to reserve for each attempt, in MiB. With `process=True`, this is also a hard limit,
-                which covers the worker process, its imports and any programs that it starts. A process that exceeds
+                which covers the child process, its imports and any programs that it starts. A process that exceeds
                 the limit is killed, and the attempt fails with the reason `memory_limit`. Without `process=True`,
                 the value only determines when the task can start.
-            process: Whether to run the task in a worker process. Defaults to `False`.
+            process: Whether to run the task in a child process. Defaults to `False`.
             time_limit: The maximum duration of each attempt, in seconds. Defaults to the worker's time limit.
             retry: A `RetryPolicy`, or the maximum number of retries after the first attempt. By default, a failed
                 task is not retried.
@@ -977,15 +977,15 @@ def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
     if not process:
         return "async" if function.is_async else "thread"
     if function.is_async:
-        raise function.definition_error("an async function cannot run in a worker process; make it a plain `def`")
+        raise function.definition_error("an async function cannot run in a child process; make it a plain `def`")
     if module == "__main__":
         raise function.definition_error(
-            "a worker process cannot import a task defined in an interactive session or a piped script; "
+            "a child process cannot import a task defined in an interactive session or a piped script; "
             "move the task to a file"
         )
     if not isinstance(function.fn, FunctionType) or not function.name.isidentifier():
         raise function.definition_error(
-            f"a worker process cannot import {function.name}; define a function at the top level of a module"
+            f"a child process cannot import {function.name}; define a function at the top level of a module"
         )
     return "process"
 

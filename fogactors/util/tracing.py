@@ -1,7 +1,7 @@
 """The current trace context and correlation ID, which are propagated to every message that is published.
 
 The trace is a W3C Trace Context `traceparent` (https://www.w3.org/TR/trace-context/). It is propagated unchanged unless
-middleware, such as `fogactors.contrib.otel`, replaces it. Worker processes import this module at startup, so keep its
+middleware, such as `fogactors.contrib.otel`, replaces it. Child processes import this module at startup, so keep its
 imports to a minimum.
 """
 

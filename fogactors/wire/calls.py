@@ -1,7 +1,7 @@
 """Inspection of user functions, and serialization of their arguments, results and exceptions.
 
 Tasks, events, RPC and task queues all use this module, so they treat a `partial`, a bound method or a pydantic model
-the same way. The module keeps its imports to a minimum, because every worker process loads it at startup.
+the same way. The module keeps its imports to a minimum, because every child process loads it at startup.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def fingerprint(value: Any) -> str:
     Raises:
         BAD_VALUE: The value is not JSON serializable.
     """
-    import hashlib  # Imported lazily to speed up worker process startup.
+    import hashlib  # Imported lazily to speed up child process startup.
 
     return hashlib.sha256(_encode(_canonical(value))).hexdigest()[:32]
 
@@ -598,7 +598,7 @@ def _text(error: BaseException) -> str:
 
 def _traceback(error: BaseException) -> str | None:
     try:
-        import traceback  # Imported lazily to speed up worker process startup.
+        import traceback  # Imported lazily to speed up child process startup.
 
         frames = _user_frames(error.__traceback__) or error.__traceback__
         return _escape_surrogates("".join(traceback.format_exception(type(error), error, frames))[-TRACEBACK_LIMIT:])
@@ -607,7 +607,7 @@ def _traceback(error: BaseException) -> str | None:
 
 
 def _user_frames(frames: TracebackType | None) -> TracebackType | None:
-    # Check `__package__` rather than `__name__`, because a worker process runs as `__main__`.
+    # Check `__package__` rather than `__name__`, because a child process runs as `__main__`.
     while frames is not None and str(frames.tb_frame.f_globals.get("__package__")).startswith("fogactors"):
         frames = frames.tb_next
     return frames

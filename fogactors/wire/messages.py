@@ -457,7 +457,7 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         requeued: The number of tasks that were requeued without using up an attempt.
-        crashed: The number of worker processes that crashed while running a task.
+        crashed: The number of child processes that crashed while running a task.
         wait: A histogram of how long ready tasks waited before they started.
         run: A histogram of the duration of each task's last attempt.
     """

@@ -24,7 +24,7 @@ from fogactors.contrib.sentry import FogactorsIntegration
 from fogactors.errors import RemoteError
 from fogactors.tasks.events import TaskDeadLettered
 from fogactors.tasks.middleware import installed
-from fogactors.tasks.process import is_worker_process
+from fogactors.tasks.process import is_child_process
 from fogactors.testing import eventually
 from fogactors.wire.topology import DLX
 
@@ -59,7 +59,7 @@ def init(integration: FogactorsIntegration | None = None, **options: Any) -> Non
     sentry_sdk.init("http://key@127.0.0.1:9/1", integrations=integrations, **options)
 
 
-if is_worker_process():
+if is_child_process():
     init()
 
 

@@ -257,7 +257,7 @@ retries = Service("retries")
 
 
 def count_leaks(ctx: Context = Context()) -> int:
-    gc.disable()  # A worker process does not inherit this setting.
+    gc.disable()  # A child process does not inherit this setting.
     if ctx.attempt < 3:
         fail_chained(None)
     return len(alive)

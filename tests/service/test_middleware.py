@@ -45,7 +45,7 @@ from fogactors.errors import (
 )
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.settle import Settler
-from fogactors.tasks.process import is_worker_process
+from fogactors.tasks.process import is_child_process
 from fogactors.testing import eventually
 
 shop = Service("shop")
@@ -73,7 +73,7 @@ class Tenants(Middleware):
         yield
 
 
-if is_worker_process() and "WITH_TENANTS" in os.environ:
+if is_child_process() and "WITH_TENANTS" in os.environ:
     add_middleware(Tenants())
 
 

@@ -46,7 +46,7 @@ FAULT_S = 60.0
 LEASE_S = 15.0
 """[cluster] lease_s"""
 WORKER_MB = 40
-"""The memory that a worker process uses before its task allocates any."""
+"""The memory that a child process uses before its task allocates any."""
 SERVES_S = 10.0
 """The longest allowed pause for a service that stays available during a fault, with five hosts on two cores."""
 

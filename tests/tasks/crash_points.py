@@ -140,7 +140,7 @@ class World:
         self.attempts: dict[str, int] = {}
         self.crashes = 0
         self.setbacks = 0
-        """The number of other events that can cause an extra run: worker process crashes, rejections and drains."""
+        """The number of other events that can cause an extra run: child process crashes, rejections and drains."""
         self.calls: dict[str, list[str]] = {role: [] for role in ROLE_NAMES}
         """The calls that each role made before a crash."""
         self.cut = self.was_cut = False

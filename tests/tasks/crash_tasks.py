@@ -66,7 +66,7 @@ async def fails(name: str) -> None:
 
 @task(registry=registry)
 async def dies_once(name: str) -> int:
-    """Raise the error of a crashed worker process in the first run."""
+    """Raise the error of a crashed child process in the first run."""
     number = await run(name)
     if number == 1:
         raise ChildCrashed("killed by SIGKILL")

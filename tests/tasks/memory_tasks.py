@@ -1,4 +1,4 @@
-"""Tasks that use memory, for worker processes. Amounts are in MiB."""
+"""Tasks that use memory, for child processes. Amounts are in MiB."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks for the worker process tests."""
+"""Tasks for the child process tests."""
 
 from __future__ import annotations
 

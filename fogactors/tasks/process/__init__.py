@@ -8,7 +8,7 @@ START_TIMEOUT_S = 20.0
 """The default timeout in seconds for a process to start and import its modules."""
 
 
-def is_worker_process() -> bool:
-    """Return whether this process is a worker process of an executor."""
+def is_child_process() -> bool:
+    """Return whether this process is a child process of an executor."""
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     return spec is not None and spec.name == "fogactors.tasks.process.child"

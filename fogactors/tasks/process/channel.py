@@ -1,6 +1,6 @@
-"""A worker process's end of the pipes, over which a running task sends requests to the worker.
+"""A child process's end of the pipes, over which a running task sends requests to the worker.
 
-A worker process has no connections and no credentials. The worker stores its steps and submits its tasks.
+A child process has no connections and no credentials. The worker stores its steps and submits its tasks.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Channel:
         with self._requesting:
             if self.job is None:
                 raise ConfigError(
-                    "a worker process can use a service only while it runs a task; "
+                    "a child process can use a service only while it runs a task; "
                     "put a script's top-level code under `if __name__ == '__main__'`"
                 )
             number = next(self._numbers)
@@ -126,4 +126,4 @@ class Channel:
 
 
 channel: Final = Channel()
-"""The channel of this process. It is open only in a worker process."""
+"""The channel of this process. It is open only in a child process."""

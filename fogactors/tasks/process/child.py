@@ -1,4 +1,4 @@
-"""The worker process, which `ProcessPool` starts as `python -m fogactors.tasks.process.child`.
+"""The child process, which `ProcessPool` starts as `python -m fogactors.tasks.process.child`.
 
 It runs tasks one at a time until its standard input is closed. To keep startup fast, it has few imports. In particular,
 it does not import anyio or a broker client.

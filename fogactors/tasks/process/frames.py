@@ -1,4 +1,4 @@
-"""The protocol between a worker process and its parent. Frames are MessagePack with a 4-byte big-endian length prefix.
+"""The protocol between a child process and its parent. Frames are MessagePack with a 4-byte big-endian length prefix.
 
 The parent sends a command, and the child replies. While a task runs, the child may also send progress and requests.
 

@@ -1,7 +1,7 @@
-"""The guard, a small process that kills worker processes when their worker is unable to do so.
+"""The guard, a small process that kills child processes when their worker is unable to do so.
 
 A worker cannot stop its tasks after it has been killed, while it is frozen, or while its event loop is blocked. The
-worker processes cannot do that themselves, because a task may hold the GIL indefinitely. The kernel's parent-death
+child processes cannot do that themselves, because a task may hold the GIL indefinitely. The kernel's parent-death
 signal is not sufficient either, because a task's subprocesses do not inherit it.
 
 Each pool starts one guard. Every line on the guard's standard input is a JSON list of all the processes to guard, each
@@ -29,7 +29,7 @@ Polling is needed only if a process forked from the worker keeps the pipe open.
 
 
 class ProcessGroup:
-    """A worker process and everything that it has started."""
+    """A child process and everything that it has started."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid

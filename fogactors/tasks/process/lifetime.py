@@ -1,4 +1,4 @@
-"""The client of the guard, which kills worker processes when their worker exits or their task's permit expires."""
+"""The client of the guard, which kills child processes when their worker exits or their task's permit expires."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class Guard:
         except ChildCrashed as error:
             if deadline.at <= time.monotonic():
                 raise ChildCrashed(
-                    f"the worker process {pid} was killed because the task's at_once permit was not renewed in time"
+                    f"the child process {pid} was killed because the task's at_once permit was not renewed in time"
                 ) from error
             raise
         finally:

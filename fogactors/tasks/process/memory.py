@@ -1,4 +1,4 @@
-"""Memory limits for worker processes, including any subprocesses that they start.
+"""Memory limits for child processes, including any subprocesses that they start.
 
 Memory is measured in two ways. The total resident set size (RSS) is read 4 to 20 times per second. This takes
 microseconds and never underestimates usage, because it counts shared memory once per process. The proportional set size
@@ -120,7 +120,7 @@ class MemoryWatch:
         others = len(self._tree) - 1
         started = f" and its {others} subprocess{'es' if others > 1 else ''}" if others > 0 else ""
         return (
-            f"the worker process of task {self._name}{started} used {used_mb:.0f} MiB, more than the limit of "
+            f"the child process of task {self._name}{started} used {used_mb:.0f} MiB, more than the limit of "
             f"{self._limit_mb:g} MiB ({self._before_mb:.0f} MiB was in use before the task started); "
             "reduce the task's memory usage or increase its memory_mb"
         )

@@ -1,4 +1,4 @@
-"""Worker processes for tasks that must be killed if they are cancelled or exceed a time or memory limit.
+"""Child processes for tasks that must be killed if they are cancelled or exceed a time or memory limit.
 
 Each child is reused for many tasks. Children are spawned rather than forked, because forking a multithreaded process
 copies locks that are never released. The pool has no background task: each child runs one job at a time, and the caller
@@ -25,7 +25,7 @@ from fogactors.errors import ChildCrashed, MemoryLimitExceeded, StartFailed, Tas
 from fogactors.logs.records import log_style
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import AttemptInfo
-from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_worker_process
+from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_child_process
 from fogactors.tasks.process.frames import (
     HEADER,
     MAX_FRAME,
@@ -82,7 +82,7 @@ class IdleLimit(NamedTuple):
 
 
 class _Child:
-    """A worker process and the pipes used to communicate with it."""
+    """A child process and the pipes used to communicate with it."""
 
     def __init__(self, process: Process, timings: Timings) -> None:
         self.timings = timings
@@ -127,7 +127,7 @@ class _Child:
             # The pipe closes before the exit code is available, and the error message needs that code.
             with anyio.move_on_after(self.timings.process_exit_s, shield=True):
                 await self.process.wait()
-            raise ChildCrashed(f"the worker process {self.process.pid} {self._describe_exit()}") from error
+            raise ChildCrashed(f"the child process {self.process.pid} {self._describe_exit()}") from error
 
     async def _header(self, watch: MemoryWatch | None) -> bytes:
         while watch is not None:
@@ -196,9 +196,9 @@ class _Child:
 
 
 class ProcessPool:
-    """A pool of worker processes that each run one task at a time. Use it as an async context manager.
+    """A pool of child processes that each run one task at a time. Use it as an async context manager.
 
-    A task's subprocesses are killed with the worker process, unless they have daemonized. A guard process kills both
+    A task's subprocesses are killed with the child process, unless they have daemonized. A guard process kills both
     if the parent dies or fails to renew the task's permit. A task's standard output and standard error go to the
     parent's standard error. Processes inherit all environment variables except `FOGACTORS_*`, which may contain
     passwords.
@@ -243,7 +243,7 @@ class ProcessPool:
         await self.close()
 
     def pids(self) -> tuple[int, ...]:
-        """Return the sorted PIDs of all worker processes. Each PID is also the ID of that worker's process group."""
+        """Return the sorted PIDs of all child processes. Each PID is also the ID of that child's process group."""
         return tuple(sorted(child.process.pid for child in self._children))
 
     async def run(
@@ -259,7 +259,7 @@ class ProcessPool:
         service: RelayTarget | None = None,
         delivery: DeliveryInfo | None = None,
     ) -> Outcome:
-        """Run a task in a worker process, waiting for a free process if necessary.
+        """Run a task in a child process, waiting for a free process if necessary.
 
         If the task raises an exception, the outcome is `Failed`. Cancelling the caller kills the process group.
 
@@ -361,13 +361,13 @@ class ProcessPool:
                 self._guard.start(_environment())
         except OSError as error:
             raise StartFailed(
-                f"cannot start the guard process, which kills orphaned worker processes: {error}"
+                f"cannot start the guard process, which kills orphaned child processes: {error}"
             ) from error
 
     async def _start(self) -> _Child:
-        if is_worker_process():  # A script that runs tasks at import time would otherwise spawn processes endlessly.
+        if is_child_process():  # A script that runs tasks at import time would otherwise spawn processes endlessly.
             raise StartFailed(
-                "a worker process cannot start another worker process; "
+                "a child process cannot start another child process; "
                 "move top-level code that submits tasks into an `if __name__ == '__main__'` block"
             )
         command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child"]
@@ -378,7 +378,7 @@ class ProcessPool:
                     command, stdin=PIPE, stdout=PIPE, stderr=None, env=_environment(), start_new_session=True
                 )
         except (OSError, TimeoutError) as error:
-            raise StartFailed(f"a worker process could not be started: {error}") from error
+            raise StartFailed(f"a child process could not be started: {error}") from error
         child = _Child(process, self._timings)
         self._children.add(child)
         self._guard.watch(process.pid)
@@ -391,7 +391,7 @@ class ProcessPool:
                 raise TaskError("the process pool is closed")
         except TimeoutError as error:
             await self._destroy(child)
-            raise StartFailed(f"a worker process did not start within {self._start_s:g} s") from error
+            raise StartFailed(f"a child process did not start within {self._start_s:g} s") from error
         except ChildCrashed as error:
             await self._destroy(child)
             raise StartFailed(f"{error} during startup; check stderr for the cause") from error

@@ -1,4 +1,4 @@
-"""Handle the requests that a task running in a worker process sends to its worker."""
+"""Handle the requests that a task running in a child process sends to its worker."""
 
 from __future__ import annotations
 

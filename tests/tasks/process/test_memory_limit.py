@@ -1,4 +1,4 @@
-"""Tests for which memory counts toward a worker process's limit, and when the process is killed."""
+"""Tests for which memory counts toward a child process's limit, and when the process is killed."""
 
 from __future__ import annotations
 
@@ -188,7 +188,7 @@ async def test_short_and_unlimited_jobs_are_not_checked(monkeypatch: pytest.Monk
         assert looks
 
 
-async def test_worker_processes_have_maximum_oom_score_adjustment() -> None:
+async def test_child_processes_have_maximum_oom_score_adjustment() -> None:
     before = willingness()
     assert before < 1000
     async with ProcessPool(1) as pool:

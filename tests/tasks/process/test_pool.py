@@ -1,4 +1,4 @@
-"""Tests for worker process replies, crashes and cleanup."""
+"""Tests for child process replies, crashes and cleanup."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ async def test_traceback_starts_in_task() -> None:
         assert traceback.endswith("ValueError: not good\n")
 
 
-async def test_waiting_for_task_in_worker_process_raises_immediately() -> None:
+async def test_waiting_for_task_in_child_process_raises_immediately() -> None:
     async with ProcessPool(1) as pool:
         failed = await failure(pool, "wait_for_another")
         assert failed.error.message == Mentions("process=True")
@@ -299,7 +299,7 @@ async def test_expired_permit_kills_task_while_event_loop_is_blocked(tmp_path: P
         assert time.monotonic() >= deadline.at
 
 
-async def test_permit_expiry_after_task_finishes_does_not_kill_worker_process() -> None:
+async def test_permit_expiry_after_task_finishes_does_not_kill_child_process() -> None:
     async with ProcessPool(1) as pool:
         before = await value(pool, "pid")
         token = current_deadline.set(deadline := PermitDeadline(2))  # The task must finish in time on a busy machine.
