@@ -334,7 +334,18 @@ class WorkerLost(TaskError):
 
 
 class TimeLimitExceeded(TaskError):
-    """The task ran longer than its time limit."""
+    """The task ran longer than its time limit.
+
+    Attributes:
+        stack: Where the task's thread or child process was at that time, or an empty string if the exception's own
+            traceback shows this.
+    """
+
+    stack: str = ""
+
+
+class SoftTimeLimitExceeded(TimeLimitExceeded):
+    """The task has reached its `soft_time_limit`. This is raised inside the task, which can catch it to clean up."""
 
 
 class MemoryLimitExceeded(TaskError):

@@ -54,15 +54,21 @@ def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:
             f"step {definition.name} cannot return a task of another service: {flow.first.name}; "
             "a flow can contain only the tasks of one service"
         )
-    plan, now = Plan(flow), utc_now()
-    nodes = [replace(each.node, task=Raw(encode(task))) if (task := draft(each, now)) else each.node for each in plan]
+    nodes = outline_nodes(plan := Plan(flow))
     for given, source in plan.types.items():
         if not fits(given, definition.returns):
             raise FlowDefinitionError(
                 f"step {definition.name} must produce {type_name(definition.returns)}, but it returned {source}, "
                 f"which returns {type_name(given)}; change one of the annotations"
             )
-    return empty_result(flow) if flow.first is None else Outline([encode(node) for node in nodes])
+    return empty_result(flow) if flow.first is None else Outline(nodes)
+
+
+def outline_nodes(plan: Plan) -> list[bytes]:
+    """Encode the nodes of a plan, each with the message that `draft` returns for it."""
+    now = utc_now()
+    nodes = (replace(each.node, task=Raw(encode(task))) if (task := draft(each, now)) else each.node for each in plan)
+    return [encode(node) for node in nodes]
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,12 +45,15 @@ class FlowSubmitter:
         bus, store, now, ttl_s = direct.bus, direct.store, direct.now, direct.result_ttl_s
         self.advancer = Advancer(bus, store, now, ttl_s, "submitter", log_event, direct.history, direct.timings)
 
-    async def submission(self, flow: Flow[R]) -> Submission[R]:
-        """Prepare a flow for submission, without storing it or publishing anything. Raises `StoreUnavailable`."""
+    async def new_id(self) -> str:
+        """Return an unused flow ID. Raises `StoreUnavailable`."""
         if self._direct.is_relayed:
             await self._direct.store.read_clock()
-        id_ = marked_flow_id(self._new_id(), await self._direct.store.loss.mark())
-        return Submission(flow, id_, self._direct, self.advancer)
+        return marked_flow_id(self._new_id(), await self._direct.store.loss.mark())
+
+    async def submission(self, flow: Flow[R], flow_id: str = "") -> Submission[R]:
+        """Prepare a flow for submission, without storing it or publishing anything. Raises `StoreUnavailable`."""
+        return Submission(flow, flow_id or await self.new_id(), self._direct, self.advancer)
 
 
 class Submission(Generic[R]):

@@ -58,7 +58,7 @@ from fogactors.tasks.executor.outcomes import (
     Returned,
 )
 from fogactors.tasks.executor.state import Verdict
-from fogactors.tasks.process.lifetime import PermitDeadline, current_deadline
+from fogactors.tasks.process.forked import PermitDeadline, current_deadline
 from fogactors.tasks.retry import MIN_STEP_S, backoff_for_hops
 from fogactors.tasks.task import Limit, TaskDef
 from fogactors.wire.calls import error_info, is_json
@@ -102,7 +102,7 @@ STOP_AFTER: Final = 0.8
 This gives the task time to exit before another task gets its permit.
 """
 KILL_AFTER: Final = 0.9
-"""The fraction of a lease after which the guard process kills a task's process, in case this event loop is blocked."""
+"""The fraction of a lease after which the fork server kills a task's process, in case this event loop is blocked."""
 LOST_PERMIT: Final = "its permit expired"
 NEVER_RUNS: Final = (Cancelled, Duplicate, FailedPermanently, Mismatch)
 """The outcomes that remove a task from a limit's waiting list if the task has not started."""

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec import Raw
 
-from fogactors.clock import utc_now
+from fogactors.clock import loop_time, utc_now
 from fogactors.entropy import random_hex
-from fogactors.errors import ConfigError, PartiallySubmitted, WireError
+from fogactors.errors import ConfigError, PartiallySubmitted, ResultExpired, ResultTimeout, WireError
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.interception import Sending, relayed, sending
 from fogactors.tasks.middleware import Outgoing, installed
@@ -29,21 +30,24 @@ from fogactors.tasks.process.frames import (
     SendToActor,
     ServiceOperation,
     SubmitTasks,
+    WaitForTask,
 )
-from fogactors.tasks.slot import cannot_wait
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.tracing import correlation_id, traceparent
 from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
-from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage
+from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
 
 if TYPE_CHECKING:
+    from fogactors.flows.relayed import RelayedFlows
     from fogactors.messaging.event import Event
     from fogactors.service.link import Link
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-    from fogactors.wire.messages import TaskResult
 
 BATCH: Final = 100
 """The maximum number of calls in one request. The worker submits them concurrently."""
+WAIT_S: Final = 2.0
+"""The longest single request for a result, in seconds. A request delays the task's other requests and its exit."""
 
 
 class ProcessLink:
@@ -57,9 +61,15 @@ class ProcessLink:
 
     def __getattr__(self, name: str) -> NoReturn:
         raise ConfigError(
-            f"service {self._service}: a task with process=True can only submit, cancel and look up tasks, publish "
-            "events and send to actors; move other operations, such as starting a flow, to a task without process=True"
+            f"service {self._service}: a task with process=True cannot call remote functions, list nodes or manage "
+            "schedules; move this operation to a task without process=True"
         )
+
+    @cached_property
+    def flows(self) -> RelayedFlows:
+        from fogactors.flows.relayed import RelayedFlows
+
+        return RelayedFlows(self._service, _request)
 
     def check(self) -> None:
         """Do nothing, because the parent worker calls `check` on its own `Link`."""
@@ -89,8 +99,17 @@ class ProcessLink:
         ((task_id, _),) = await _request(ReserveTasks(self._service, [_relayed(call).options]), list[tuple[str, str]])
         return task_id
 
-    async def wait(self, task_id: str, timeout: float) -> TaskResult:
-        raise cannot_wait()
+    async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
+        deadline = loop_time() + (timeout := to_seconds(timeout))
+        while True:
+            wait_s = max(0.0, min(deadline - loop_time(), WAIT_S))
+            try:
+                return await _request(WaitForTask(self._service, str.__str__(task_id), wait_s), TaskResult)
+            except ResultTimeout as error:
+                if isinstance(error, ResultExpired):
+                    raise
+                if wait_s < WAIT_S:
+                    raise ResultTimeout(str(error).replace(f" {wait_s:g} s", f" {timeout:g} s", 1)) from None
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         from fogactors.tasks.client.tracker import Cancellation
@@ -197,7 +216,7 @@ async def perform(operation: ServiceOperation, link: Link) -> object:
     async def submit(call: RelayedCall) -> str | RelayedError:
         try:
             with relayed(call.stamp):
-                return (await link.submitter.submit_raw(call.name, Raw(call.args), **call.options)).id
+                return await link.submitter.submit_raw(call.name, Raw(call.args), **call.options)
         except Exception as error:
             return RelayedError.of(error)
 
@@ -220,3 +239,9 @@ async def perform(operation: ServiceOperation, link: Link) -> object:
             return await link.submitter.cancel(operation.task_id, name=operation.name)
         case GetTaskStatus():
             return await link.submitter.where(operation.task_id)
+        case WaitForTask():
+            return await link.submitter.wait(operation.task_id, operation.timeout_s)
+        case _:
+            from fogactors.flows import relayed as flows
+
+            return await flows.perform(operation, link.flows)

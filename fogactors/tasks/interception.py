@@ -369,6 +369,7 @@ class Interceptor:
 _REASONS: Final[dict[str, Reason]] = {
     errors.TaskArgumentError.__name__: "bad_arguments",
     errors.TimeLimitExceeded.__name__: "time_limit",
+    errors.SoftTimeLimitExceeded.__name__: "time_limit",
     errors.MemoryLimitExceeded.__name__: "memory_limit",
 }
 

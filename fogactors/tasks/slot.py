@@ -119,24 +119,16 @@ def _call(function: Callable[[], object]) -> object:
     return function()
 
 
-def cannot_wait() -> TaskError:
-    """Return the error to raise when a task in a child process tries to wait for another task.
-
-    The process would keep its memory while other tasks used its slot.
-    """
-    return TaskError(
-        "a child process cannot wait for a task, because both may need the same slot; define the waiting task "
-        "without process=True, and put a script's top-level code under `if __name__ == '__main__'`"
-    )
-
-
 async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
     """Wait for another task or for the store. If the caller is itself a task, release its slot during the wait.
 
     Raises:
-        TaskError: The caller is a child process, which cannot release its slot. The error is raised immediately.
+        TaskError: The caller is a child process with its own connection, so its worker could not release the slot.
     """
     if is_child_process():
-        raise cannot_wait()
+        raise TaskError(
+            "a task with process=True can wait only for the tasks of a Service; if this is a script's top-level code, "
+            "put it under `if __name__ == '__main__'`"
+        )
     slot = current.get()
     return await (wait() if slot is None else slot.released_during(wait))

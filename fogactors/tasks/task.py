@@ -178,6 +178,7 @@ class DefinitionOptions(_CommonOptions, total=False):
     name: str | None
     cpu: float | Literal[True] | None
     process: bool
+    soft_time_limit: Duration | None
     at_once: int | None
     rate: str | None
     per: str | None
@@ -338,6 +339,8 @@ class TaskDef(Generic[P, R]):
     find_service: Callable[[], SubmitsTasks] | None = None
     limit: Limit | None = None
     """The limit defined by the `at_once`, `rate` and `per` options, if any."""
+    soft_time_limit: float | None = None
+    """The number of seconds after which `SoftTimeLimitExceeded` is raised in the task, if any."""
     contexts: Mapping[str, type[AttemptContext]] = {}
     """The class of each parameter that receives the attempt's context, by parameter name."""
     _args_shape: Any = dict
@@ -918,6 +921,8 @@ class TaskDecorator:
                 the value only determines when the task can start.
             process: Whether to run the task in a child process. Defaults to `False`.
             time_limit: The maximum duration of each attempt, in seconds. Defaults to the worker's time limit.
+            soft_time_limit: The number of seconds after which `SoftTimeLimitExceeded` is raised inside the function,
+                so that it can clean up before `time_limit` kills it. It requires `process=True`.
             retry: A `RetryPolicy`, or the maximum number of retries after the first attempt. By default, a failed
                 task is not retried.
             deadline_s: The number of seconds after submission within which the task must start. Otherwise, it expires
@@ -963,6 +968,7 @@ class TaskDecorator:
             definition.find_service = self._service
             try:
                 definition.limit = Limit.parse(options, function.parameters)
+                definition.soft_time_limit = _soft_time_limit(to_seconds(options.get("soft_time_limit")), definition)
             except ValueError as error:
                 raise function.definition_error(str(error)) from None
             (options.get("registry") or self._registry).add(definition)
@@ -988,6 +994,14 @@ def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
             f"a child process cannot import {function.name}; define a function at the top level of a module"
         )
     return "process"
+
+
+def _soft_time_limit(seconds: float | None, task: TaskDef[..., Any]) -> float | None:
+    if seconds is not None and task.mode != "process":
+        raise ValueError("soft_time_limit requires process=True; an async task is cancelled at its time_limit instead")
+    if seconds is not None and not (_is_number(seconds) and 0 < seconds < (task.settings.time_limit or MAX_DELAY_S)):
+        raise ValueError(f"soft_time_limit must be a positive number of seconds below time_limit, not {seconds!r}")
+    return seconds
 
 
 def _import_name(module: str) -> str:

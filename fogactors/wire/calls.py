@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, Union, cast
 import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType, defstruct
 
-from fogactors.errors import ConfigError, FogError, StrayCancellation
+from fogactors.errors import ConfigError, FogError, StrayCancellation, TimeLimitExceeded
 from fogactors.wire.messages import ErrorInfo
 from fogactors.wire.roundtrip import check_unchanged
 
@@ -552,6 +552,9 @@ def error_info(error: BaseException) -> ErrorInfo:
     """
     is_ours = isinstance(error, FogError) and not isinstance(error, StrayCancellation)
     trace = None if is_ours and _user_frames(error.__traceback__) is None else _traceback(error)
+    if isinstance(error, TimeLimitExceeded) and error.stack:
+        trace = f"Traceback (most recent call last):\n{error.stack}TimeLimitExceeded: {error}\n"
+        trace = _escape_surrogates(trace[-TRACEBACK_LIMIT:])
     return ErrorInfo(type=type(error).__name__, message=_text(error), traceback=trace)
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import anyio
 import pytest
 
-from fogactors import Context, Event, Service, chain, use
-from fogactors.errors import FogError, PartiallySubmitted
+from fogactors import Context, Event, Service, SoftTimeLimitExceeded, TaskFailed, chain, gather, use
+from fogactors.errors import FogError, PartiallySubmitted, TaskDefinitionError
 from fogactors.tasks.events import TaskRequeued
 from fogactors.testing import eventually
 from tests.support.errors import Mentions
@@ -139,8 +139,8 @@ def misuse() -> list[str]:
     for call in (
         lambda: lab.blocking.submit(nowhere, 1),
         lambda: lab.blocking.submit_many([echo.call(1), nowhere.call(1)]),
-        lambda: lab.blocking.submit(echo, 1).result(timeout=1),
-        lambda: lab.blocking.submit(chain(echo.call(1))),
+        lambda: lab.blocking.handle("unknown").result(timeout=0.1),
+        lab.blocking.nodes,
     ):
         try:
             call()
@@ -151,7 +151,7 @@ def misuse() -> list[str]:
     return seen
 
 
-async def test_resources_are_opened_once_and_only_in_worker_process(folder: Path):
+async def test_resources_are_opened_once_and_only_in_child_process(folder: Path):
     async with lab.testing():
         for _ in range(3):
             assert await (await detect.submit()).result(timeout=30)
@@ -182,7 +182,7 @@ async def test_awaitable_resource_is_not_awaited():
         assert await (await is_downloading.submit()).result(timeout=30)
 
 
-async def test_status_shows_latest_progress_of_worker_process(folder: Path):
+async def test_status_shows_latest_progress_of_child_process(folder: Path):
     async with lab.testing():
         handle = await report.submit(folder)
         with anyio.fail_after(30):
@@ -193,13 +193,13 @@ async def test_status_shows_latest_progress_of_worker_process(folder: Path):
         await handle.result(timeout=10)
 
 
-async def test_retry_in_worker_process_skips_completed_steps(folder: Path):
+async def test_retry_in_child_process_skips_completed_steps(folder: Path):
     async with lab.testing():
         submitted = await (await in_steps.submit()).result(timeout=30)
     assert (folder / "log").read_text().splitlines() == ["step", submitted, submitted]
 
 
-async def test_worker_process_submits_tasks_and_publishes_events():
+async def test_child_process_submits_tasks_and_publishes_events():
     async with lab.testing(skip_delays=False):
         parent = await fan_out.submit()
         results = [await lab.handle(each).result(timeout=10) for each in await parent.result(timeout=30)]
@@ -208,7 +208,87 @@ async def test_worker_process_submits_tasks_and_publishes_events():
     assert [(each.data, each.causation_id) for each in events] == [(5, parent.id)]
 
 
-async def test_errors_keep_their_class_in_worker_process():
+async def test_errors_keep_their_class_in_child_process():
     async with lab.testing():
         seen = await (await misuse.submit()).result(timeout=30)
-    assert seen == ["NoTierFits", "1 before NoTierFits", "TaskError", "ConfigError"]
+    assert seen == ["NoTierFits", "1 before NoTierFits", "ResultTimeout", "ConfigError"]
+
+
+@lab.task
+def double(number: int) -> int:
+    return 2 * number
+
+
+@lab.task
+def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+@lab.task(process=True, tier="light", cpu=0.5)
+def wait_for_double() -> int:
+    return lab.blocking.submit(double, 21).result(timeout=20)
+
+
+@lab.task(process=True)
+def run_flows(is_async: bool) -> tuple[list[int], int, list[str]]:
+    doubles = gather(double.call(number) for number in range(3))
+    flow = chain(gather(double.call(number) for number in range(3)), total)
+
+    async def run() -> int:
+        return await (await flow.submit()).result(timeout=20)
+
+    members = (handle := lab.blocking.submit(doubles)).result(timeout=20)
+    added = asyncio.run(run()) if is_async else lab.blocking.submit(flow).result(timeout=20)
+    return list(members), added, [step.state for step in handle.steps()]
+
+
+def query_database() -> None:
+    time.sleep(60)
+
+
+@lab.task(process=True, soft_time_limit=0.2, time_limit=30)
+def export(cleans_up: bool) -> str:
+    try:
+        query_database()
+    except SoftTimeLimitExceeded:
+        if not cleans_up:
+            raise
+    return "cleaned up"
+
+
+@lab.task(process=True, time_limit=1)
+def hang() -> None:
+    query_database()
+
+
+async def test_child_process_releases_its_slot_while_it_waits():
+    async with lab.testing(serve=("light",)):
+        assert await (await wait_for_double.submit()).result(timeout=30) == 42
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_child_process_runs_flows(is_async: bool):
+    async with lab.testing():
+        assert await (await run_flows.submit(is_async)).result(timeout=30) == ([0, 2, 4], 6, ["succeeded"] * 3)
+
+
+async def test_task_can_catch_its_soft_time_limit():
+    async with lab.testing():
+        assert await (await export.submit(cleans_up=True)).result(timeout=30) == "cleaned up"
+
+
+@pytest.mark.parametrize(
+    ("call", "kind"), [(export.call(cleans_up=False), "SoftTimeLimitExceeded"), (hang.call(), "TimeLimitExceeded")]
+)
+async def test_time_limit_error_shows_where_child_process_was(call, kind: str):
+    async with lab.testing():
+        with pytest.raises(TaskFailed) as raised:
+            await (await lab.submit(call)).result(timeout=30)
+    assert raised.value.type == kind
+    assert raised.value.traceback == Mentions("query_database")
+
+
+@pytest.mark.parametrize("options", [{}, {"process": True, "time_limit": 5}])
+async def test_soft_time_limit_that_cannot_apply_is_rejected(options):
+    with pytest.raises(TaskDefinitionError, match="soft_time_limit"):
+        Service("other").task(query_database, soft_time_limit=5, **options)

@@ -514,7 +514,6 @@ class Submitter:
             ResultExpired: The task has finished, but its result has expired. This is a subclass of `ResultTimeout`.
             SubmitterClosed: The submitter was closed.
             StoreUnsupported: The store's version, mode or configuration is not supported.
-            TaskError: The caller is a child process, which cannot wait for tasks.
         """
         started = loop_time()
         result = await waiting(lambda: self._wait(task_id, to_seconds(timeout)))

@@ -182,6 +182,7 @@ class TierExecutor(Actor[Any]):
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
         self._pool = self._create_pool()
+        self._pool.modules = [each.module for each in self._registry.definitions() if each.mode == "process"]
         self._threads = ThreadPool()
         self._attempt = Attempt(self._pool, self._threads, self._limits, config, self.ctx.system.rng, self._replace)
         self._guarded = guarded = GuardedStore(self._store, config, emit)

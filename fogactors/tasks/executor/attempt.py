@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from fogactors.errors import (
     ChildCrashed,
     MemoryLimitExceeded,
+    SoftTimeLimitExceeded,
     StartFailed,
     StepStoreUnavailable,
     TaskArgumentError,
@@ -210,7 +211,9 @@ class Attempt:
                     interceptor.reported = outcome.reported
                 if error.type == TaskArgumentError.__name__:
                     return FailedPermanently("bad_arguments", error)
-                return self._failed(task, definition.settings.retry, error, outcome.retryable, outcome.retry_after_s)
+                policy, is_late = definition.settings.retry, error.type == SoftTimeLimitExceeded.__name__
+                reason = "time_limit" if is_late else "failed"
+                return self._failed(task, policy, error, outcome.retryable, outcome.retry_after_s, reason)
 
 
 class _InThread:

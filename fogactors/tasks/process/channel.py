@@ -1,4 +1,4 @@
-"""A child process's end of the pipes, over which a running task sends requests to the worker.
+"""A child process's end of its socket, over which a running task sends requests to the worker.
 
 A child process has no connections and no credentials. The worker stores its steps and submits its tasks.
 """
@@ -10,13 +10,14 @@ import os
 import threading
 import time
 from collections.abc import Generator
-from contextlib import contextmanager
-from typing import BinaryIO, Final
+from contextlib import contextmanager, suppress
+from typing import Final
 
 from fogactors.errors import ConfigError, MessageTooLarge
 from fogactors.tasks.process.frames import (
     HEADER,
     Command,
+    Initialize,
     Operation,
     Progress,
     Request,
@@ -32,7 +33,7 @@ PROGRESS_S: Final = 0.1
 
 
 class Channel:
-    """The pipes to the worker. Any thread can send requests, which the worker handles one at a time.
+    """The connection to the worker. Any thread can send requests, which the worker handles one at a time.
 
     Attributes:
         job: The running task, or `None` between tasks.
@@ -48,15 +49,17 @@ class Channel:
         """The latest progress report, which is held back until `PROGRESS_S` has elapsed."""
         self._progress_at = 0.0
 
-    def open(self, pipe_in: BinaryIO, pipe_out: BinaryIO) -> None:
-        """Start using a pair of pipes."""
-        self._in, self._out, self._pid = pipe_in, pipe_out, os.getpid()
+    def open(self, descriptor: int) -> None:
+        """Start using a socket, which stays open until the process exits."""
+        self._in, self._out = os.fdopen(descriptor, "rb", closefd=False), os.fdopen(descriptor, "wb", closefd=False)
+        self._pid = os.getpid()
 
-    def receive(self) -> Command | Response | None:
+    def receive(self) -> Initialize | Command | Response | None:
         """Return the next frame, or `None` if the worker has closed the pipe."""
-        if len(header := self._in.read(HEADER.size)) < HEADER.size:
-            return None
-        return decode_command(self._in.read(HEADER.unpack(header)[0]))
+        with suppress(ConnectionError):
+            if len(header := self._in.read(HEADER.size)) == HEADER.size:
+                return decode_command(self._in.read(HEADER.unpack(header)[0]))
+        return None
 
     def send(self, frame: bytes) -> None:
         """Send an encoded frame."""

@@ -1,27 +1,36 @@
-"""The child process, which `ProcessPool` starts as `python -m fogactors.tasks.process.child`.
+"""The template process, which starts as `python -m fogactors.tasks.process.child`, and the children that it forks.
 
-It runs tasks one at a time until its standard input is closed. To keep startup fast, it has few imports. In particular,
-it does not import anyio or a broker client.
+A child runs tasks one at a time until its channel is closed. To keep startup fast, this module has few imports. In
+particular, it does not import anyio or a broker client.
 """
 
 from __future__ import annotations
 
+import gc
 import inspect
 import os
 import signal
+import socket
 import sys
-from contextlib import ExitStack, suppress
+import threading
+import warnings
+import weakref
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, cast
+from typing import TYPE_CHECKING, Any, cast
+
+import psutil
 
 from fogactors.clock import utc_now
-from fogactors.errors import StartFailed, TaskArgumentError, TaskResultError, UnknownTask
+from fogactors.errors import SoftTimeLimitExceeded, StartFailed, TaskArgumentError, TaskResultError, UnknownTask
 from fogactors.logs.records import configure_logging
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.middleware import Execution, installed
+from fogactors.tasks.process import forkserver
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
     ChildReady,
@@ -49,23 +58,30 @@ if TYPE_CHECKING:
     import io
     from types import FrameType
 
-_DESCRIPTORS: Final = 65_536
-"""Inherited file descriptors below this number are closed at startup, except for the standard streams.
-
-The process's descriptor limit is not used as the bound, because it may be a thousand times higher.
-"""
-
 
 def main() -> None:
-    """Run tasks until the parent closes the pipe."""
-    _raise_oom_score()
-    _ignore_stop_signals()
-    channel.open(*_take_pipes())
+    """Import the application and fork. Each child runs tasks until the worker closes its channel."""
+    for number in (signal.SIGINT, signal.SIGTERM):  # systemd and Heroku signal every process. The worker stops them.
+        signal.signal(number, _ignore)  # The task's subprocesses reset a handler, but would inherit `SIG_IGN`.
+    requests = _take_socket()
+    channel.open(requests.fileno())
+    if not isinstance(setup := channel.receive(), Initialize):
+        return
+    channel.send(encode(_initialize(setup)))
+    # Only the template may clean up what the imports created, such as a temporary directory.
+    finalizers: list[Any] = [each for each in gc.get_objects() if weakref.finalize in type(each).__mro__]
+    descriptor = forkserver.serve(requests).detach()
+    for each in finalizers:
+        each.atexit = False
+    _set_up_child(descriptor)
+    channel.open(descriptor)
     pid = os.getpid()
     with ExitStack() as stack:
         resources = ProcessResources(stack)
         while (command := channel.receive()) is not None:
-            if isinstance(command, Response):  # This responds to a request that a signal handler interrupted.
+            if isinstance(
+                command, Response | Initialize
+            ):  # This responds to a request that a signal handler interrupted.
                 continue
             reply = _handle(command, resources)
             if os.getpid() != pid:  # A process forked by the task must not close the resources it inherited.
@@ -81,63 +97,71 @@ def main() -> None:
 # -- Process setup
 
 
-def _raise_oom_score() -> None:
-    """Make the OOM killer choose this process before the executor or a broker.
+def _take_socket() -> socket.socket:
+    """Move the socket off standard input, so that `input()` in a task cannot corrupt the protocol."""
+    requests = socket.socket(fileno=os.dup(0))
+    os.dup2(os.open(os.devnull, os.O_RDWR), 0)
+    # Standard output goes to the log. Use line buffering, because a killed process cannot flush its buffers.
+    cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True)
+    return requests
 
-    Killing this process interrupts only one task, which is then redelivered. The maximum score is needed because a
-    broker may use half of the machine's memory.
-    """
+
+def _initialize(setup: Initialize) -> ChildReady | Failed:
+    sys.path[:] = setup.path
+    # PYTHONPATH was overridden only to import this module. Restore it for any subprocesses that tasks start.
+    os.environ.pop("PYTHONPATH", None)
+    if setup.pythonpath is not None:
+        os.environ["PYTHONPATH"] = setup.pythonpath
+    if setup.log is not None:
+        configure_logging(setup.log)
+    for module in setup.modules:
+        if isinstance(_load(module), Failed):
+            return _failed(StartFailed(f"importing {module} failed"), RetryPolicy())
+    if setup.modules and (unshareable := _find_unshareable()):
+        return _failed(StartFailed(f"importing it {unshareable}, which is unsafe to fork"), RetryPolicy())
+    return ChildReady()
+
+
+def _find_unshareable() -> str:
+    """Describe a thread, connection or file that would be missing or shared in a fork. This requires Linux."""
+    if threads := [each.name for each in threading.enumerate() if each is not threading.main_thread()]:
+        return f"starts the thread {threads[0]}"
+    process = psutil.Process()
+    if process.net_connections("all")[1:] or process.children():  # One socket leads to the worker.
+        return "opens a connection or starts a program"
+    if files := [each.path for each in process.open_files() if each.fd > 2 and each.mode != "a"]:
+        return f"opens {files[0]}"
+    if process.num_threads() > 1:  # Some libraries, such as OpenBLAS, stop their threads before a fork.
+        with warnings.catch_warnings(action="ignore"):
+            os.waitpid(os.fork() or os._exit(0), 0)
+    return "starts a thread in a native library" if process.num_threads() > 1 else ""
+
+
+def _set_up_child(descriptor: int) -> None:
     if sys.platform == "linux":
+        # Make the OOM killer choose this process, which interrupts only one task. The maximum score is needed because
+        # a broker may use half of the machine's memory.
         with suppress(OSError):  # Some sandboxes hide this file.
             Path("/proc/self/oom_score_adj").write_text("1000")
-
-
-def _ignore_stop_signals() -> None:
-    """Ignore SIGINT and SIGTERM, which systemd and Heroku send to every process. The parent stops this process.
-
-    The task's own subprocesses must still respond to `terminate()`. A program resets a handler when it starts, whereas
-    it would inherit `SIG_IGN`. A fork resets the handler explicitly, and SIGTERM is blocked until it has done so.
-    """
+    if (generator := sys.modules.get("numpy.random")) is not None:
+        generator.seed()  # Unlike `random`, NumPy would generate the same numbers in every child.
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, _ignore)
         signal.siginterrupt(number, False)  # C libraries may not retry an interrupted system call.
+    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
 
-    def reset() -> None:
+    def detach() -> None:
+        """Make a process that a task forks respond to `terminate()`, and keep it from holding the channel open."""
+        os.dup2(0, descriptor, inheritable=False)
         if signal.getsignal(signal.SIGTERM) is _ignore:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         unblock()
 
-    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
-    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=detach)
 
 
 def _ignore(_signal: int, _frame: FrameType | None) -> None:
     pass
-
-
-def _take_pipes() -> tuple[BinaryIO, BinaryIO]:
-    """Move the pipes to other descriptors, so that `print()` or `input()` in a task cannot corrupt the protocol.
-
-    A task's subprocesses do not inherit the pipes. If a task forks, the pipes are replaced with `/dev/null` in the
-    forked process. Otherwise, they would stay open after this process exits, and the parent would keep waiting for a
-    reply.
-    """
-    # uvloop leaks copies of the pipes into this process. Close them so that subprocesses do not inherit them.
-    os.closerange(3, _DESCRIPTORS)
-    pipe_in, pipe_out = os.dup(0), os.dup(1)
-    null = os.open(os.devnull, os.O_RDWR)
-    os.dup2(null, 0)
-    os.dup2(2, 1)
-    # Standard output now goes to the log. Use line buffering, because a killed process cannot flush its buffers.
-    cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True)
-
-    def detach() -> None:
-        os.dup2(null, pipe_in, inheritable=False)
-        os.dup2(null, pipe_out, inheritable=False)
-
-    os.register_at_fork(after_in_child=detach)
-    return os.fdopen(pipe_in, "rb", closefd=False), os.fdopen(pipe_out, "wb", closefd=False)
 
 
 # -- Running tasks
@@ -152,15 +176,6 @@ def _handle(command: Command, resources: ProcessResources) -> Reply:
             return _open(command, resources)
         case ImportModule():
             return _load(command.module)
-        case Initialize():
-            sys.path[:] = command.path
-            # PYTHONPATH was overridden only to import this module. Restore it for any subprocesses that tasks start.
-            os.environ.pop("PYTHONPATH", None)
-            if command.pythonpath is not None:
-                os.environ["PYTHONPATH"] = command.pythonpath
-            if command.log is not None:
-                configure_logging(command.log)
-            return ChildReady()
 
 
 def _load(module: str) -> ChildReady | Failed:
@@ -216,12 +231,31 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
 
 
 def _call(definition: TaskDef[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    returned = definition.fn(*args, **kwargs)
-    if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
-        import asyncio
+    with _soft_time_limit(definition.soft_time_limit):
+        returned = definition.fn(*args, **kwargs)
+        if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
+            import asyncio
 
-        returned = asyncio.run(returned)
-    return definition.outline(returned)
+            returned = asyncio.run(returned)
+        return definition.outline(returned)
+
+
+@contextmanager
+def _soft_time_limit(seconds: float | None) -> Generator[None]:
+    if seconds is None:
+        yield
+        return
+
+    def interrupt(_signal: int, _frame: FrameType | None) -> None:
+        raise SoftTimeLimitExceeded(f"the task exceeded its soft time limit of {seconds:g} s")
+
+    previous = signal.signal(signal.SIGALRM, interrupt)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, previous)
 
 
 def _intercept(job: RunTask, policy: RetryPolicy) -> Interceptor | None:

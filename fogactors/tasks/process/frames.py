@@ -9,7 +9,8 @@ defined twice: once in `__main__` and once on import.
 from __future__ import annotations
 
 import struct
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Struct
@@ -30,17 +31,19 @@ This is far above the message size limit. Its only purpose is to keep the parent
 
 
 class Initialize(Struct, frozen=True, array_like=True, tag="setup"):
-    """The first command that a child receives.
+    """The only command that a template process receives.
 
     Attributes:
         path: The parent's `sys.path`, so that the child can import the same modules.
         pythonpath: The original `PYTHONPATH`, for subprocesses that tasks start.
         log: The parent's log style, or `None` if the application configures logging itself.
+        modules: The modules to import before forking.
     """
 
     path: list[str]
     pythonpath: str | None
-    log: LogStyle | None = None
+    log: LogStyle | None
+    modules: Sequence[str]
 
 
 class ImportModule(Struct, frozen=True, array_like=True, tag="load"):
@@ -215,7 +218,42 @@ class SendToActor(Struct, frozen=True, array_like=True, tag="actor"):
     message: bytes
 
 
-ServiceOperation = ReserveTasks | SubmitTasks | PublishEvent | CancelTask | GetTaskStatus | SendToActor
+class WaitForTask(Struct, frozen=True, array_like=True, tag="wait"):
+    """The operation that waits for a task's result. The waiting task releases its slot."""
+
+    service: str
+    task_id: str
+    timeout_s: float
+
+
+class ReserveFlow(Struct, frozen=True, array_like=True, tag="reserve flow"):
+    """The operation that returns an ID for a flow."""
+
+    service: str
+
+
+class SubmitFlow(Struct, frozen=True, array_like=True, tag="submit flow"):
+    """The operation that submits a flow. `nodes` has the format of an `Outline`. See `RelayedCall` for `stamp`."""
+
+    service: str
+    flow_id: str
+    name: str
+    nodes: list[bytes]
+    stamp: Stamp
+
+
+class QueryFlow(Struct, frozen=True, array_like=True, tag="query flow"):
+    """The operation that reads or resumes a flow."""
+
+    service: str
+    method: Literal["state", "results", "steps", "resume"]
+    flow_id: str
+    args: tuple[int, ...] = ()
+
+
+FlowOperation = ReserveFlow | SubmitFlow | QueryFlow
+TaskOperation = ReserveTasks | SubmitTasks | CancelTask | GetTaskStatus | WaitForTask
+ServiceOperation = TaskOperation | FlowOperation | PublishEvent | SendToActor
 Operation = GetStep | PutStep | ServiceOperation
 
 
@@ -256,16 +294,16 @@ class Response(Struct, frozen=True, array_like=True, tag="response"):
     error: RelayedError | None = None
 
 
-Command = Initialize | ImportModule | OpenResource | RunTask
+Command = ImportModule | OpenResource | RunTask
 Outcome = Done | Mismatched | Failed
 Reply = ChildReady | ResourceFailed | Outcome
 
 _encoder: Final = msgspec.msgpack.Encoder()
-decode_command: Final = msgspec.msgpack.Decoder(Command | Response).decode
+decode_command: Final = msgspec.msgpack.Decoder(Initialize | Command | Response).decode
 decode_reply: Final = msgspec.msgpack.Decoder(Reply | Request | Progress).decode
 
 
-def encode(frame: Command | Reply | Request | Response | Progress) -> bytes:
+def encode(frame: Struct) -> bytes:
     """Encode a frame with its length prefix. Raises `ValueError` if the frame is larger than `MAX_FRAME`."""
     buffer = bytearray(HEADER.size)
     _encoder.encode_into(frame, buffer, HEADER.size)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -100,8 +101,15 @@ class MemoryWatch:
         self.check_at = loop_time() + self._pause_s(self._before_mb)
         """When to check the memory usage again, on the event loop's clock."""
 
-    async def check(self) -> None:
-        """Raise `MemoryLimitExceeded` if the process tree exceeds the limit."""
+    async def during(self, receive: Callable[[], Awaitable[bytes]]) -> bytes:
+        """Return the result of `receive`, which must be safe to cancel and repeat. Raises `MemoryLimitExceeded`."""
+        while True:
+            if loop_time() < self.check_at:
+                with anyio.CancelScope(deadline=self.check_at):
+                    return await receive()
+            await self._check()
+
+    async def _check(self) -> None:
         self._tree.search()
         resident_mb = self._tree.resident_mb()
         self.check_at = loop_time() + self._pause_s(resident_mb)

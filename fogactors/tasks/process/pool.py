@@ -1,39 +1,32 @@
 """Child processes for tasks that must be killed if they are cancelled or exceed a time or memory limit.
 
-Each child is reused for many tasks. Children are spawned rather than forked, because forking a multithreaded process
-copies locks that are never released. The pool has no background task: each child runs one job at a time, and the caller
-that awaits the reply also handles the task's requests, crashes, limits and cancellation.
+Each child is forked from a template process (`template.py`), and is reused for many tasks. The pool has no background
+task: each child runs one job at a time, and the caller that awaits the reply also handles the task's requests, crashes,
+limits and cancellation.
 """
 
 from __future__ import annotations
 
-import os
-import signal
-import sys
+import socket
 from contextlib import contextmanager, suppress
 from math import inf
-from subprocess import PIPE
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import anyio
 import psutil
-from anyio import BrokenResourceError, CancelScope, ClosedResourceError, IncompleteRead
-from anyio.streams.buffered import BufferedByteReceiveStream
+from anyio import CancelScope
 
-from fogactors.clock import loop_time
 from fogactors.errors import ChildCrashed, MemoryLimitExceeded, StartFailed, TaskError, TimeLimitExceeded
-from fogactors.logs.records import log_style
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_child_process
+from fogactors.tasks.process.forked import ForkedProcess, current_deadline
 from fogactors.tasks.process.frames import (
-    HEADER,
     MAX_FRAME,
     Command,
     DeliveryInfo,
     Failed,
     ImportModule,
-    Initialize,
     OpenResource,
     Outcome,
     Progress,
@@ -44,11 +37,10 @@ from fogactors.tasks.process.frames import (
     decode_reply,
     encode,
 )
-from fogactors.tasks.process.guard import ProcessGroup
-from fogactors.tasks.process.lifetime import Guard, current_deadline
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
 from fogactors.tasks.process.relay import RelayTarget, RequestRelay, current_steps
 from fogactors.tasks.process.setup import preloaded
+from fogactors.tasks.process.template import Template
 from fogactors.tasks.resources import CLOSE_S
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import traceparent
@@ -57,15 +49,6 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Sequence
     from types import TracebackType
     from typing import Self
-
-    from anyio.abc import ByteReceiveStream, ByteSendStream, Process
-
-
-_REAP_S: Final = 5.0
-"""How long to wait for a killed process to exit, in seconds.
-
-A killed process normally exits almost immediately, but it can be stuck in the kernel.
-"""
 
 
 class IdleLimit(NamedTuple):
@@ -82,12 +65,12 @@ class IdleLimit(NamedTuple):
 
 
 class _Child:
-    """A child process and the pipes used to communicate with it."""
+    """A child process and its memory usage."""
 
-    def __init__(self, process: Process, timings: Timings) -> None:
+    def __init__(self, process: ForkedProcess, timings: Timings) -> None:
         self.timings = timings
         self.process = process
-        self.group = ProcessGroup(process.pid)
+        self.task_id = ""
         self.tree = ProcessTree(process.pid)
         self.loaded: set[str] = set()
         self.jobs = 0
@@ -100,8 +83,6 @@ class _Child:
         """The increase in memory usage caused by opening each resource, in MiB, keyed by resource name."""
         self.cache_mb: dict[str, float] = {}
         """The memory in MiB that each task's first run allocated and did not free, such as a cached model."""
-        self._stdin = cast("ByteSendStream", process.stdin)
-        self._stdout = BufferedByteReceiveStream(cast("ByteReceiveStream", process.stdout))
 
     async def ask(self, command: Command, watch: MemoryWatch | None = None, relay: RequestRelay | None = None) -> Reply:
         """Send a command and return the reply. While waiting, pass the task's progress and requests to `relay`.
@@ -110,33 +91,23 @@ class _Child:
             ChildCrashed: The process exited or closed its pipe.
             MemoryLimitExceeded: The process exceeded the memory limit that `watch` enforces.
         """
-        frame = encode(command)
+        frame, channel = encode(command), self.process.channel
         try:
-            await self._stdin.send(frame)
+            await channel.send(frame)
             while True:
-                (size,) = cast("tuple[int]", HEADER.unpack(await self._header(watch)))
-                received = decode_reply(await self._stdout.receive_exactly(size))
+                received = decode_reply(await (watch.during(channel.receive) if watch else channel.receive()))
                 if not isinstance(received, Progress | Request):
                     return received
                 relay = cast("RequestRelay", relay)  # The child sends these frames only while it runs a task.
                 if isinstance(received, Progress):
                     relay.report(received)
                 else:
-                    await self._stdin.send(encode(await relay.respond(received)))
-        except (BrokenResourceError, ClosedResourceError, IncompleteRead, OSError) as error:
-            # The pipe closes before the exit code is available, and the error message needs that code.
+                    await channel.send(encode(await relay.respond(received)))
+        except EOFError as error:
+            # The channel closes before the exit code is available, and the error message needs that code.
             with anyio.move_on_after(self.timings.process_exit_s, shield=True):
                 await self.process.wait()
-            raise ChildCrashed(f"the child process {self.process.pid} {self._describe_exit()}") from error
-
-    async def _header(self, watch: MemoryWatch | None) -> bytes:
-        while watch is not None:
-            if loop_time() < watch.check_at:
-                # If the wait is cancelled, the bytes received so far stay in the stream's buffer.
-                with CancelScope(deadline=watch.check_at):
-                    return await self._stdout.receive_exactly(HEADER.size)
-            await watch.check()
-        return await self._stdout.receive_exactly(HEADER.size)
+            raise ChildCrashed(f"the child process {self.process.pid} {self.process.describe_exit()}") from error
 
     @contextmanager
     def killing_leftovers(self) -> Generator[None]:
@@ -175,22 +146,14 @@ class _Child:
         # If the imports alone exceed the limit, a new process would not help.
         return self.fresh_mb < memory_mb and memory_mb - needed_mb < 2 * (self.tree.resident_mb() - needed_mb)
 
-    def _describe_exit(self) -> str:
-        code = self.process.returncode
-        if code is None:
-            return "closed its pipe"
-        if code >= 0:
-            return f"exited with exit code {code}"
-        if code == -signal.SIGKILL:
-            return "was killed by SIGKILL, possibly because the machine or container ran out of memory"
-        try:
-            return f"was killed by {signal.Signals(-code).name}"
-        except ValueError:
-            return f"was killed by signal {-code}"
+    async def stack(self) -> str:
+        """Return the stack of the running task, or an empty string if it is not available."""
+        return next(iter(await self.process.stacks()), "")
 
-    async def close_stdin(self) -> None:
-        """Ask the process to exit by closing its standard input, and wait for it to close its resources."""
-        await self._stdin.aclose()
+    async def stop(self) -> None:
+        """Ask the process to exit by closing its channel, and wait for it to close its resources."""
+        with suppress(OSError):
+            self.process.channel.socket.shutdown(socket.SHUT_WR)
         with anyio.move_on_after(CLOSE_S if self.resource_mb else self.timings.process_exit_s):
             await self.process.wait()
 
@@ -198,7 +161,7 @@ class _Child:
 class ProcessPool:
     """A pool of child processes that each run one task at a time. Use it as an async context manager.
 
-    A task's subprocesses are killed with the child process, unless they have daemonized. A guard process kills both
+    A task's subprocesses are killed with the child process, unless they have daemonized. The template kills both
     if the parent dies or fails to renew the task's permit. A task's standard output and standard error go to the
     parent's standard error. Processes inherit all environment variables except `FOGACTORS_*`, which may contain
     passwords.
@@ -209,6 +172,9 @@ class ProcessPool:
         recycle_after: The number of tasks after which a process is replaced, in case its libraries leak memory.
         start_s: The timeout in seconds for starting a process. It also applies separately to importing each module.
         timings: Internal timeouts and intervals.
+
+    Attributes:
+        modules: The modules of the tasks that the pool may run. They are imported once, before the first task.
     """
 
     def __init__(
@@ -231,7 +197,8 @@ class ProcessPool:
         self._idle: list[_Child] = []
         self._leaking: set[str] = set()
         """The tasks whose retained memory has turned out to be a leak rather than a cache."""
-        self._guard = Guard()
+        self._template = Template(start_s, timings)
+        self.modules: Sequence[str] = ()
         self._closed = False
 
     async def __aenter__(self) -> Self:
@@ -245,6 +212,11 @@ class ProcessPool:
     def pids(self) -> tuple[int, ...]:
         """Return the sorted PIDs of all child processes. Each PID is also the ID of that child's process group."""
         return tuple(sorted(child.process.pid for child in self._children))
+
+    async def stack_of(self, task_id: str) -> str:
+        """Return the stack of a running task, or an empty string if no child is running it."""
+        child = next((each for each in self._children if each.task_id == task_id), None)
+        return await child.stack() if child else ""
 
     async def run(
         self,
@@ -285,10 +257,10 @@ class ProcessPool:
         steps = current_steps.get()
         job = RunTask(module, name, args, about, traceparent(), steps.max_bytes if steps else MAX_FRAME, delivery)
         async with self._slots:
-            child = await self._lease(name, resources, memory_mb)
+            child = await self._lease(name, resources, memory_mb) or await self._start(module, memory_mb)
             try:
-                self._start_guard()
-                with self._guard.enforcing_permit(child.process.pid):
+                child.task_id = about.id
+                with child.process.enforcing_permit():
                     outcome = await self._load(child, job, memory_mb)
                     if outcome is None:
                         await self._open(child, job, resources, timeout, memory_mb)
@@ -299,7 +271,7 @@ class ProcessPool:
             except BaseException:
                 await self._destroy(child)
                 raise
-            child.jobs += 1
+            child.jobs, child.task_id = child.jobs + 1, ""
             if self._closed or not child.is_reusable or child.jobs >= self._recycle_after:
                 await self._retire(child)
             else:
@@ -311,16 +283,15 @@ class ProcessPool:
     async def close(self) -> None:
         """Stop all processes. Running tasks are killed after a short grace period. This method is idempotent."""
         self._closed = True
-        if not self._children:  # If any children remain, the guard is stopped after the last one exits.
-            self._guard.stop()
         async with anyio.create_task_group() as group:
             for child in tuple(self._children):
                 group.start_soon(self._retire, child)
+        await self._template.close()
 
     # -- Child lifecycle
 
-    async def _lease(self, name: str, resources: Sequence[str], memory_mb: float | None) -> _Child:
-        """Return an idle process that has enough memory for a task, or start a new one."""
+    async def _lease(self, name: str, resources: Sequence[str], memory_mb: float | None) -> _Child | None:
+        """Return an idle process that has enough memory for a task, or free memory for a new one and return `None`."""
         caches = () if name in self._leaking else (name,)
 
         def rank(child: _Child) -> tuple[int, bool]:
@@ -341,7 +312,7 @@ class ProcessPool:
         # The remaining idle processes hold memory for other tasks, so keep as many as fit alongside the new one.
         free_mb = self._idle_limit.budget.free.memory_mb if self._idle_limit else inf
         await self._trim(self._slots.value, free_mb)
-        return await self._start()
+        return None
 
     async def _keep(self, child: _Child) -> None:
         """Keep a process for later tasks, stopping older idle processes if necessary."""
@@ -355,50 +326,21 @@ class ProcessPool:
         while self._idle and (len(self._idle) > processes or sum(each.idle_mb for each in self._idle) > memory_mb):
             await self._retire(self._idle.pop(0))
 
-    def _start_guard(self) -> None:
-        try:
-            if not self._guard.is_running:
-                self._guard.start(_environment())
-        except OSError as error:
-            raise StartFailed(
-                f"cannot start the guard process, which kills orphaned child processes: {error}"
-            ) from error
-
-    async def _start(self) -> _Child:
+    async def _start(self, module: str, memory_mb: float | None) -> _Child:
         if is_child_process():  # A script that runs tasks at import time would otherwise spawn processes endlessly.
             raise StartFailed(
                 "a child process cannot start another child process; "
                 "move top-level code that submits tasks into an `if __name__ == '__main__'` block"
             )
-        command = [sys.executable, "-P", "-m", "fogactors.tasks.process.child"]
-        try:
-            # Shield process startup from cancellation, which would leak the process.
-            with anyio.fail_after(self._start_s, shield=True):
-                process = await anyio.open_process(
-                    command, stdin=PIPE, stdout=PIPE, stderr=None, env=_environment(), start_new_session=True
-                )
-        except (OSError, TimeoutError) as error:
-            raise StartFailed(f"a child process could not be started: {error}") from error
-        child = _Child(process, self._timings)
-        self._children.add(child)
-        self._guard.watch(process.pid)
-        try:
-            self._start_guard()
-            with anyio.fail_after(self._start_s):
-                await child.ask(Initialize(_import_path(), os.environ.get("PYTHONPATH"), log_style()))
-            child.fresh_mb = child.measure()
-            if self._closed:
-                raise TaskError("the process pool is closed")
-        except TimeoutError as error:
-            await self._destroy(child)
-            raise StartFailed(f"a child process did not start within {self._start_s:g} s") from error
-        except ChildCrashed as error:
-            await self._destroy(child)
-            raise StartFailed(f"{error} during startup; check stderr for the cause") from error
-        except BaseException:
-            await self._destroy(child)
-            raise
-        return child
+        if not self._closed:
+            child = _Child(await self._template.fork((*preloaded, *self.modules, module), memory_mb), self._timings)
+            if not self._closed:
+                self._children.add(child)
+                child.fresh_mb = child.measure()
+                return child
+            await child.process.kill()
+            await self._template.close()
+        raise TaskError("the process pool is closed")
 
     async def _load(self, child: _Child, job: RunTask, memory_mb: float | None) -> Failed | None:
         """Import the application's setup modules, and then the task's module."""
@@ -452,37 +394,21 @@ class ProcessPool:
             raise StartFailed(
                 f"task {job.name} needs a new process, because this one holds memory from earlier tasks: {error}"
             ) from error
-        raise TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
+        exceeded = TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
+        exceeded.stack = await child.stack()
+        raise exceeded
 
     async def _retire(self, child: _Child) -> None:
-        with CancelScope(shield=True):  # `process_exit_s` and `_REAP_S` bound this wait.
-            await child.close_stdin()
+        with CancelScope(shield=True):  # `process_exit_s` and `REAP_S` bound this wait.
+            await child.stop()
             await self._destroy(child)
 
     async def _destroy(self, child: _Child) -> None:
-        child.group.kill()
-        self._guard.forget(child.process.pid)
         try:
-            with anyio.move_on_after(_REAP_S, shield=True):
-                await child.process.wait()
-            if child.process.returncode is not None:  # `aclose` would wait indefinitely for a running process.
-                with CancelScope(shield=True):
-                    await child.process.aclose()
+            await child.process.kill()
         finally:
             self._children.discard(child)
-            if self._closed and not self._children:
-                self._guard.stop()
 
 
 def _watch(child: _Child, job: RunTask, memory_mb: float | None) -> MemoryWatch | None:
     return None if memory_mb is None else MemoryWatch(child.tree, job.name, memory_mb, child.timings)
-
-
-def _environment() -> dict[str, str]:
-    env = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
-    return {**env, "PYTHONPATH": os.pathsep.join(_import_path())}
-
-
-def _import_path() -> list[str]:
-    # An empty entry means the current directory, which may change later.
-    return [os.path.abspath(entry) for entry in sys.path]  # noqa: PTH100 - `Path.absolute` does not remove "..".

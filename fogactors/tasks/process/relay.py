@@ -18,6 +18,7 @@ from fogactors.tasks.process.frames import (
     Request,
     Response,
     ServiceOperation,
+    SubmitTasks,
 )
 from fogactors.util.tracing import correlated, traced
 from fogactors.wire.calls import to_json
@@ -67,6 +68,8 @@ class RequestRelay:
         self._service = service
         self._steps = steps
         self._reporter = ProgressReporter()
+        self._handles: list[object] = []
+        """The handles of the submitted tasks. The executor keeps a task's result for as long as its handle exists."""
 
     def report(self, progress: Progress) -> None:
         """Make the task's progress available to status queries."""
@@ -93,4 +96,7 @@ class RequestRelay:
         name, own = operation.service, self._service
         if (service := own if own is not None and own.name == name else services.get(name)) is None:
             raise ConfigError(f"the worker has not imported service {name}; import it at the top of the task's module")
-        return await service.perform(operation)
+        result = await service.perform(operation)
+        if isinstance(operation, SubmitTasks):
+            self._handles.append(result)
+        return result

@@ -247,7 +247,7 @@ async def test_task_needing_a_permit_is_delayed_while_worker_cannot_reach_store(
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_process_task_is_killed_when_its_permit_expires_while_event_loop_is_blocked(tmp_path):
-    lease_s = 3.0  # The guard process uses real time. A permit of this length survives a stall of 1.8 s.
+    lease_s = 3.0  # The fork server uses real time. A permit of this length survives a stall of 1.8 s.
     async with kit.fog(registry=registry, limit_lease_s=lease_s, drain_s=0.05) as system:
         await system.submit(limited_process, tmp_path)
         await system.recorder.wait_for(TaskStarted)

@@ -172,13 +172,13 @@ async def test_reply_during_memory_check_is_not_lost() -> None:
 
 async def test_short_and_unlimited_jobs_are_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[float] = []
-    look = memory.MemoryWatch.check
+    look = memory.MemoryWatch._check
 
     async def counted(watch: memory.MemoryWatch) -> None:
         looks.append(anyio.current_time())
         await look(watch)
 
-    monkeypatch.setattr(memory.MemoryWatch, "check", counted)
+    monkeypatch.setattr(memory.MemoryWatch, "_check", counted)
     async with ProcessPool(1, timings=Timings(memory_check_max_s=10, memory_check_min_s=10)) as pool:
         await run(pool, tasks.pid, memory_mb=512)
         await run(pool, tasks.eat, memory_mb=None, mb=1, hold_s=0.5)

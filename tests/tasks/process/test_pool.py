@@ -17,8 +17,8 @@ import psutil
 import pytest
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
+from fogactors.tasks.process.forked import PermitDeadline, current_deadline
 from fogactors.tasks.process.frames import Done, Failed, Outcome
-from fogactors.tasks.process.lifetime import PermitDeadline, current_deadline
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.timings import Timings
 from tests.support.errors import Mentions, raises
@@ -123,7 +123,7 @@ async def test_traceback_starts_in_task() -> None:
         assert traceback.endswith("ValueError: not good\n")
 
 
-async def test_waiting_for_task_in_child_process_raises_immediately() -> None:
+async def test_waiting_without_service_in_child_process_raises_immediately() -> None:
     async with ProcessPool(1) as pool:
         failed = await failure(pool, "wait_for_another")
         assert failed.error.message == Mentions("process=True")
@@ -407,3 +407,64 @@ async def test_close_leaks_no_processes_or_descriptors(tmp_path: Path) -> None:
     await use(tmp_path / "second")
     assert open_descriptors() == before
     assert not [child for child in psutil.Process().children() if child.status() == psutil.STATUS_ZOMBIE]
+
+
+# -- the template process
+
+
+def write_module(folder: Path, name: str, setup: str = "") -> None:
+    """Write a module that counts its imports in a file, and has a task that returns `probe()`."""
+    (folder / f"{name}.py").write_text(
+        "import os, socket, sqlite3, tempfile, threading\n"
+        "from fogactors import task\n"
+        f"with open({str(folder / 'imports')!r}, 'a') as file:\n    file.write('x')\n"
+        f"probe = os.getpid\n{setup}\n"
+        "@task(process=True)\ndef one() -> object:\n    return probe()\n"
+    )
+
+
+async def run_in_three_children(name: str) -> list[Any]:
+    async with ProcessPool(1, recycle_after=1) as pool:
+        outcomes = [await pool.run(name, f"{name}.one", b"{}", timeout=20) for _ in range(3)]
+    return [msgspec.json.decode(each.value) if isinstance(each, Done) else each for each in outcomes]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux preloads the application")
+async def test_application_is_imported_once_for_all_children(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_module(tmp_path, "plain")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert len(set(await run_in_three_children("plain"))) == 3
+    assert (tmp_path / "imports").read_text() == "x"
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "kept = threading.Thread(target=threading.Event().wait, daemon=True); kept.start()",
+        "kept = socket.create_server(('127.0.0.1', 0))",
+        "kept = sqlite3.connect(__file__ + '.db'); kept.execute('create table if not exists t (a)')",
+    ],
+    ids=["thread", "socket", "database"],
+)
+async def test_application_that_is_unsafe_to_fork_is_imported_by_each_child(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setup: str
+) -> None:
+    write_module(tmp_path, "unsafe", f"{setup}\nowner = os.getpid()\nprobe = lambda: owner == os.getpid()")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert await run_in_three_children("unsafe") == [True] * 3
+
+
+async def test_child_does_not_remove_temporary_directory_of_siblings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_module(tmp_path, "scratch", "kept = tempfile.TemporaryDirectory()\nprobe = lambda: os.listdir(kept.name)")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert await run_in_three_children("scratch") == [[]] * 3
+
+
+async def test_killed_template_is_replaced() -> None:
+    async with ProcessPool(1) as pool:
+        before = await value(pool, "pid")
+        psutil.Process(psutil.Process(before).ppid()).kill()
+        await eventually(lambda: dead(before))
+        assert await value(pool, "pid") != before

@@ -1,0 +1,213 @@
+"""The client of a fork server. `forkserver.py` describes the protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from math import inf
+from typing import Final
+
+import anyio
+
+from fogactors.errors import ChildCrashed
+from fogactors.tasks.process.forkserver import DUMP_SIGNAL, NUMBER, ProcessGroup
+from fogactors.tasks.process.frames import HEADER
+from fogactors.util.stacks import dumped_stacks
+
+REAP_S: Final = 5.0
+"""How long to wait for a killed process to exit, in seconds. It can be stuck in the kernel."""
+DUMP_S: Final = 1.0
+DUMP_GAP_S: Final = 0.05
+"""The timeouts for the first part of a stack dump and for each later part, in seconds. A dump has no end marker."""
+
+current_deadline: Final[ContextVar[PermitDeadline | None]] = ContextVar("fogactors permit deadline", default=None)
+"""The deadline of the current task's permit, or `None` if the task has no permit."""
+
+
+class PermitDeadline:
+    """The time at which a task's process is killed unless its permit is renewed. It is first set `seconds` ahead."""
+
+    def __init__(self, seconds: float) -> None:
+        self.at = time.monotonic() + seconds
+        self.on_change: Callable[[], None] | None = None
+
+    def extend(self, seconds: float) -> None:
+        """Move the deadline to `seconds` from now."""
+        self.at = time.monotonic() + seconds
+        if self.on_change is not None:
+            self.on_change()
+
+
+class Pipe:
+    """A Unix socket for use in the event loop. If a read is cancelled, the bytes received so far are kept."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.socket = connection
+        self._buffer = bytearray()
+        self._sending = asyncio.Lock()
+        connection.setblocking(False)
+
+    async def send(self, data: bytes) -> None:
+        """Send all of the data. Raises `EOFError` if either end is closed."""
+        rest = memoryview(data)
+        async with self._sending:
+            with self._raising_eof():
+                while rest:
+                    try:
+                        rest = rest[self.socket.send(rest) :]
+                    except BlockingIOError:
+                        await anyio.wait_writable(self.socket)
+
+    async def read(self, size: int | None = None) -> bytes:
+        """Return `size` bytes, or by default any that are available. Raises `EOFError` if either end is closed."""
+        await self._fill(size or 1)
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return data
+
+    async def receive(self) -> bytes:
+        """Return the body of the next frame. Raises `EOFError` if either end is closed."""
+        await self._fill(HEADER.size)
+        return (await self.read(HEADER.size + HEADER.unpack_from(self._buffer)[0]))[HEADER.size :]
+
+    def close(self) -> None:
+        if self.socket.fileno() >= 0:
+            anyio.notify_closing(self.socket)
+            with suppress(OSError):  # A process that a task has forked may have a copy of the socket.
+                self.socket.shutdown(socket.SHUT_RDWR)
+            self.socket.close()
+
+    async def _fill(self, size: int) -> None:
+        with self._raising_eof():
+            while len(self._buffer) < size:
+                try:
+                    if not (data := self.socket.recv(1 << 16)):
+                        raise EOFError
+                    self._buffer += data
+                    await anyio.lowlevel.checkpoint_if_cancelled()
+                except BlockingIOError:
+                    await anyio.wait_readable(self.socket)
+
+    @contextmanager
+    def _raising_eof(self) -> Generator[None]:
+        try:
+            yield
+        except (OSError, ValueError, anyio.ClosedResourceError) as error:
+            raise EOFError from error
+
+
+class ForkedProcess:
+    """A process that a fork server has started. Create one with `fork`, and always call `kill` when it is finished.
+
+    Attributes:
+        channel: The connection to the process.
+        returncode: The exit code or the negated signal number, or `None` until `wait` has returned.
+    """
+
+    def __init__(self, pid: int, lifeline: Pipe, channel: Pipe, dumps: Pipe) -> None:
+        self.pid = pid
+        self.channel = channel
+        self.returncode: int | None = None
+        self._lifeline = lifeline
+        self._dumps = dumps
+        self._group = ProcessGroup(pid)
+        self._waiting, self._dumping = asyncio.Lock(), asyncio.Lock()
+
+    @classmethod
+    async def fork(cls, server: Pipe) -> ForkedProcess:
+        """Start a process. Raises `EOFError` if the server has exited, or `OSError` if it cannot fork."""
+        with ExitStack() as ours, ExitStack() as theirs:
+            pipes, descriptors = list[Pipe](), list[int]()
+            for _ in range(3):
+                near, far = socket.socketpair()
+                pipes.append(Pipe(near))
+                ours.callback(pipes[-1].close)
+                descriptors.append(theirs.enter_context(far).fileno())
+            with suppress(ConnectionError):  # The lifeline is then closed too.
+                socket.send_fds(server.socket, [b"f"], descriptors)
+            theirs.close()
+            if (pid := int(NUMBER.unpack(await pipes[0].read(NUMBER.size))[0])) < 0:
+                raise OSError(-pid, os.strerror(-pid))
+            ours.pop_all()
+        return cls(pid, *pipes)
+
+    async def wait(self) -> int:
+        """Wait for the process to exit, and return `returncode`."""
+        async with self._waiting:
+            if self.returncode is None:
+                try:
+                    self.returncode = int(NUMBER.unpack(await self._lifeline.read(NUMBER.size))[0])
+                except EOFError:  # The server was killed.
+                    self._group.kill()
+                    self.returncode = -signal.SIGKILL
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.returncode is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    async def kill(self) -> None:
+        """Kill the process and its subprocesses if they are still running, and close the sockets."""
+        self._group.kill()
+        try:
+            with anyio.move_on_after(REAP_S, shield=True):
+                await self.wait()
+        finally:
+            for each in (self._lifeline, self.channel, self._dumps):
+                each.close()
+
+    async def stacks(self) -> list[str]:
+        """Return the stacks of the threads that run user code. This works even if one of them holds the GIL."""
+        dump = b""
+        async with self._dumping:
+            self.send_signal(DUMP_SIGNAL)
+            with suppress(TimeoutError, EOFError):
+                while True:
+                    with anyio.fail_after(DUMP_GAP_S if dump else DUMP_S):
+                        dump += await self._dumps.read()
+        return dumped_stacks(dump.decode(errors="replace"))
+
+    def describe_exit(self) -> str:
+        """Return how the process exited, as the predicate of a sentence."""
+        code = self.returncode
+        if code is None:
+            return "closed its pipe"
+        if code >= 0:
+            return f"exited with exit code {code}"
+        if code == -signal.SIGKILL:
+            return "was killed by SIGKILL, possibly because the machine or container ran out of memory"
+        try:
+            return f"was killed by {signal.Signals(-code).name}"
+        except ValueError:
+            return f"was killed by signal {-code}"
+
+    @contextmanager
+    def enforcing_permit(self) -> Generator[None]:
+        """Make the server kill the process if the current task's permit expires during the block."""
+        if (deadline := current_deadline.get()) is None:
+            yield
+            return
+        deadline.on_change = lambda: self._kill_at(deadline.at)
+        self._kill_at(deadline.at)
+        try:
+            yield
+        except ChildCrashed as error:
+            if deadline.at <= time.monotonic():
+                raise ChildCrashed(
+                    f"the child process {self.pid} was killed because the task's at_once permit was not renewed in time"
+                ) from error
+            raise
+        finally:
+            deadline.on_change = None
+            self._kill_at(inf)
+
+    def _kill_at(self, deadline: float) -> None:
+        with suppress(OSError):  # The process has exited.
+            self._lifeline.socket.send(NUMBER.pack(deadline))

@@ -1,0 +1,195 @@
+"""The fork server, a single-threaded process that forks processes for its client and kills them when the client exits.
+
+A running worker cannot fork safely, because its threads may hold locks. A fork server imports modules once, and its
+children start in milliseconds and share that memory. The idea comes from `multiprocessing`, whose fork server pickles
+its requests and exists only once per program.
+
+The server also kills its children, because the client may be dead, frozen or blocked, and a child may be holding the
+GIL. The kernel's parent-death signal is not sufficient, because a child's subprocesses do not inherit it.
+
+A request is one byte with three sockets attached:
+
+* The *lifeline* stays in the server, which sends the child's PID and later its exit code. The client may send a
+  deadline. The server kills the child when the deadline passes or the lifeline is closed.
+* The *channel* connects the child to the client.
+* The child writes its stacks to the third socket when it receives `DUMP_SIGNAL`.
+
+`forked.py` is the client.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import gc
+import os
+import selectors
+import signal
+import socket
+import struct
+import sys
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import Final, NoReturn
+
+import psutil
+
+NUMBER: Final = struct.Struct("d")
+"""The format of every value on a lifeline. A deadline is a `time.monotonic()` value, which all processes share."""
+DUMP_SIGNAL: Final = getattr(signal, "SIGVTALRM", 0)
+"""A signal that applications do not use, unlike SIGUSR1 and SIGUSR2."""
+POLL_S: Final = 1.0
+"""How often to check whether the client has exited, in case a process that it forked keeps its sockets open."""
+
+_PR_SET_PDEATHSIG: Final = 1
+
+
+class ProcessGroup:
+    """A child process and everything that it has started."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._leader: psutil.Process | None = None
+        with suppress(psutil.Error):
+            self._leader = psutil.Process(pid)
+
+    def kill(self) -> None:
+        """Kill the process group, and any descendants that have left it by starting a new session."""
+        members: list[psutil.Process] = []
+        if self._leader is not None and self._leader.is_running():
+            with suppress(psutil.Error):  # A new child may not have created its group yet.
+                members = [self._leader, *self._leader.children(recursive=True)]
+        elif psutil.pid_exists(self._pid):  # The PID has been reused, which is possible only if the group is empty.
+            return
+        # macOS raises PermissionError if the group contains only zombie processes.
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._pid, signal.SIGKILL)
+        for each in members:
+            with suppress(psutil.Error):
+                each.kill()
+
+
+@dataclass(slots=True)
+class _Child:
+    group: ProcessGroup
+    lifeline: socket.socket
+    deadline: float = inf
+
+
+def serve(requests: socket.socket) -> socket.socket:
+    """Fork a child for each request. Each child returns its channel. The server exits when its client does."""
+    return _Server(requests).run()
+
+
+class _Server:
+    def __init__(self, requests: socket.socket) -> None:
+        self._requests = requests
+        self._client, self._pid = os.getppid(), os.getpid()
+        self._children: dict[int, _Child] = {}
+        self._wakeup, self._waker = socket.socketpair()
+        self._selector = selectors.PollSelector()
+        for each in (requests, self._wakeup):
+            self._selector.register(each, selectors.EVENT_READ)
+        self._waker.setblocking(False)
+        signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
+        # systemd and Heroku signal every process, but this one must outlive its children.
+        numbers = (signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        self._handlers = {number: signal.signal(number, lambda _number, _frame: None) for number in numbers}
+
+    def run(self) -> socket.socket:
+        gc.freeze()  # A collection in a child would write to the shared objects, and so copy their memory.
+        while True:
+            if os.getppid() != self._client:
+                self._exit()
+            now = time.monotonic()
+            ready = self._selector.select(min([POLL_S, *(each.deadline - now for each in self._children.values())]))
+            for key, _ in ready:
+                if key.fileobj is self._wakeup:
+                    self._wakeup.recv(4096)
+                elif key.fileobj is not self._requests:
+                    self._read_deadline(key.data)
+                elif (channel := self._fork()) is not None:
+                    return channel
+            for child in self._children.values():
+                if child.deadline <= now:  # The lifelines were read first, in case a deadline has been extended.
+                    child.deadline = inf
+                    child.group.kill()
+            self._reap()
+
+    def _fork(self) -> socket.socket | None:
+        descriptors: list[int] = []
+        with suppress(ConnectionError):
+            descriptors = socket.recv_fds(self._requests, 1, 3)[1]
+        if len(descriptors) < 3:
+            self._exit()
+        lifeline, channel, dumps = (socket.socket(fileno=each) for each in descriptors)
+        sys.stdout.flush()  # Each child would otherwise print the buffered output again.
+        if (pid := _try_fork()) == 0:
+            lifeline.close()
+            self._become_child(channel, dumps)
+            return channel
+        channel.close()
+        dumps.close()
+        _send(lifeline, pid)
+        if pid < 0:
+            lifeline.close()
+        else:
+            self._children[pid] = child = _Child(ProcessGroup(pid), lifeline)
+            self._selector.register(lifeline, selectors.EVENT_READ, child)
+        return None
+
+    def _become_child(self, channel: socket.socket, dumps: socket.socket) -> None:
+        os.setsid()  # Ctrl-C must reach only the client, which stops its children in an orderly way.
+        if sys.platform == "linux":
+            import ctypes
+
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL), 0, 0, 0)
+        if os.getppid() != self._pid:
+            os._exit(1)
+        signal.set_wakeup_fd(-1)
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+        for each in (self._requests, self._wakeup, self._waker, *(child.lifeline for child in self._children.values())):
+            each.close()
+        for each in (channel, dumps):
+            each.set_inheritable(False)
+        channel.setblocking(True)
+        faulthandler.register(DUMP_SIGNAL, dumps.detach())
+
+    def _read_deadline(self, child: _Child) -> None:
+        data = b""
+        with suppress(ConnectionError):
+            data = child.lifeline.recv(NUMBER.size * 1024)
+        if data:
+            (child.deadline,) = NUMBER.unpack(data[-NUMBER.size :])
+        else:
+            self._selector.unregister(child.lifeline)
+            child.deadline = -inf
+
+    def _reap(self) -> None:
+        while self._children and (exited := os.waitpid(-1, os.WNOHANG))[0]:
+            if (child := self._children.pop(exited[0], None)) is not None:
+                child.group.kill()
+                _send(child.lifeline, os.waitstatus_to_exitcode(exited[1]))
+                with suppress(KeyError):
+                    self._selector.unregister(child.lifeline)
+                child.lifeline.close()
+
+    def _exit(self) -> NoReturn:
+        for child in self._children.values():
+            child.group.kill()
+        raise SystemExit
+
+
+def _try_fork() -> int:
+    """Return the result of `fork`, or the negated error number."""
+    try:
+        return os.fork()
+    except OSError as error:
+        return -(error.errno or 1)
+
+
+def _send(lifeline: socket.socket, number: int) -> None:
+    with suppress(OSError):
+        lifeline.send(NUMBER.pack(number))

@@ -1,0 +1,121 @@
+"""The template process, a fork server that imports the application once for all the child processes of a pool."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+import anyio
+
+from fogactors.errors import MemoryLimitExceeded, StartFailed
+from fogactors.logs.records import log_style
+from fogactors.tasks.process.forked import ForkedProcess, Pipe
+from fogactors.tasks.process.forkserver import ProcessGroup
+from fogactors.tasks.process.frames import Failed, Initialize, decode_reply, encode
+from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
+from fogactors.timings import Timings
+
+EXIT_POLL_S: Final = 0.005
+
+_log: Final = logging.getLogger("fogactors.tasks")
+
+
+class Template:
+    """A pool's template process. It starts with the first child, and starts again if it has been killed.
+
+    If the application cannot be imported or forked, the template imports nothing, and each child imports it instead.
+
+    Args:
+        start_s: The timeout for starting the process and importing the modules, in seconds.
+        timings: Internal timeouts.
+    """
+
+    def __init__(self, start_s: float, timings: Timings) -> None:
+        self._start_s = start_s
+        self._timings = timings
+        self._process: subprocess.Popen[bytes] | None = None
+        self._pipe: Pipe
+        self._can_preload = sys.platform == "linux"  # The system libraries of macOS do not support forking.
+        self._starting = asyncio.Lock()
+
+    async def fork(self, modules: Sequence[str], memory_mb: float | None) -> ForkedProcess:
+        """Start a child process. A new template first imports `modules`, within `memory_mb`. Raises `StartFailed`."""
+        try:
+            async with self._starting:
+                if self._process is None or self._process.poll() is not None:
+                    await self._preload(modules, memory_mb)
+            with anyio.fail_after(self._start_s):
+                return await ForkedProcess.fork(self._pipe)
+        except (OSError, EOFError) as error:
+            raise StartFailed(f"a child process could not be started: {str(error) or 'no reply'}") from error
+
+    async def close(self) -> None:
+        """Stop the process, which kills any remaining children."""
+        process, self._process = self._process, None
+        if process is not None:
+            self._pipe.close()
+            await self._wait(process)
+            _kill(process)
+
+    async def _wait(self, process: subprocess.Popen[bytes]) -> None:
+        with anyio.move_on_after(self._timings.process_exit_s, shield=True):
+            while process.poll() is None:  # noqa: ASYNC110 - uvloop's subprocesses inherit copies of the socket.
+                await anyio.sleep(EXIT_POLL_S)
+
+    async def _preload(self, modules: Sequence[str], memory_mb: float | None) -> None:
+        if self._can_preload:
+            if not (problem := await self._start(modules, memory_mb)):
+                return
+            self._can_preload = False
+            _log.info("each child process imports the application separately, because %s", problem)
+        if problem := await self._start((), None):
+            raise StartFailed(f"a child process could not be started: {problem}")
+
+    async def _start(self, modules: Sequence[str], memory_mb: float | None) -> str:
+        """Start a template. Return the reason if it cannot be used, or an empty string."""
+        await self.close()
+        # An empty entry means the current directory, which may change later.
+        path = [os.path.abspath(entry) for entry in sys.path]  # noqa: ASYNC240, PTH100 - `Path` does not remove "..".
+        env = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
+        ours, theirs = socket.socketpair()
+        self._pipe = pipe = Pipe(ours)
+        with theirs:
+            self._process = process = subprocess.Popen(  # noqa: ASYNC220
+                [sys.executable, "-P", "-m", "fogactors.tasks.process.child"],
+                stdin=theirs.fileno(),
+                stdout=2,
+                env={**env, "PYTHONPATH": os.pathsep.join(path)},
+                start_new_session=True,  # The template must survive a signal to the worker's process group.
+            )
+        problem = f"startup took longer than {self._start_s:g} s"
+        try:
+            with anyio.move_on_after(self._start_s):
+                await pipe.send(encode(Initialize(path, os.environ.get("PYTHONPATH"), log_style(), modules)))
+                watch = MemoryWatch(ProcessTree(process.pid), "", memory_mb or inf, self._timings)
+                reply = decode_reply(await watch.during(pipe.receive))
+                problem = reply.error.message if isinstance(reply, Failed) else ""
+        except MemoryLimitExceeded:
+            problem = f"importing all of it exceeds a task's limit of {memory_mb:g} MiB"
+        except EOFError:
+            await self._wait(process)
+            problem = f"it exited with code {process.returncode} during startup; check stderr for the cause"
+        finally:
+            if problem:
+                self._process = None
+                pipe.close()
+                _kill(process)
+        return problem
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    ProcessGroup(process.pid).kill()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(1.0)

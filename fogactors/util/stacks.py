@@ -1,0 +1,46 @@
+"""Format the stack of running user code in the style of a traceback, with the innermost call last."""
+
+from __future__ import annotations
+
+import re
+import sys
+import traceback
+from collections.abc import Iterable
+from itertools import dropwhile
+from pathlib import Path
+from typing import Any, Final
+
+Frame = tuple[str, int, str]
+"""A file name, a line number and a function name."""
+
+_PACKAGE: Final = f"{Path(__file__).parents[1]}/"
+_INTERNAL: Final = re.compile(r"^<frozen|/(asyncio|anyio|uvloop|typer|click)/|/threading\.py$|/bin/fogactors$")
+_DUMPED: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+
+
+def thread_stack(ident: int | None) -> str:
+    """Return the stack of a thread in this process."""
+    frame = sys._current_frames().get(ident or 0)  # pyright: ignore[reportPrivateUsage]
+    frames = [(each.f_code.co_filename, line, each.f_code.co_name) for each, line in traceback.walk_stack(frame)]
+    return _format(reversed(frames)) if frame else ""
+
+
+def coroutine_stack(coroutine: Any) -> str:
+    """Return the stack of a suspended coroutine. `asyncio.Task.get_stack` would return only its outermost frame."""
+    frames: list[Frame] = []
+    while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
+        frames.append((frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
+        coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
+    return _format(frames)
+
+
+def dumped_stacks(dump: str) -> list[str]:
+    """Return the stacks of the threads that run user code, given the output of `faulthandler`. The oldest is first."""
+    threads = [[(file, int(line), name) for file, line, name in _DUMPED.findall(each)] for each in dump.split("\n\n")]
+    return [stack for frames in reversed(threads) if (stack := _format(reversed(frames)))]
+
+
+def _format(frames: Iterable[Frame]) -> str:
+    """Format a stack, starting at the first frame of user code. The result is empty if there is no such frame."""
+    own = dropwhile(lambda frame: frame[0].startswith(_PACKAGE) or _INTERNAL.search(frame[0]), frames)
+    return "".join(traceback.format_list([(*frame, None) for frame in own]))
