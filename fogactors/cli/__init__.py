@@ -85,7 +85,7 @@ def options(
     config: Annotated[
         Path | None, typer.Option("--config", "-c", metavar="FILE", help="Use this file instead of ./actors.toml.")
     ] = None,
-    debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks.")] = False,
+    debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks, and let profilers attach.")] = False,
     show_version: Annotated[
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from functools import cache
@@ -135,8 +136,8 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
         print_stderr("no replies received; check that the roles are running and connected to this broker")
         return
     table = PlainTable("node", "role", "reply")
-    for reply in replies:
-        table.add_row(reply.node, reply.role, reply.error or "ok")
+    for (node, role, text), count in Counter((each.node, each.role, each.error or "ok") for each in replies).items():
+        table.add_row(node, role, text if count == 1 else f"{text} ({count} processes)")
     create_console().print(table)
 
 

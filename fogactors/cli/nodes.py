@@ -111,16 +111,16 @@ def heartbeat_table(beats: Sequence[Heartbeat], now: datetime) -> PlainTable:
     The `lag` column is the event loop lag. `cpu` and `memory` show the tier capacity reserved by running tasks. The
     `labels` column is omitted if no process has a label.
     """
-    headers = ["node", "role", "beat", "lag", "cpu", "memory", "running"]
+    headers = ["node", "role", "beat", "lag", "cpu", "memory", "running", "processes"]
     if any(beat.labels for beat in beats):
         headers.append("labels")
-    table = PlainTable(*headers, numbers=("running",))
+    table = PlainTable(*headers, numbers=("running", "processes"))
     for beat in beats:
         ago_s = max(0.0, (now - beat.at).total_seconds())
         cpu = f"{beat.cpu_used:g}/{beat.cpu:g}" if beat.cpu else ""
         memory = f"{beat.memory_used_mb}/{beat.memory_mb} MiB" if beat.cpu else ""
         running = str(beat.running) if beat.cpu else ""
-        labels = ",".join(beat.labels)
-        cells = (beat.node, beat.role, f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s", cpu, memory, running, labels)
+        load = (cpu, memory, running, str(beat.process or ""), ",".join(beat.labels))
+        cells = (beat.node, beat.role, f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s", *load)
         table.add_row(*cells[: len(headers)])
     return table

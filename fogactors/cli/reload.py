@@ -1,42 +1,29 @@
-"""The `--reload` option, which restarts a command when the application's source or configuration changes.
-
-The command runs in two processes. The first process, the reloader, only watches files. It never imports the
-application, so an error in the application cannot stop it. It runs the same command line in a child process, which does
-the work.
-"""
+"""The `--reload` option, which replaces the worker processes when the application's source or configuration changes."""
 
 from __future__ import annotations
 
 import os
-import signal
-import subprocess
-import sys
 import threading
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from importlib.util import cache_from_source
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Annotated, Final, NoReturn
+from typing import Annotated, Final
 
+import anyio
 import typer
 
 from fogactors.cli.common import print_stderr, state
-from fogactors.config.load import override
 from fogactors.config.settings import DEFAULT_FILE
 from fogactors.errors import ConfigError
-from fogactors.runtime.workers import stop_with
 
 DRAIN_S: Final = 1.0
-"""The drain timeout during a reload, in seconds. It replaces `[executor] drain_s`."""
-STOP_S: Final = 3.0
-"""The time until a stopping child is killed, in seconds. A thread or an event handler can delay its exit."""
+"""The drain timeout with `--reload`, in seconds. It replaces `[executor] drain_s`."""
 TICK_MS: Final = 250
-"""The interval at which the reloader checks the child and the configuration file."""
+"""The interval at which the configuration file is checked."""
 
-_PARENT: Final = "FOGACTORS_RELOADER_PID"
-_DIRECTORY: Final = "FOGACTORS_RELOADER_DIR"
 _INSTALLED: Final = frozenset(("site-packages", "dist-packages", "node_modules"))
 
 Reload = Annotated[
@@ -44,83 +31,43 @@ Reload = Annotated[
 ]
 
 
-def run_with_reloader(targets: Iterable[str], data: Path | None = None) -> Path:
-    """Run the reloader for this command. This function returns only in the reloader's child process.
+class SourceWatcher:
+    """A thread that watches the application's files. Create it before the import, so that no change is missed.
 
     Args:
         targets: The application's modules, each as `MODULE` or `MODULE:NAME`.
         data: The data directory, whose changes are ignored.
-
-    Returns:
-        A temporary directory that is kept across restarts.
     """
-    if _PARENT not in os.environ:
-        _supervise(_source_directories(targets), data and data.resolve())
-    stop_with(int(os.environ.pop(_PARENT)))
-    return Path(os.environ.pop(_DIRECTORY))
 
+    def __init__(self, targets: Iterable[str], data: Path | None = None) -> None:
+        roots, config = _source_directories(targets), state.config or Path(DEFAULT_FILE)
+        self._stop, self._changed = threading.Event(), deque[Path]()
+        changes = _changes(roots, data and data.resolve(), config, self._stop)
+        self._changed += next(changes)
+        self._thread = threading.Thread(target=self._collect, args=(changes,), name="fogactors reload", daemon=True)
+        self._thread.start()
+        print_stderr(f"watching {config} and the Python files in {', '.join(map(str, roots))}")
 
-def _supervise(roots: Sequence[Path], data: Path | None) -> NoReturn:
-    stopping, config = threading.Event(), state.config or Path(DEFAULT_FILE)
-    # A second signal has no further effect, because exiting before the child could leave its subprocesses running.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # Respect `nohup`.
-            signal.signal(number, lambda _number, _frame: stopping.set())
-    with TemporaryDirectory(prefix="fogactors-reload-") as directory:
-        env = override(os.environ, {"executor.drain_s": str(DRAIN_S)})
-        child = _Child(env | {_PARENT: str(os.getpid()), _DIRECTORY: directory})
-        changes = _changes(roots, data, config, stopping)
-        try:
-            if next(changes, None) is not None:  # Start watching first, so that a change during startup is not missed.
-                print_stderr(f"watching {config} and the Python files in {', '.join(map(str, roots))}")
-                child.start()
-            for changed in changes:
-                if changed:
-                    print_stderr(f"{', '.join(map(os.path.relpath, changed[:3]))} changed; restarting")
-                    child.stop()
-                    _remove_bytecode(changed)
-                    if not stopping.is_set():
-                        child.start()
-                elif (code := child.poll()) is not None:
-                    child.stop()
-                    print_stderr(f"the process exited with code {code}; waiting for a change")
-        finally:
-            child.stop()
-    raise typer.Exit
+    async def wait(self) -> None:
+        """Wait for a file to change."""
+        while not self._changed:  # noqa: ASYNC110 - the thread starts before the event loop exists.
+            await anyio.sleep(TICK_MS / 5000)
+        changed = list(dict.fromkeys(self._changed.popleft() for _ in range(len(self._changed))))
+        print_stderr(f"{', '.join(map(os.path.relpath, changed[:3]))} changed; restarting")
+        _remove_bytecode(changed)
 
+    def close(self) -> None:
+        self._stop.set()
+        self._thread.join(1.0)
 
-class _Child:
-    """The process that runs the command."""
-
-    def __init__(self, env: dict[str, str]) -> None:
-        self._env = env
-        self._process: subprocess.Popen[bytes] | None = None
-
-    def start(self) -> None:
-        # In a separate session, the child does not receive Ctrl-C, and can be killed along with its subprocesses.
-        command = [sys.executable, "-m", "fogactors", *sys.argv[1:]]
-        self._process = subprocess.Popen(command, env=self._env, start_new_session=True)  # noqa: S603
-
-    def poll(self) -> int | None:
-        """Return the exit code if the process has exited without a call to `stop`."""
-        return self._process and self._process.poll()
-
-    def stop(self) -> None:
-        """Stop the process gracefully, and then kill any processes that remain in its process group."""
-        process, self._process = self._process, None
-        if process is None:
-            return
-        process.terminate()
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(STOP_S)
-        with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter if only zombies remain.
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+    def _collect(self, changes: Iterator[list[Path]]) -> None:
+        for changed in changes:
+            self._changed += changed
 
 
 def _changes(roots: Sequence[Path], data: Path | None, config: Path, stop: threading.Event) -> Iterator[list[Path]]:
     """Yield the files that have changed, or an empty list at each tick, until `stop` is set."""
-    import watchfiles  # Imported late because only the reloader needs it.
+    import watchfiles  # Imported late because only `--reload` needs it.
 
     # Poll the configuration file. It may be outside the watched directories, and a watch on a single file stops working
     # when the file is replaced.

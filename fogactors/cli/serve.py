@@ -2,73 +2,60 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 import sys
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from difflib import get_close_matches
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, cast
+from typing import Annotated, Any, Final, Literal, NoReturn
 
 import anyio
 import typer
 
 from fogactors.bus.connect import sharing_connections
 from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.cli.application import find_service
 from fogactors.cli.common import (
     Imports,
     Json,
-    checked,
-    load_settings,
     print_result,
     print_stderr,
     run_main,
-    state,
     with_discovered,
 )
 from fogactors.cli.listen import Endpoint, listening, parse_address
-from fogactors.cli.reload import Reload, run_with_reloader
+from fogactors.cli.reload import Reload
 from fogactors.cli.unit import OPTION, unit_file
-from fogactors.config.container import capacity_of, low_memory_warning, memory_limit_mb
+from fogactors.cli.workers import Application, Options, WorkerCommand, check_store, start_logging
 from fogactors.config.load import masked
 from fogactors.config.settings import Settings, updated
 from fogactors.config.tables import UplinkSettings
-from fogactors.core import Events
-from fogactors.core.scopes import background
-from fogactors.errors import ConfigError, StoppedAtBoot, StoreError, StoreRejected, exit_code
+from fogactors.core.scopes import background, move_on_when
+from fogactors.errors import ConfigError
 from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
-from fogactors.observe.log import Log, log_to_stderr
 from fogactors.observe.probe import probing
-from fogactors.roles import CONSOLE, ROLES, UP, Health, tier_executor
-from fogactors.runtime.boot import RESTART, Stopping, notify_ready, restart_command, retry_start, with_exit_deadline
-from fogactors.runtime.connect import wait_for_store
+from fogactors.roles import CONSOLE, ROLES, UP
+from fogactors.roles.health import OK
+from fogactors.runtime.boot import RESTART, Stopping, notify_ready, retry_start, with_exit_deadline
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
-from fogactors.runtime.program import Program, runs_scripts
+from fogactors.runtime.program import Program
 from fogactors.runtime.recovery import describe
 from fogactors.runtime.workers import stop_with
 from fogactors.schedules.store import service_of
-from fogactors.service.connection import hosting
-from fogactors.service.service import Service
-from fogactors.service.worker import serve
 from fogactors.store.connect import embedded_store
-from fogactors.tasks.events import WorkerStuck
-from fogactors.tasks.placement import LABEL
-from fogactors.tasks.process.setup import preload
-from fogactors.tasks.resources import opened
-from fogactors.tasks.task import default_registry
-from fogactors.tasks.tiers import MAX_SLOTS, Tiers
-from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.tasks.tiers import MAX_PROCESSES, MAX_SLOTS
+from fogactors.workers.parent import Workers
 
-if TYPE_CHECKING:
-    from fogactors.edge.site import Site
+WORKERS_START_S: Final = 5.0
+"""The longest time for which `up` waits for its workers before it reports that it is ready, in seconds."""
 
 
 def _parse_memory(text: str) -> int:
@@ -92,15 +79,14 @@ Cpu = Annotated[
     float | None,
     typer.Option("--cpu", metavar="CORES", min=0.001, max=65_536, help="The cores for tasks; by default all of them."),
 ]
-Memory = Annotated[
-    int | None,
-    typer.Option(
-        "--memory",
-        metavar="MIB",
-        parser=_parse_memory,
-        help="The memory for tasks in MiB; by default nearly all of it.",
-    ),
-]
+_MEMORY: Any = {
+    "metavar": "MIB",
+    "parser": _parse_memory,
+    "help": "The memory for tasks in MiB; by default nearly all.",
+}
+Memory = Annotated[int | None, typer.Option("--memory-mb", "--memory", **_MEMORY)]
+MemoryMb = Annotated[int | None, typer.Option("--memory-mb", **_MEMORY)]
+"""The spelling for `up`, whose `--memory` option disables persistence."""
 Concurrency = Annotated[
     int | None,
     typer.Option(
@@ -113,12 +99,21 @@ Concurrency = Annotated[
 ]
 
 
+Processes = Annotated[
+    int | None,
+    typer.Option(
+        "--processes", "-p", min=1, max=MAX_PROCESSES, help="The number of worker processes; usually one per core."
+    ),
+]
+
+
 def run(
     role: Annotated[str, typer.Argument(metavar="ROLE", help=f"One of: {', '.join(ROLES)}.")],
     tier: Tier = None,
     cpu: Cpu = None,
     memory: Memory = None,
     concurrency: Concurrency = None,
+    processes: Processes = None,
     labels: Labels = None,
     imports: Imports = None,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
@@ -130,19 +125,20 @@ def run(
         near = get_close_matches(role, ROLES, n=1)
         hint = f" (did you mean {near[0]}?)" if near else ""
         raise ConfigError(f"unknown role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
-    settings = _with_labels(_with_capacity(checked(load_settings(imports)), cpu, memory, concurrency), labels)
-    size = _largest(settings, tier)
+    job = WorkerCommand(role, (), imports, _capacity(cpu, memory, concurrency, processes), labels, tier)
+    if role == "tier-executor":
+        _run_workers(job)
+    settings = job.settings()
+    job.size(settings)
     if role == "metrics-sink" and settings.metrics.port == 0:
         raise ConfigError("[metrics] port is 0; set a port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
     if role == CONSOLE and (problem := _no_console(settings)):
         raise ConfigError(problem)
-    service = find_service(settings.tasks.service) if role == "tier-executor" and settings.tasks.service else None
     if not ROLES[role].runs_broker:
-        settings = with_discovered(settings, service.name if service else "")
+        settings = with_discovered(settings)
     _require_shared_broker(settings)
     roles = (role,) if ROLES[role].beats else ("heartbeat", role)
-    _preload(*settings.tasks.modules, settings.tasks.service if service else "")
-    run_main(lambda: with_exit_deadline(_serve(settings, roles, size, role, service)))
+    run_main(lambda: with_exit_deadline(_serve(settings, roles, role)))
 
 
 def worker(
@@ -151,22 +147,26 @@ def worker(
     cpu: Cpu = None,
     memory: Memory = None,
     concurrency: Concurrency = None,
+    processes: Processes = None,
     labels: Labels = None,
     reload: Reload = False,
 ) -> None:
     """Start a worker for a service's tasks, events, calls and actors.
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
-    if reload:
-        run_with_reloader([service])
-    found = find_service(service)
-    settings = _with_labels(checked(load_settings(options={"bus.url": found.url, "store.url": found.store})), labels)
-    settings = _with_capacity(with_discovered(settings, found.name), cpu, memory, concurrency)
-    _require_shared_broker(settings)
-    roles = ("heartbeat", "tier-executor") if found.registry.names() else ("heartbeat",)
-    _preload(service, *settings.tasks.modules)
-    name = f"worker-{found.name}"
-    run_main(lambda: with_exit_deadline(_serve(settings, roles, _largest(settings, tier), name, found)))
+    options = _capacity(cpu, memory, concurrency, processes)
+    _run_workers(WorkerCommand("worker", (service,), None, options, labels, tier, reload))
+
+
+def _run_workers(job: WorkerCommand) -> NoReturn:
+    """Run the parent of `fogactors worker` or `fogactors run tier-executor`."""
+    with Application.load(job) as application:
+        if (manifest := application.manifest) is None:
+            run_main(application.wait_for_fix)
+        settings = with_discovered(job.settings(manifest.urls), service := next(iter(manifest.services), ""))
+        _require_shared_broker(settings)
+        name = f"worker-{service}" if job.name == "worker" else job.name
+        run_main(lambda: _serve(settings, (), name, application))
 
 
 def up(
@@ -175,6 +175,10 @@ def up(
         typer.Argument(metavar="[MODULE:NAME]...", help="Also run workers for these services, such as shop.jobs:shop."),
     ] = None,
     tier: Tier = None,
+    cpu: Cpu = None,
+    memory_mb: MemoryMb = None,
+    concurrency: Concurrency = None,
+    processes: Processes = None,
     labels: Labels = None,
     imports: Imports = None,
     data: Annotated[
@@ -210,68 +214,57 @@ def up(
         raise ConfigError(
             "a unit file must not contain the password in --uplink; set FOGACTORS_UPLINK__URL_FILE instead"
         )
-    options = {"uplink.url": uplink, "node.name": name}
-    restart = restart_command()
-    scratch = run_with_reloader([*(services or ()), *(imports or ())], data) if reload else None
-    try:
-        found = [find_service(each) for each in dict.fromkeys(services or ())]
-        _check_services(found)
-        settings, is_loaded = checked(load_settings(imports, options, is_client=False)), True
-    except ConfigError as error:
-        if not reload:
-            raise
-        # Run the broker and the store anyway, so that clients can submit tasks while the developer fixes the error.
-        settings, is_loaded, found = load_settings(is_client=False, options=options), False, []
-        # The services are not loaded, so an uplink would wrongly forward their tasks to the center.
-        settings = replace(updated(settings, {"tasks.modules": ()}), uplink=UplinkSettings())
-        print_stderr(f"{error}; running without workers, and waiting for a change")
-    settings = _with_labels(settings, labels)
     address = None if listen is None else parse_address(listen)
-    if (data is not None or memory or address) and not settings.bus.is_embedded:
-        raise ConfigError(
-            "--data, --memory and --listen apply to the embedded broker, but [bus] url specifies an external broker"
-        )
     if data is not None and memory:
         raise ConfigError("--data and --memory are mutually exclusive; specify only one")
-    if settings.uplink.url and (memory or not settings.bus.is_embedded):
-        conflict = "--memory" if memory else "[bus] url"
-        raise ConfigError(f"an edge site keeps its backlog in the embedded broker's data directory; remove {conflict}")
-    size = _largest(settings, tier)
-    if service_file:
-        print(unit_file(sys.argv[1:], _stop_budget_s(settings, found)), end="")
-        return
-    for table in settings.schedules:
-        if is_loaded and (owner := service_of(table.name)) not in (each.name for each in found):
-            print_stderr(
-                f'[schedules."{table.name}"]: service {owner} is not running here; start its worker, or fix the name'
+    options = {**_capacity(cpu, memory_mb, concurrency, processes), "uplink.url": uplink, "node.name": name}
+    job = WorkerCommand("up", tuple(dict.fromkeys(services or ())), imports, options, labels, tier, reload)
+    with Application.load(job, data) as application:
+        settings, manifest = job.settings(), application.manifest
+        job.size(settings)
+        if (data is not None or memory or address) and not settings.bus.is_embedded:
+            raise ConfigError(
+                "--data, --memory and --listen apply to the embedded broker, but [bus] url specifies an external broker"
             )
-    default_registry.import_modules(settings.tasks.modules)
-    _preload(*services or (), *settings.tasks.modules)
-    # An executor with no registered tasks would only delay tasks that are meant for other executors.
-    roles = UP if is_loaded and default_registry.names() else tuple(role for role in UP if role != "tier-executor")
-    hint = (
-        "next, in another terminal: fogactors worker MODULE:NAME"
-        if is_loaded and not (found or settings.uplink.url)
-        else ""
-    )
+        if settings.uplink.url and (memory or not settings.bus.is_embedded):
+            conflict = "--memory" if memory else "[bus] url"
+            raise ConfigError(
+                f"an edge site keeps its backlog in the embedded broker's data directory; remove {conflict}"
+            )
+        if service_file:
+            print(unit_file(sys.argv[1:], application.stop_s(settings)), end="")
+            return
+        names = manifest.services if manifest else ()
+        if application.is_broken:
+            # Run the broker and the store anyway, so that clients can submit tasks while the developer fixes the error.
+            # The services are unknown, so an uplink would wrongly forward their tasks to the center.
+            settings = replace(settings, uplink=UplinkSettings())
+        for table in () if application.is_broken else settings.schedules:
+            if (owner := service_of(table.name)) not in names:
+                text = f"service {owner} is not running here; start its worker, or fix the name"
+                print_stderr(f'[schedules."{table.name}"]: {text}')
+        settings, roles = (
+            updated(settings, {"tasks.modules": ()}),
+            tuple(each for each in UP if each != "tier-executor"),
+        )
 
-    async def main() -> int:
-        if not settings.bus.is_embedded:
-            return await _serve(settings, roles, size, "up", others=found)
-        async with _without_data(scratch) if memory else _with_data(data, found, sync) as (directory, journal):
-            if journal is not None and is_loaded and not settings.uplink.url:
-                _warn_about_backlog(journal, found)
-            endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
-            code = await _serve(settings, roles, size, "up", others=found, journal=journal, at=endpoint, hint=hint)
-        return restart() if code == RESTART else code
+        async def main() -> int:
+            if not settings.bus.is_embedded:
+                return await _serve(settings, roles, "up", application)
+            async with _without_data() if memory else _with_data(data, names, sync) as (directory, journal):
+                if journal is not None and not application.is_broken and not settings.uplink.url:
+                    _warn_about_backlog(journal, names)
+                endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
+                return await _serve(settings, roles, "up", application, journal, endpoint)
 
-    run_main(lambda: with_exit_deadline(main()))
+        run_main(lambda: with_exit_deadline(main()))
 
 
-def _preload(*targets: str) -> None:
-    """Make child processes import the modules that this process was given, in the same order."""
-    for target in filter(None, targets):
-        preload(target.partition(":")[0])
+def _capacity(cpu: float | None, memory_mb: int | None, concurrency: int | None, processes: int | None) -> Options:
+    """Return the settings that correspond to a worker's command-line options."""
+    given = {"node.cpu": cpu, "node.memory_mb": memory_mb}
+    given |= {"executor.concurrency": concurrency, "executor.processes": processes}
+    return {key: str(value) for key, value in given.items() if value}
 
 
 def _require_shared_broker(settings: Settings) -> None:
@@ -284,18 +277,6 @@ def _require_shared_broker(settings: Settings) -> None:
             "[bus] url is memory://, so clients cannot submit tasks to this process; start `fogactors up`, or set "
             "FOGACTORS_BUS__URL to a RabbitMQ URL and FOGACTORS_STORE__URL to a Redis URL"
         )
-
-
-def _check_services(services: Sequence[Service]) -> None:
-    """Raise `ConfigError` if the services cannot run together on this process's broker."""
-    names = [each.name for each in services]
-    for each in services:
-        if names.count(each.name) > 1:
-            raise ConfigError(f"two services are named {each.name}; they would consume each other's tasks")
-        if each.url is not None:
-            raise ConfigError(
-                f"service {each.name} specifies a broker with url=; remove that argument, or run `fogactors worker`"
-            )
 
 
 def backup(
@@ -312,28 +293,22 @@ def backup(
 
 
 @asynccontextmanager
-async def _without_data(scratch: Path | None) -> AsyncGenerator[tuple[Path, Journal | None]]:
-    """Yield the directory for the instance file of `--memory`, and a journal if there is one.
-
-    Only `--reload` needs a journal, to keep the data across restarts. It is stored in the `scratch` directory.
-    """
+async def _without_data() -> AsyncGenerator[tuple[Path, None]]:
+    """Yield the directory for the instance file of `--memory`, which has no journal."""
     directory = memory_directory()
     if other := running_instance(directory / INSTANCE_FILE):
         raise ConfigError(
             f"`fogactors up --memory` is already running in this directory as process {other.pid}", code="in_use"
         )
-    async with Journal.open(scratch, sync="normal") if scratch else nullcontext() as journal:
-        yield directory, journal
+    yield directory, None
 
 
 @asynccontextmanager
-async def _with_data(
-    folder: Path | None, services: Sequence[Service], sync: Sync
-) -> AsyncGenerator[tuple[Path, Journal]]:
+async def _with_data(folder: Path | None, services: Sequence[str], sync: Sync) -> AsyncGenerator[tuple[Path, Journal]]:
     """Yield the data directory and its open journal. The project's data directory is used by default."""
     async with AsyncExitStack() as stack:
         try:
-            folder = folder or data_directory([each.name for each in services])
+            folder = folder or data_directory(services)
             is_new = not await anyio.to_thread.run_sync(os.path.lexists, folder / JOURNAL_FILE)
             journal = await stack.enter_async_context(Journal.open(folder, sync=sync))
         except ConfigError as error:
@@ -344,7 +319,7 @@ async def _with_data(
         yield folder, journal
 
 
-def _warn_about_backlog(journal: Journal, services: Sequence[Service]) -> None:
+def _warn_about_backlog(journal: Journal, services: Sequence[str]) -> None:
     """Warn if the journal contains the backlog of an edge site, which cannot be forwarded without an uplink."""
     if "uplink" not in journal.entries:
         return
@@ -352,140 +327,68 @@ def _warn_about_backlog(journal: Journal, services: Sequence[Service]) -> None:
     from fogactors.edge.backlog import count_stranded
     from fogactors.ops.problems import count_of
 
-    if count := count_stranded(journal, [each.name for each in services]):
+    if count := count_stranded(journal, services):
         print_stderr(
             f"the data directory contains an edge site's backlog ({count_of(count, 'message')}), but no uplink is "
             "configured to forward it; restart with --uplink, or set [uplink] url"
         )
 
 
-def _with_capacity(settings: Settings, cpu: float | None, memory_mb: int | None, concurrency: int | None) -> Settings:
-    """Return the settings with the given command-line options applied."""
-    given = {"node.cpu": cpu, "node.memory_mb": memory_mb, "executor.concurrency": concurrency}
-    return updated(settings, {key: value for key, value in given.items() if value})
-
-
-def _with_labels(settings: Settings, labels: list[str] | None) -> Settings:
-    """Return the settings with the given labels added to `[node] labels`."""
-    for label in labels or ():
-        if not LABEL.fullmatch(label):
-            raise ConfigError(
-                f"invalid label {label!r}: use at most 63 letters, digits, hyphens and underscores; "
-                "to specify several labels, repeat --label"
-            )
-    return updated(settings, {"node.labels": tuple(sorted({*settings.node.labels, *(labels or ())}))})
-
-
-def _largest(settings: Settings, wanted: list[str] | None) -> str:
-    """Return the largest tier in `wanted`, or "" if there is none. A tier's workers also serve all smaller tiers."""
-    names = [tier.name for tier in settings.tiers]
-    unknown = next((name for name in wanted or () if name not in names), None)
-    if unknown is not None:
-        raise ConfigError(f"unknown tier {unknown!r}; [tiers] defines: {', '.join(names)}")
-    return max(wanted or (), key=names.index, default="")
-
-
-def _print_capacity(settings: Settings, tier: str) -> None:
-    tiers, capacity = Tiers(settings.tiers), capacity_of(settings, tier)
-    served = tiers.up_to(tier) if tier else tiers.served_by(capacity.size)
-    slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
-    print_stderr(f"capacity: {capacity.size}; concurrency: {slots}; tiers: {', '.join(each.name for each in served)}")
-    if settings.node.labels:
-        print_stderr(f"labels: {', '.join(settings.node.labels)}")
-    if tier and (text := low_memory_warning(tier, served[-1].memory_mb, memory_limit_mb())):
-        print(f"fogactors: {text}", file=sys.stderr)
-
-
 async def _serve(
     settings: Settings,
     roles: tuple[str, ...],
-    tier: str,
     name: str,
-    service: Service | None = None,
-    *,
-    others: Sequence[Service] = (),
+    application: Application | None = None,
     journal: Journal | None = None,
     at: Endpoint | None = None,
-    hint: str = "",
 ) -> int:
-    if "tier-executor" in roles or any(each.registry.names() for each in others):
-        _print_capacity(settings, tier)
-    hosted = list(filter(None, (service, *others)))
-    for each in hosted:
-        each.schedules.declared(settings.schedules)  # Reject invalid schedules before any task starts.
-    events = Events()
-    log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=name)
-    Log().attach(events)
+    """Run the roles in this process, and the application in worker processes, until the command is stopped."""
+    events = start_logging(settings, name)
     broker = any(ROLES[role].runs_broker for role in roles)
+    workers = application and application.workers(settings)
     # An unrecoverable actor failure normally stops the process. A process that runs a broker is exempt, because only
     # an operator should stop a broker.
-    budget_s = settings.cluster.stop_budget_s if broker else _stop_budget_s(settings, [service, *others])
-    stopping = Stopping(budget_s, None if broker else events)
-    # `fogactors up` keeps running even if threads are stuck, because other processes depend on its broker and store.
-    events.subscribe(_explain_stuck_threads if at else stopping.on_stuck_threads, lambda kind: kind is WorkerStuck)
-    is_executor = "tier-executor" in roles and name != "up"
-    process = tier_executor.name_of(tier, service.name if service else "") if is_executor else name
+    budget_s = application.stop_s(settings) if application else settings.shutdown.timeout_s
+    stopping = Stopping(settings.cluster.stop_budget_s if broker else budget_s, None if broker else events)
+    services = application.manifest.services if application and application.manifest else ()
 
-    @asynccontextmanager
-    async def start(health: Health) -> AsyncGenerator[Program]:
-        async with (
-            Program.start(
-                settings,
-                roles,
-                tier=tier,
-                events=events,
-                request_stop=stopping.request,
-                stop=stopping.event,
-                health=health,
-                registry=service.registry if service else default_registry,
-                needs=_needs(service),
-                service=service.name if service else "",
-                has_actors=bool(service and service.actor_types),
-                added_later=tuple(each.name for each in others),
-                journal=journal,
-                is_shared=name == "up",
-            ) as program,
-            serve(service, program, settings.store.url) if service else nullcontext(),
-        ):
-            yield program
+    def start() -> AbstractAsyncContextManager[Program]:
+        options: dict[str, Any] = {"request_stop": stopping.request, "stop": stopping.event, "health": health}
+        return Program.start(settings, roles, events=events, journal=journal, is_shared=name == "up", **options)
 
-    async with background(stopping.watch_signals):
-        with (
-            probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s) as health,
-            sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings),
-        ):
-            async with (
-                hosting(settings, hosted, state.config),
-                opened(service.resources, retry_open=True, stop=stopping.event) if service else nullcontext(),
-                retry_start(partial(start, health), settings.bus.boot_wait_s) as program,
-                _uplink(program, journal, others) as site,
-                _share_servers(program, at, others, hint) if at else nullcontext(settings) as client_settings,
-                background(partial(_check_store, program, roles, stopping)),
-                background(partial(_restart_if_damaged, journal, stopping)) if journal else nullcontext(),
-                _console(program, client_settings, name) if name in ("up", CONSOLE) else nullcontext(),
-                anyio.create_task_group() as workers,
-            ):
-                for each in others:
-                    workers.start_soon(_work, program, each, site, stopping.event)
-                _announce(settings, name)
-                await stopping.event.wait()
+    async with background(stopping.watch_signals), AsyncExitStack() as stack:
+        probes = probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s)
+        health, reachable = stack.enter_context(probes), settings
+        if roles:
+            stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{name}", settings.timings))
+            program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
+            if journal is not None and settings.uplink.url:
+                await stack.enter_async_context(_uplink(program, journal, services, workers))
+            if at is not None:
+                reachable = await stack.enter_async_context(_share_servers(program, at, services))
+            await stack.enter_async_context(background(partial(check_store, program, roles, stopping.request)))
+            if journal is not None:
+                await stack.enter_async_context(background(partial(_restart_if_damaged, journal, stopping)))
+            if name in ("up", CONSOLE):
+                await stack.enter_async_context(_console(program, reachable, name))
+        if workers is not None:
+            health.workers = workers.checks
+            await stack.enter_async_context(
+                workers.running(reachable.bus.url if reachable.uses_up else "", stopping, events)
+            )
+            # A resource that does not open must not delay the broker's clients.
+            with anyio.move_on_after(WORKERS_START_S if roles else math.inf):
+                async with move_on_when(stopping.event.wait):
+                    await workers.wait_ready()
+        elif at is not None and not (settings.uplink.url or (application and application.is_broken)):
+            print_stderr("next, in another terminal: fogactors worker MODULE:NAME")
+        health.program = OK
+        if not stopping.event.is_set():
+            _announce(settings, name)
+        async with background(partial(application.reload, workers, stopping)) if application else nullcontext():
+            await stopping.event.wait()
+        health.program = "stopping"
     return stopping.finish()
-
-
-async def _check_store(program: Program, roles: tuple[str, ...], stopping: Stopping) -> None:
-    """Check the store as soon as it is reachable, and shut down gracefully if it cannot be used."""
-    store = program.clients.store
-    try:
-        await wait_for_store(program.settings, store, runs_scripts=runs_scripts(roles))
-    except StoreRejected as error:
-        print_stderr(str(error))
-        # Only an operator should stop a broker, and the console is needed to diagnose the problem.
-        if CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles):
-            stopping.request(exit_code(error))
-        return
-    with suppress(StoreError):
-        if runs_scripts(roles) and (await store.transport.describe()).get("aof_enabled") == 0:
-            print_stderr("Redis has appendonly no, so a restart loses results, flows and schedules; set appendonly yes")
 
 
 async def _restart_if_damaged(journal: Journal, stopping: Stopping) -> None:
@@ -494,62 +397,23 @@ async def _restart_if_damaged(journal: Journal, stopping: Stopping) -> None:
     stopping.request(RESTART)
 
 
-def _explain_stuck_threads(event: object) -> None:
-    print_stderr(
-        f"threads of {cast('WorkerStuck', event).names} are stuck past their time limits and cannot be stopped; "
-        "other tasks continue, but these tasks may have to wait until you restart `fogactors up`; "
-        "add timeouts to their blocking calls, or define them with process=True"
-    )
-
-
-def _stop_budget_s(settings: Settings, services: Sequence[Service | None]) -> float:
-    """Return the shutdown timeout in seconds, including time to stop background jobs and drain handlers and actors."""
-    jobs_s = max((job.shutdown_s for each in services if each for job in each.background_jobs.values()), default=0.0)
-    messages_s = DEFAULT_TIMINGS.event_drain_s if any(each and each.has_messaging for each in services) else 0.0
-    actors_s = DEFAULT_TIMINGS.event_drain_s if any(each and each.actor_types for each in services) else 0.0
-    return jobs_s + settings.shutdown.timeout_s + messages_s + actors_s
-
-
-def _needs(service: Service | None) -> tuple[str, ...]:
-    """Return the `[users]` roles that a service's worker needs. These roles determine which queues must exist."""
-    if service is None:
-        return ()
-    return ("heartbeat", "task-worker") if service.registry.names() or service.actor_types else ("heartbeat",)
-
-
-async def _work(program: Program, service: Service, site: Site | None, stop: anyio.Event) -> None:
-    # The broker is already running at this point, so opening a service's resources cannot delay the broker's startup.
-    with suppress(StoppedAtBoot), service.connection.pinned():
-        async with (
-            opened(service.resources, retry_open=True, stop=stop),
-            serve(service, program, program.settings.store.url),
-            background(partial(site.serve, service.name, service.registry)) if site else nullcontext(),
-        ):
-            print_stderr(f"worker-{service.name} is up")
-            await stop.wait()
-
-
 @asynccontextmanager
 async def _uplink(
-    program: Program, journal: Journal | None, services: Sequence[Service]
-) -> AsyncGenerator[Site | None]:
-    """Run the uplink if this process is an edge site."""
-    if journal is None or not program.settings.uplink.url:
-        yield None
-        return
-    from fogactors.edge.site import Site  # Only an edge site needs this package.
+    program: Program, journal: Journal, services: tuple[str, ...], workers: Workers | None
+) -> AsyncGenerator[None]:
+    from fogactors.edge.site import Site, SiteWorkers  # Only an edge site needs this package.
 
-    settings, names = program.settings, [each.name for each in services]
-    async with Site.start(program, journal, names) as site:
-        local = ", ".join(sorted({*names, *settings.uplink.local})) or "none"
+    settings = program.settings
+    async with Site.start(
+        program, journal, SiteWorkers(services, workers.instance, workers.problems) if workers else SiteWorkers()
+    ):
+        local = ", ".join(sorted({*services, *settings.uplink.local})) or "none"
         print_stderr(f"site {settings.node.name} forwards to {masked(settings.uplink.url)}; local services: {local}")
-        yield site
+        yield
 
 
 @asynccontextmanager
-async def _share_servers(
-    program: Program, endpoint: Endpoint, workers: Sequence[Service], hint: str
-) -> AsyncGenerator[Settings]:
+async def _share_servers(program: Program, endpoint: Endpoint, services: Sequence[str]) -> AsyncGenerator[Settings]:
     """Expose this process's broker and store to other processes, and yield the settings for connecting to them."""
     # These modules are imported here, because other commands do not need them.
     from fogactors.ops.migrate import serving_migration
@@ -560,10 +424,8 @@ async def _share_servers(
         Session.open(program.settings.bus.url, "store") as session,
         serving_migration(session, program.settings, broker, keyspace),
         serving_queues(session, broker),
-        listening(broker, keyspace, endpoint, [each.name for each in workers]) as url,
+        listening(broker, keyspace, endpoint, services) as url,
     ):
-        if hint:
-            print_stderr(hint)
         yield with_instance(program.settings, url)
 
 

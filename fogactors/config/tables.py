@@ -22,7 +22,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.placement import LABEL
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S
-from fogactors.tasks.tiers import DEFAULT_TIERS, MAX_SLOTS, Tier
+from fogactors.tasks.tiers import DEFAULT_TIERS, MAX_PROCESSES, MAX_SLOTS, Tier
 from fogactors.tasks.times import SETTLE_MARGIN_S, longest_s
 from fogactors.util.ranges import YEAR_S, Count, Delay, Port, Seconds
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
@@ -123,6 +123,7 @@ class TlsSettings:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutorSettings:
     concurrency: Annotated[int, Meta(ge=0, le=MAX_SLOTS)] = 0
+    processes: Annotated[int, Meta(ge=0, le=MAX_PROCESSES)] = 0
     drain_s: Seconds = _EXECUTOR.drain_s
     watchdog_s: Seconds = _EXECUTOR.watchdog_s
     feed: Literal["each", "off"] = "each"

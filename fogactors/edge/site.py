@@ -4,16 +4,17 @@ uplink                     one_for_one
   forwarder                connects to the center and forwards the backlog
   monitor                  enforces the disk budget and reports problems
   heartbeat                lists the site in the center's `fogactors status`
-  tier-executor-<service>  runs the central tasks that have `on="<site>"`; added after the first connection
+
+`commands.py` runs the center's tasks in the site's worker processes.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Collection, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import anyio
 from msgspec import Struct, structs
@@ -30,24 +31,21 @@ from fogactors.edge.center import Center
 from fogactors.edge.forwarder import Forwarder
 from fogactors.edge.relay import Relay
 from fogactors.edge.sender import UplinkSender
-from fogactors.entropy import new_rng, random_hex
-from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, FogError, StoreError, Unroutable
+from fogactors.entropy import new_rng
+from fogactors.errors import AccessRefused, ActorError, BusUnavailable, FogError, StoreError, Unroutable
 from fogactors.journal import Journal
-from fogactors.roles import ROOT, heartbeat, tier_executor
-from fogactors.runtime.connect import Clients, connect, routes_of
-from fogactors.runtime.program import START_S, Program, executor_configs, role_context
+from fogactors.roles import ROOT, heartbeat
+from fogactors.runtime.connect import Clients, connect
+from fogactors.runtime.program import START_S, Program, role_context
 from fogactors.store.connect import embedded_store
 from fogactors.store.damage import REPORTS
 from fogactors.store.embedded.protocol import UPLINK
 from fogactors.store.outage import monitor_of
-from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.placement import Placement, place
-from fogactors.tasks.task import Registry
-from fogactors.tasks.worker import EXECUTOR
 from fogactors.wire.messages import UplinkReport
-from fogactors.wire.topology import Topology
 
 NAME: Final = "uplink"
+SITE: Final = "site"
+"""The role in the heartbeats that a site writes at the center."""
 RECONNECT: Final = Backoff(first_s=0.1, max_s=10.0)
 RETRY_LOGIN: Final = Backoff(first_s=1.0, max_s=60.0)
 """The backoff after a rejected login or certificate. Each such attempt costs a TLS handshake."""
@@ -78,46 +76,52 @@ class UplinkHealthy(Struct, frozen=True):
     logger = "fogactors.connection"
 
 
+class SiteWorkers(NamedTuple):
+    """The worker processes of a site.
+
+    Attributes:
+        services: The names of the services that they run.
+        instance: The ID in their heartbeats.
+        problems: A function that returns why they cannot receive the center's tasks, by service.
+    """
+
+    services: tuple[str, ...] = ()
+    instance: str = "site"
+    problems: Callable[[], dict[str, str]] = dict
+
+
 class Site:
     """The uplink of a running `fogactors up`. Create one with `Site.start`."""
 
-    def __init__(self, program: Program, clients: Clients, backlog: Backlog, services: tuple[str, ...]) -> None:
+    def __init__(self, program: Program, clients: Clients, backlog: Backlog, workers: SiteWorkers) -> None:
         self.program = program
         self.backlog = backlog
         self.center = Center(clients)
         self.sender = UplinkSender(backlog, program.clients, self.center, program.system.events)
         self.forwarder: Forwarder | None = None
-        self._worker_errors: dict[str, BusError] = {}
+        self._workers = workers
         self._store_monitor = monitor_of(clients.settings.store.url)
         self._store_monitor.is_muted = True
-        names = [tier_executor.name_of(program.tier, service) for service in services]
         # This context has separate health checks, because a site is ready even if its uplink is down.
-        self._context = replace(
-            role_context(clients, request_stop=_reject_drain, tier=program.tier),
-            budget=program.context.budget,
-            uplink=program.context.uplink,
-            executors=tuple(f"{parent}/{name}/{EXECUTOR}" for parent in (ROOT, f"{ROOT}/{NAME}") for name in names),
-            services=services,
-            process="site",
-            instance=random_hex(4),
-        )
+        context = replace(role_context(clients), uplink=program.context.uplink, services=workers.services)
+        self._context = replace(context, process=SITE, instance=workers.instance)
 
     @classmethod
     @asynccontextmanager
-    async def start(cls, program: Program, journal: Journal, services: Collection[str]) -> AsyncGenerator[Site]:
+    async def start(cls, program: Program, journal: Journal, workers: SiteWorkers) -> AsyncGenerator[Site]:
         """Forward messages to the center until the `with` block exits. This method does not wait for a connection.
 
         Args:
             program: The program that runs the site's embedded broker and store.
             journal: The broker's journal.
-            services: The names of the services that the program runs.
+            workers: The site's worker processes.
         """
         settings, center = program.settings, center_settings(program.settings)
-        local, root = {*services, *settings.uplink.local}, program.system.ref(ROOT)
+        local, root = {*workers.services, *settings.uplink.local}, program.system.ref(ROOT)
         backlog = Backlog(embedded_broker(settings.bus.url), journal, settings.uplink, local)
         with sharing_connections(center.bus.url, f"{settings.node.name}/site", center.timings):
             async with connect(center, NAME) as clients:
-                site = cls(program, clients, backlog, tuple(services))
+                site = cls(program, clients, backlog, workers)
                 relay = Relay(site.center, await program.clients.open_bus(), backlog.is_forwarded)
                 tree, extensions = site._tree(), embedded_store(settings.store.url).extensions
                 await root.ask(StartChild(tree), timeout=START_S)
@@ -130,35 +134,6 @@ class Site:
                     with anyio.CancelScope(shield=True), suppress(ActorError):
                         await root.ask(RemoveChild(NAME), timeout=settings.shutdown.timeout_s)
 
-    async def serve(self, service: str, registry: Registry) -> None:
-        """Wait for the uplink, and start an executor for the service's central tasks that name this site."""
-        if not registry.names():
-            return
-        center, context, routes = self.center, self._context, routes_of(self.center.settings, service)
-        needs = (task.settings for task in registry.definitions())
-        sizes = {place(context.tiers, each.tier, each.cpu, each.memory_mb, is_service=True) for each in needs}
-        placements = tuple(sorted(str(Placement(size, context.node)) for size in sizes))
-
-        def configure(tier: str) -> ExecutorConfig:
-            config = executor_configs(center.settings, center.store, service)(tier)
-            return replace(config, labels=(), pinned=placements)
-
-        context = replace(context, service=service, registry=registry, executor=configure)
-        topology = sum(map(routes.topology_of, placements), Topology())
-        while True:
-            await center.bus.wait_open()
-            try:
-                await center.bus.declare(topology)
-                self._worker_errors.pop(service, None)
-                child = StartChild(tier_executor.tree(context, self.program.tier))
-                await self.program.system.ref(f"{ROOT}/{NAME}").ask(child, timeout=2 * START_S)
-                return
-            except (BusUnavailable, ActorError):
-                await anyio.sleep(context.timings.retry_s)
-            except BusError as error:
-                self._worker_errors[service] = error
-                await anyio.sleep(context.timings.placement_poll_s)
-
     def problems(self) -> Iterator[tuple[object, str]]:
         """Yield a `(key, description)` pair for each current problem. The key identifies the kind of problem."""
         if not self.center.bus.is_open:
@@ -169,7 +144,7 @@ class Site:
             yield type(error), _explain(error)
         for queue, error in self.forwarder.errors.items() if self.forwarder else ():
             yield type(error), f"{queue} is paused: {_explain(error)}"
-        for service, error in self._worker_errors.items():
+        for service, error in self._workers.problems().items():
             fix = f"the site's user must be named {self._context.node}, like the site, and its services must include it"
             yield service, f"cannot receive the tasks of service {service} from the center; {fix}: {error}"
 
@@ -275,7 +250,3 @@ def _explain(error: FogError) -> str:
             return f"a request to the central store ([uplink] store_url) failed: {error}"
         case _:
             return str(error)
-
-
-def _reject_drain() -> None:
-    raise ActorError("a site cannot be drained from the center, because that would also stop its local services")

@@ -465,8 +465,9 @@ def _check_threads(snapshot: SystemStatus) -> Iterator[Problem]:
                 f"{beat.role} on {beat.node} has {count_of(sum(beat.stuck.values()), 'stuck thread')}: "
                 f"{', '.join(sorted(beat.stuck))}",
                 "These tasks timed out or were cancelled, but their threads cannot be stopped. They keep their "
-                "permits, their schedules start no new runs, and their other runs may have to wait.",
-                "restart the process; add timeouts to the tasks' blocking calls, or define them with process=True",
+                "permits, their schedules start no new runs, and their other runs may have to wait. A worker "
+                "process is replaced soon after the time limit of such a task.",
+                "add timeouts to the tasks' blocking calls, or define them with process=True",
             )
 
 

@@ -66,7 +66,7 @@ ROLES: dict[str, Role] = {
 WORK: Final = ("heartbeat", "dlq-reaper", "tier-executor")
 """The roles needed to run tasks. The `demo` and `submit` commands run these roles in their own process."""
 UP: Final = ("heartbeat", "dlq-reaper", metrics_sink.NAME, "tier-executor")
-"""The roles that `fogactors up` runs."""
+"""The roles that `fogactors up` runs. The executors run in its worker processes."""
 ROOT: Final = "fogactors"
 """The name of the root supervisor, which supervises all roles in a process."""
 
@@ -90,7 +90,7 @@ def up_tree(
     services = (context.service, *added_later) if context.service and "tier-executor" in names else added_later
     process = _process(names, running, context.service)
     # A process ID would not be unique, because processes in different containers on a node can have the same ID.
-    instance = random_hex(4) if executors or context.service else ""
+    instance = context.part.instance or (random_hex(4) if executors or context.service else "")
     context = replace(context, executors=executors, services=services, process=process, instance=instance)
     children = (
         *reporter.trees(context, names, tiers if executors else ()),
@@ -105,11 +105,11 @@ def _process(names: tuple[str, ...], executors: list[str], service: str) -> str:
     """Return a name for this process.
 
     A service's worker is named `worker-<service>`, unless it has the size of a tier. Any other process with a single
-    role is named after that role, and a process with several roles is named `up`.
+    role is named after that role. A process with several executors is named `workers`, or `up` if it has other roles.
     """
     roles = executors + [name for name in names if name not in ("tier-executor", "heartbeat")]
     if service and roles == [tier_executor.name_of("", service)]:
         return f"worker-{service}"
     if len(roles) <= 1 and (roles or not service):
         return (roles or ["heartbeat"])[0]
-    return f"worker-{service}" if service else ALL_ROLES
+    return f"worker-{service}" if service else "workers" if roles == executors else ALL_ROLES

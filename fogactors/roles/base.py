@@ -24,6 +24,7 @@ from fogactors.tasks.capacity import Budget
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
+from fogactors.tasks.requests import PauseState
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.timings import DEFAULT_TIMINGS, Timings
@@ -36,6 +37,25 @@ class UplinkState:
     """The latest report of an edge site's uplink. The event loop replaces it, and heartbeat threads read it."""
 
     report: UplinkReport | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerPart:
+    """A process's part in a worker that consists of several processes. The default describes a lone process.
+
+    Attributes:
+        instance: The ID that the heartbeats of all the processes share.
+        number: The number of a worker process, starting at 1, or 0 for any other process.
+        budget: The process's share of the capacity, unless it has all of it.
+        pauses: The pause state of each executor, by name.
+        records_node: Whether the process maintains the record by which a lost node is detected.
+    """
+
+    instance: str = ""
+    number: int = 0
+    budget: Budget | None = None
+    pauses: dict[str, PauseState] = field(default_factory=dict[str, PauseState])
+    records_node: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,6 +78,7 @@ class RoleContext:
         labels: The labels of those executors.
         process: The process name used in heartbeats. It distinguishes processes that run on the same node.
         instance: The ID that distinguishes workers with the same node and process name.
+        part: The process's part in a worker with several processes.
         cluster: The configuration of `node-sentinel`.
         broker_url: The broker's AMQP URL, or an empty string if the broker is embedded.
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
@@ -90,6 +111,7 @@ class RoleContext:
     labels: tuple[str, ...] = ()
     process: str = "heartbeat"
     instance: str = ""
+    part: WorkerPart = field(default_factory=WorkerPart)
     uplink: UplinkState = field(default_factory=UplinkState)
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     broker_url: str = field(default="", repr=False)

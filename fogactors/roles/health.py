@@ -57,6 +57,8 @@ class Health:
         self.dead_s = dead_s
         self.program = "starting"
         """The program's overall status. It changes to `ok` when startup is complete."""
+        self.workers: Callable[[], dict[str, str]] = dict
+        """A function that returns the results of the checks in this process's worker processes."""
         self._checks: dict[str, Check] = {}
         self._results: dict[str, str] = {}
 
@@ -66,7 +68,11 @@ class Health:
 
     def run_checks(self) -> None:
         """Run all checks. This method must be called on the event loop."""
-        self._results = {name: _run_check(check) for name, check in self._checks.items()}
+        own = {PROGRAM: self.program} | {name: _run_check(check) for name, check in self._checks.items()}
+        results = own | {name: text for name, text in self.workers().items() if own.get(name, OK) == OK}
+        self._results = {
+            name: text for name, text in results.items() if name not in (LOOP, PROGRAM) or text != own.get(name, OK)
+        }
 
     def report(self, question: ProbeKind, silent_s: float) -> Report:
         """Return the latest check results. This method is thread-safe.

@@ -9,10 +9,9 @@ heartbeat when it stops gracefully. Otherwise, its node's record remains (see `f
 from __future__ import annotations
 
 import asyncio
-import sys
+import re
 import threading
 import time
-import traceback
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -35,6 +34,7 @@ from fogactors.roles.metrics.loads import loads_of, total
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined, WorkerStuck
+from fogactors.util.stacks import thread_stack
 from fogactors.wire.messages import Heartbeat, Load, UplinkReport
 
 TICK_S: Final = 0.2
@@ -60,9 +60,19 @@ class LoopBlocked(Struct, frozen=True, kw_only=True):
     blocked_s: float
     task_name: str
     location: str
+    traceback: str | None = None
 
     level = "error"
     logged_at_source = True
+
+
+def loop_blocked(at: datetime, node: str, blocked_s: float, task_name: str, stack: str) -> LoopBlocked:
+    """Return the event for a blocked event loop, given the formatted stack of the code that blocks it."""
+    places = re.findall(r'File "(.*)", line (\d+), in (.*)', stack)
+    location = "{}:{} in {}".format(*places[-1]) if places else ""
+    return LoopBlocked(
+        at=at, node=node, blocked_s=blocked_s, task_name=task_name, location=location, traceback=stack or None
+    )
 
 
 class ClockSkewed(Struct, frozen=True, kw_only=True):
@@ -108,7 +118,7 @@ class _HeartbeatThread:
         self._writer = context.store.heartbeat_writer()
         self._written: Heartbeat | None = None
         # A process that contains the store needs no record, because the store cannot outlive it.
-        self._has_record = not context.store.transport.is_local
+        self._has_record = context.part.records_node and not context.store.transport.is_local
         self._uplink = UplinkReport()
         self._alarmed = False
         self._outage = ComponentOutage("heartbeat", context.node, emit)
@@ -176,6 +186,9 @@ class _HeartbeatThread:
         beat.interval_s, beat.failing_jobs = self._context.heartbeat.interval_s, self.failing_jobs.names()
         beat.services, beat.labels = self._context.services, self._context.labels
         beat.instance, beat.uplink = self._context.instance, self._context.uplink.report
+        beat.process, budget = self._context.part.number, self._context.part.budget
+        if budget is not None and self.loads:  # A task may be as large as the machine, whichever process receives it.
+            beat.cpu, beat.memory_mb = round(budget.limit.cpu, 3), int(round(budget.limit.memory_mb, 3))
         # Each call measures the time since this thread's previous call, so the first value is meaningless.
         cpu_percent = round(psutil.cpu_percent())
         beat.cpu_percent = cpu_percent if self._written else None
@@ -225,14 +238,9 @@ class _HeartbeatThread:
             self._alarmed = False
         elif not self._alarmed:
             self._alarmed = True
-            task, location = asyncio.current_task(self._loop), ""
-            task_name = task.get_name() if task is not None else "outside any task"
-            frame = sys._current_frames().get(self._loop_thread)  # pyright: ignore[reportPrivateUsage]
-            if frame is not None:
-                last = traceback.extract_stack(frame)[-1]
-                location = f"{last.filename}:{last.lineno} in {last.name}"
-            now, node = self._clock.now(), self._context.node
-            alarm = LoopBlocked(at=now, node=node, blocked_s=silent_s, task_name=task_name, location=location)
+            task, stack = asyncio.current_task(self._loop), thread_stack(self._loop_thread)
+            name = task.get_name() if task is not None else "outside any task"
+            alarm = loop_blocked(self._clock.now(), self._context.node, silent_s, name, stack)
             log_event(alarm)
             self._emit(alarm)
 

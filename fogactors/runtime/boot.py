@@ -7,7 +7,7 @@
 | 2 | The configuration or arguments are invalid, or a server denied access or is not supported. |
 | 3 | The broker was unreachable at startup. |
 | 4 | The restart intensity was exceeded. |
-| 5 | The shutdown timed out, an actor did not stop, or too many threads are stuck. |
+| 5 | The shutdown timed out, or an actor did not stop. |
 | 130, 143 | A second SIGINT or SIGTERM was received. |
 """
 
@@ -65,6 +65,12 @@ class Stopping:
         if events is not None:
             events.subscribe(self._on_stuck, lambda kind: issubclass(kind, ChildStuck))
 
+    async def obey_parent(self) -> None:
+        """Request a stop on SIGINT or SIGTERM. Ignore repeats, because a platform may signal every process."""
+        with receiving_signals() as signals:
+            async for _ in signals:
+                self.request()
+
     async def watch_signals(self) -> None:
         """Request a stop on the first SIGINT or SIGTERM, and exit immediately on the second.
 
@@ -90,8 +96,8 @@ class Stopping:
             _call_later(self._budget_s, lambda: _exit_now(EXIT_STUCK, text))
             self.event.set()
 
-    def on_stuck_threads(self, _: object) -> None:
-        """Request a shutdown, because the capacity held by stuck threads can be freed only by a process restart."""
+    def abandon_threads(self) -> None:
+        """Request a shutdown of a process that is stuck. The process will exit without waiting for its threads."""
         self._has_stuck_threads = True
         self.request(EXIT_STUCK)
 
@@ -101,7 +107,7 @@ class Stopping:
         If any threads are stuck, exit immediately instead, because a normal exit would wait for them.
         """
         if self._has_stuck_threads:
-            _exit_now(EXIT_STUCK, "too many tasks are stuck in threads; add timeouts to them, or set process=True")
+            _exit_now(self.code, "a stuck worker process has drained; add timeouts to its calls, or set process=True")
         return self.code
 
     def _on_stuck(self, _: object) -> None:
@@ -161,7 +167,7 @@ async def retry_start(start: Callable[[], AbstractAsyncContextManager[T]], wait_
 def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
     """Run `main` and return the exit code. Exceptions are printed instead of propagated."""
     try:
-        return run_loop(main)
+        return run_loop(main, debug=debug)
     except KeyboardInterrupt:
         return 130
     except BaseException as error:
@@ -170,9 +176,9 @@ def run(main: Callable[[], Awaitable[int]], *, debug: bool = False) -> int:
         return report(error, debug=debug)
 
 
-def run_loop(main: Callable[[], Awaitable[T]]) -> T:
+def run_loop(main: Callable[[], Awaitable[T]], *, debug: bool = False) -> T:
     """Run `main` and return its result. The event loop is uvloop if that package is installed."""
-    hide_memory()
+    hide_memory(unless=debug)
     # Messages create many small, short-lived objects. At Python's default threshold of 700, garbage collection takes a
     # tenth of the run time. `tasks.garbage` limits the memory that reference cycles can hold between collections.
     gc.set_threshold(GC_AFTER)

@@ -8,18 +8,21 @@ import sys
 from typing import Final
 
 _PR_SET_DUMPABLE: Final = 4
+_PR_SET_PTRACER: Final = 0x59616D61
+_ANY_PROCESS: Final = -1
 
 
-def hide_memory() -> None:
+def hide_memory(*, unless: bool = False) -> None:
     """Protect the passwords in this process's memory from other processes of the same user, such as task processes.
 
     This also hides the environment variables, and disables debugging and core dumps. The protection works only on
-    Linux, and does not apply to root.
+    Linux, and does not apply to root. With `unless`, a debugger or profiler of the same user may attach instead.
     """
     if sys.platform == "linux":
         import ctypes
 
-        ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
+        option, value = (_PR_SET_PTRACER, _ANY_PROCESS) if unless else (_PR_SET_DUMPABLE, 0)
+        ctypes.CDLL(None).prctl(option, ctypes.c_long(value), 0, 0, 0)
 
 
 def fork_from_init() -> None:

@@ -20,7 +20,7 @@ from fogactors.core import CANCEL_GRACE_S, ActorSystem, ChildSpec, Events, Ref, 
 from fogactors.errors import ActorError, BusError, ConfigError
 from fogactors.journal import Journal
 from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, background, up_tree
-from fogactors.roles.base import with_link
+from fogactors.roles.base import WorkerPart, with_link
 from fogactors.roles.health import OK, store_watch
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.roles.tier_executor import tree as executor_tree
@@ -81,6 +81,7 @@ class Program:
         added_later: tuple[str, ...] = (),
         journal: Journal | None = None,
         is_shared: bool = False,
+        part: WorkerPart | None = None,
     ) -> AsyncGenerator[Program]:
         """Import the task modules, connect, and run the given roles until the `with` block exits.
 
@@ -95,6 +96,7 @@ class Program:
             added_later: The names of the services whose executors `serve` will add.
             journal: The journal in which the embedded broker and store persist their data.
             is_shared: Whether other processes can use the embedded broker.
+            part: The process's part in a worker with several processes.
 
         Raises:
             ConfigError: The configuration is invalid, for example because a task's time limit is too long.
@@ -119,6 +121,8 @@ class Program:
                 required = _required_topology(settings, needs or roles, tier)
                 await wait_for_servers(clients, required, stop, runs_scripts=runs_scripts(roles))
             context = role_context(clients, registry, request_stop, health, service, tier, is_alone=is_alone)
+            if part is not None:
+                context = replace(context, part=part, budget=part.budget or context.budget)
             system = await stack.enter_async_context(ActorSystem(events=events))
             if health is not None and settings.probe.port:
                 await system.start(store_watch(context.store, health, timings=context.timings))
@@ -181,10 +185,15 @@ class Program:
         self._drain_started.set()
         async with self._draining, anyio.create_task_group() as drains:
             await background.stop_all(self.system)
-            for path, supervisor in self.system.supervisors.items():
-                for child in supervisor.children.values():
-                    if isinstance(child.spec, ChildSpec) and child.spec.id == EXECUTOR:
-                        drains.start_soon(stop, self.system.ref(path), child.spec.shutdown_s + CANCEL_GRACE_S)
+            for path, spec in self.executors().items():
+                drains.start_soon(stop, self.system.ref(path), spec.shutdown_s + CANCEL_GRACE_S)
+
+    def executors(self) -> dict[str, ChildSpec]:
+        """Return the specs of the executors, by the path of their supervisor."""
+        specs = (
+            (path, child.spec) for path, each in self.system.supervisors.items() for child in each.children.values()
+        )
+        return {path: spec for path, spec in specs if isinstance(spec, ChildSpec) and spec.id == EXECUTOR}
 
     @asynccontextmanager
     async def submitter(self) -> AsyncGenerator[Submitter]:

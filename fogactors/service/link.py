@@ -130,7 +130,7 @@ async def settings_of(service: Service) -> Settings:
     host = current_host.get() or next(iter(remote_hosts), None)
     if host is not None and service in host.services:
         return host.settings
-    if host is not None and host.settings.uplink.url and host.settings.bus.is_embedded and service.url is None:
+    if host is not None and host.settings.uplink.url and host.settings.uses_up and service.url is None:
         return host.settings  # An edge site forwards the tasks of all other services.
     env = with_urls(os.environ, bus=service.url, store=service.store)
     settings = await discover(service, load(host and host.config, env, default_ok=True))
@@ -151,8 +151,7 @@ async def discover(service: Service, settings: Settings) -> Settings:
     elif path := find(service.name, service.origin):
         check_instance(service.title, path)
         instance = await attach(path, service.name, settings.bus.boot_wait_s, service.origin)
-        host = current_host.get()
-        if host is not None and host.settings.bus.is_embedded and instance.pid == os.getpid():
+        if (host := current_host.get()) is not None and host.settings.bus.url == instance.url:
             return host.settings
         return with_instance(settings, instance.url)
     return settings

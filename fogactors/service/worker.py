@@ -55,7 +55,8 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
         if service.registry.names():
             await program.serve(service.name, service.registry, service.schedules.declared(settings.schedules))
-        await start_background(service, program.system, program.context.backoff, labels)
+        if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
+            await start_background(service, program.system, program.context.backoff, labels)
         yield
         await program.drain()  # Tasks drain first, because they may need the handlers, remote functions and actors.
 

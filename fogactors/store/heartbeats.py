@@ -3,7 +3,7 @@
 | Key | Type | Content |
 |---|---|---|
 | `fog:beat:<node>:<role>` | string | The JSON of a `Heartbeat` |
-| `fog:beat:<node>:<role>:<instance>` | string | The same for a worker, because a node can run several |
+| `fog:beat:<node>:<role>:<instance>:<process>` | string | The same for a worker process |
 | `fog:beats` | set | The keys of those heartbeats |
 | `rabbitmq:node:<node>:heartbeat` | string | The Unix time of a RabbitMQ node's last heartbeat |
 
@@ -12,9 +12,12 @@ These operations use plain commands, because the `heartbeat` role is not permitt
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -37,6 +40,8 @@ class HeartbeatOperations(Operations):
     async def heartbeats(self, *, prune: bool = True) -> list[Heartbeat]:
         """Return the latest unexpired heartbeat of each process, sorted by node and role.
 
+        The heartbeats of a worker's processes are merged into one.
+
         With `prune`, expired heartbeats are removed from the index, which requires permission to write.
         """
         command, operation = partial(self.transport.command, durable=False), "read the heartbeats"
@@ -48,7 +53,8 @@ class HeartbeatOperations(Operations):
         for body in filter(None, bodies):
             with suppress(WireError):  # Skip values that were written by another program.
                 found.append(decode(body, Heartbeat))
-        return sorted(found, key=lambda heartbeat: (heartbeat.node, heartbeat.role))
+        found.sort(key=(worker := attrgetter("node", "role", "instance")))
+        return [_merged(list(beats)) for _, beats in groupby(found, worker)]
 
     def heartbeat_writer(self) -> HeartbeatWriter:
         """Return a heartbeat writer for use in another thread. That thread must close the writer."""
@@ -132,4 +138,18 @@ def _writer_id(heartbeat: Heartbeat) -> str:
 
 def _key(heartbeat: Heartbeat) -> str:
     key = f"{_PREFIX}{heartbeat.node}:{heartbeat.role}"
-    return f"{key}:{heartbeat.instance}" if heartbeat.instance else key
+    return f"{key}:{heartbeat.instance}:{heartbeat.process}" if heartbeat.instance else key
+
+
+def _merged(beats: list[Heartbeat]) -> Heartbeat:
+    """Combine the heartbeats of a worker's processes. Each of them reports the whole capacity, but its own load."""
+    whole = max(beats, key=lambda beat: (bool(beat.cpu), beat.at))
+    for name in ("cpu_used", "memory_used_mb", "running", "waiting", "limited", "unrecorded"):
+        setattr(whole, name, round(sum(getattr(beat, name) for beat in beats), 3))
+    for name in ("unknown", "quarantined", "services", "failing_jobs"):
+        setattr(whole, name, tuple({each: None for beat in beats for each in getattr(beat, name)}))
+    whole.stuck = dict(sum((Counter(beat.stuck) for beat in beats), Counter[str]()))
+    whole.too_large = {name: need for beat in beats for name, need in beat.too_large.items()}
+    whole.lag_s, whole.process = max(beat.lag_s for beat in beats), sum(beat.process > 0 for beat in beats)
+    whole.uplink = next((beat.uplink for beat in beats if beat.uplink), None)
+    return whole

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from fogactors.errors import NoTierFits
 from fogactors.tasks.tiers import Amount, Tier
+from fogactors.wire.messages import Priority
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,34 +54,50 @@ class Capacity:
         return Amount(default_cpu if cpu is None else cpu, default_mb if memory_mb is None else memory_mb)
 
 
+class Want(NamedTuple):
+    """The size and priority of a task that is waiting for capacity."""
+
+    need: Amount
+    priority: Priority
+
+
 class Budget:
     """The unreserved part of a process's capacity.
 
     A process normally has one executor. `fogactors up` has one per service, and they share a budget. Executors with
     waiting tasks then take turns, so that a service with many small tasks cannot starve a service with a large task.
 
+    `fogactors.workers.shares` extends this class for a process that shares its machine with others.
+
     Attributes:
-        size: The total capacity.
-        free: The part that no task has reserved.
+        size: The capacity that the process normally has.
+        limit: The most capacity that it can obtain.
+        owned: The capacity that it has now.
+        free: The part of `owned` that no task has reserved.
         stuck: The reservations of stuck threads, which may never be released.
     """
 
     def __init__(self, size: Amount) -> None:
-        self.size = size
-        self.free = size
+        self.size = self.limit = self.owned = self.free = size
         self.stuck: dict[object, Amount] = {}
         self._reservations = 0
         self._line: dict[object, Callable[[], None]] = {}
 
     @property
     def usable(self) -> Amount:
-        """The total capacity minus the reservations of stuck threads."""
-        return self.size - sum(self.stuck.values(), Amount(0, 0)) if self.stuck else self.size
+        """The limit minus the reservations of stuck threads."""
+        return self.limit - sum(self.stuck.values(), Amount(0, 0)) if self.stuck else self.limit
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether only stuck threads hold capacity."""
+        return self._reservations == len(self.stuck)
 
     @property
     def utilization(self) -> float:
         """The fraction of CPU reserved or the fraction of memory reserved, whichever is larger."""
-        return 1 - min(self.free.cpu / self.size.cpu, self.free.memory_mb / self.size.memory_mb)
+        owned, free, size = self.owned, self.free, self.size
+        return max((owned.cpu - free.cpu) / size.cpu, (owned.memory_mb - free.memory_mb) / size.memory_mb)
 
     def reserve(self, amount: Amount) -> None:
         self._reservations += 1
@@ -88,8 +106,15 @@ class Budget:
     def release(self, amount: Amount) -> None:
         self._reservations -= 1
         # Sums of fractions accumulate rounding errors, so restore the exact size whenever possible.
-        self.free = self.free + amount if self._reservations else self.size
+        self.free = self.free + amount if self._reservations else self.owned
         self._wake_first()
+
+    def offer(self, idle: Amount, want: Want | None) -> None:
+        """Report the capacity for which this process has no use now, and the task that is waiting for more, if any."""
+
+    def is_wanted_elsewhere(self) -> bool:
+        """Return whether another process is waiting for capacity."""
+        return False
 
     def is_turn_of(self, executor: object) -> bool:
         """Return whether it is this executor's turn to start a task. The longest-waiting executor goes first."""

@@ -115,8 +115,8 @@ class ResultsNotHeld(TaskEvent, frozen=True, kw_only=True):
 class WorkerStuck(WorkerEvent, frozen=True, kw_only=True):
     """More than half of the worker's capacity is held by threads that have far exceeded their time limits.
 
-    `threads` is the number of threads, and `names` lists their tasks. A worker process drains and exits with code 5,
-    unless it also runs the broker. Any worker that keeps running reclaims the capacity for other tasks.
+    `threads` is the number of threads, and `names` lists their tasks. A worker process drains and is replaced. In
+    in-process mode, the capacity stays reserved until the threads exit.
     """
 
     threads: int

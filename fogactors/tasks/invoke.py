@@ -11,7 +11,8 @@ import inspect
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, ClassVar, Final
+from weakref import WeakSet
 
 from fogactors.core.failure import failure_of
 from fogactors.core.signals import ctrl_c_raises
@@ -40,7 +41,7 @@ async def invoke(
 
     Args:
         call: The function, bound to its arguments.
-        subject: The name of the function in error messages.
+        subject: The name of the function in error messages and logs, or an empty string if the job is a named task.
         limit_s: The time limit, in seconds.
         limits: The timer that enforces the time limit.
         interceptor: The middleware to run around the function, if any.
@@ -53,6 +54,8 @@ async def invoke(
         BaseException: Any exception that the function raises is propagated.
     """
     job: Any = asyncio.current_task(limits.loop)  # Looking up the running loop costs a system call in Python 3.11.
+    if subject:
+        job.set_name(subject)
     if uses:
         call = injected(call, uses, is_async=in_thread is None)
     if interceptor is not None:
@@ -72,8 +75,10 @@ async def invoke(
         if not (isinstance(error, asyncio.CancelledError) and limits.is_expired(job)):
             raise
         note = "; its thread cannot be stopped and may still be running" if in_thread else ""
-        text = f"{subject} exceeded its time limit of {limit_s:g} s{note}"
-        raise TimeLimitExceeded(text).with_traceback(error.__traceback__) from None
+        text = f"{subject or 'the task'} exceeded its time limit of {limit_s:g} s{note}"
+        exceeded = TimeLimitExceeded(text)
+        exceeded.stack = "".join(getattr(error, "__notes__", ()))  # `ThreadPool.run` adds the thread's stack.
+        raise exceeded.with_traceback(error.__traceback__) from None
     finally:
         limits.remove(job)
         if interceptor is not None:
@@ -101,16 +106,50 @@ class TimeLimits:
     one timer per job, and finished jobs leave no cancelled timers in the event loop.
     """
 
+    latest: ClassVar[Any] = [0.0]
+    """A one-item buffer that is at least the latest deadline in this process. A worker process shares it."""
+    _all: ClassVar[WeakSet[TimeLimits]] = WeakSet()
+
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self._deadlines: dict[asyncio.Task[Any], float] = {}
+        self._cancel_at: dict[asyncio.Task[Any], float] = {}
+        """When to repeat the cancellation of each job that has been cancelled."""
         self._expired: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._check_at = math.inf  # uvloop's timer handles do not always provide `when()`.
+        self._blocked_s = 0.0
+        self._all.add(self)
+
+    @classmethod
+    def running(cls) -> dict[asyncio.Task[Any], float]:
+        """Return the deadline of each job in this process, on its event loop's clock. Any thread may call this."""
+        with suppress(RuntimeError):  # The event loop is not blocked, and has changed the set.
+            return {job: at for each in cls._all for job, at in each._deadlines.copy().items()}
+        return {}
+
+    @classmethod
+    def deadline_of(cls, job: asyncio.Task[Any]) -> float:
+        """Return a job's deadline, or infinity if it has no time limit."""
+        return min((each._deadlines.get(job, math.inf) for each in tuple(cls._all)), default=math.inf)
+
+    @classmethod
+    def blame(cls, job: asyncio.Task[Any], blocked_s: float) -> bool:
+        """Expire a job that has blocked the event loop, and give the other jobs back the time that they lost.
+
+        Return false if the job has no time limit.
+        """
+        if (owner := next((each for each in cls._all if job in each._deadlines), None)) is not None:
+            owner._expired.add(job)
+            for each in cls._all:
+                each._blocked_s = blocked_s
+        return owner is not None
 
     def start(self, job: asyncio.Task[Any], seconds: float) -> None:
         """Cancel a job after `seconds`, and then repeatedly until `remove` is called."""
         deadline = self._deadlines[job] = self.loop.time() + seconds
+        if deadline > self.latest[0]:
+            self.latest[0] = deadline
         if deadline < self._check_at:
             self._schedule_check(deadline)
 
@@ -121,13 +160,16 @@ class TimeLimits:
     def remove(self, job: asyncio.Task[Any]) -> None:
         """Stop enforcing a job's time limit."""
         self._deadlines.pop(job, None)
-        self._expired.discard(job)
+        if self._cancel_at or self._expired:
+            self._cancel_at.pop(job, None)
+            self._expired.discard(job)
 
     def cancel(self, job: asyncio.Task[Any]) -> None:
         """Cancel a job now. If it has a time limit, cancel it repeatedly until `remove` is called."""
         job.cancel()
         if job in self._deadlines:
-            self.start(job, CANCEL_RETRY_S)
+            self._cancel_at[job] = at = self.loop.time() + CANCEL_RETRY_S
+            self._schedule_check(min(at, self._check_at))
 
     def close(self) -> None:
         if self._timer is not None:
@@ -140,10 +182,13 @@ class TimeLimits:
 
     def _check_deadlines(self) -> None:
         self._check_at, now = math.inf, self.loop.time()
-        for job, deadline in self._deadlines.items():
-            if deadline <= now:
+        for job in self._deadlines.keys() - self._expired if self._blocked_s else ():
+            self._deadlines[job] += self._blocked_s
+        self._blocked_s = 0.0
+        for job, at in (self._deadlines | self._cancel_at).items():
+            if at <= now:
                 self._expired.add(job)
-                self._deadlines[job] = now + CANCEL_RETRY_S
+                self._cancel_at[job] = now + CANCEL_RETRY_S
                 job.cancel()
         if self._deadlines:
-            self._schedule_check(min(self._deadlines.values()))
+            self._schedule_check(min((self._deadlines | self._cancel_at).values()))

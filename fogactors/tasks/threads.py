@@ -16,6 +16,8 @@ import anyio
 import anyio.to_thread
 
 from fogactors.clock import expect_thread
+from fogactors.tasks.invoke import TimeLimits
+from fogactors.util.stacks import thread_stack
 from fogactors.wire.calls import release_locals
 
 try:
@@ -32,12 +34,24 @@ current_scope: Final[ContextVar[ThreadScope | None]] = ContextVar("fogactors thr
 """The cancel scope of the current worker thread. Calls from the thread into the event loop run in this scope."""
 
 
+abandoned: Final[set[ThreadCall]] = set()
+"""The calls in this process that are still running although their callers have stopped waiting."""
+
+
 class ThreadCall:
     """A function call that runs in a thread.
 
     Threads cannot be killed, so the call may continue after the caller stops waiting. The thread calls `run`. The
     constructor and all other methods are called from the event loop.
+
+    Attributes:
+        owner: The name of the asyncio task that has abandoned the call.
+        deadline: When that task's time limit expires, on the event loop's clock.
     """
+
+    owner = ""
+    deadline = math.inf
+    _ident: int | None = None
 
     def __init__(
         self, fn: Callable[..., Any], args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
@@ -66,7 +80,7 @@ class ThreadCall:
         with self._lock:
             if self._state == "dropped":
                 return
-            self._state = "running"
+            self._state, self._ident = "running", threading.get_ident()
         fn, args, kwargs = self._call
         try:
             self._value = fn(*args, **kwargs)
@@ -74,9 +88,10 @@ class ThreadCall:
             release_locals(error)
             self._error = error
         with self._lock:
-            self._state = "ended"
+            self._state, self._ident = "ended", None
             on_exit = self._on_exit
         if on_exit is not None:
+            abandoned.discard(self)
             self._error = None
             with suppress(RuntimeError):  # The event loop is closed.
                 self._loop.call_soon_threadsafe(on_exit)
@@ -90,11 +105,18 @@ class ThreadCall:
         with self._lock:
             if self._state == "running":
                 self._on_exit = on_abandoned()
+                if (job := asyncio.current_task()) is not None:
+                    self.owner, self.deadline = job.get_name(), TimeLimits.deadline_of(job)
+                abandoned.add(self)
                 if self.scope is not None:
                     self.scope.cancel()
                 return True
             self._state, self._error = "dropped", None
             return False
+
+    def stack(self) -> str:
+        """Return the stack of the function, or an empty string if it is not running."""
+        return thread_stack(self._ident)
 
     def result(self) -> Any:
         """Return the function's result or raise its exception, which may be any `BaseException`."""
@@ -143,7 +165,11 @@ class ThreadPool:
             host.add_done_callback(self._threads.discard)
         expect_thread(done)
         self._calls.put((context, thread, done))
-        await done
+        try:
+            await done
+        except asyncio.CancelledError as error:
+            error.add_note(thread.stack())
+            raise
 
     def close(self) -> None:
         """Make each thread exit after its current call. This method does not wait for the threads."""

@@ -14,6 +14,8 @@ from fogactors.util.ranges import Count
 
 MAX_SLOTS: Final = 10_000
 """The maximum value of a tier's `slots` and of a worker's concurrency."""
+MAX_PROCESSES: Final = 256
+"""The maximum number of processes in a worker."""
 
 
 class Amount(Struct, frozen=True, gc=False):
@@ -32,7 +34,7 @@ class Amount(Struct, frozen=True, gc=False):
     def __sub__(self, other: Amount) -> Amount:
         return Amount(self.cpu - other.cpu, self.memory_mb - other.memory_mb)
 
-    def __mul__(self, factor: int) -> Amount:
+    def __mul__(self, factor: float) -> Amount:
         return Amount(self.cpu * factor, self.memory_mb * factor)
 
     def __str__(self) -> str:

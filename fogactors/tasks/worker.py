@@ -37,7 +37,7 @@ def build_worker(
     create_pool: Callable[[int, IdleLimit], ProcessPool] = ProcessPool,
     budget: Budget | None = None,
     commands: Mapping[Command, CommandHandler] | None = None,
-    can_pause: bool = False,
+    pause_state: PauseState | None = None,
     ref: Ref[Any] | None = None,
 ) -> tuple[ChildSpec, ChildSpec]:
     """Return the specs of an executor and its control actor.
@@ -53,7 +53,7 @@ def build_worker(
         create_pool: A function that creates a process pool with the given size and idle limit.
         budget: The capacity shared with other executors in this process.
         commands: Handlers for additional commands.
-        can_pause: Whether the worker accepts the `pause` and `resume` commands.
+        pause_state: The state that the `pause` and `resume` commands change. By default, the worker ignores them.
         ref: A reference to the executor. By default, it is a sibling of the control actor's supervisor.
 
     Raises:
@@ -82,16 +82,18 @@ def build_worker(
         "inspect": lambda control, _: ask(control, Inspect()),
         **(commands or {}),
     }
-    if can_pause:
+    if pause_state is not None:
         handlers["pause"] = lambda control, _: ask(control, Pause())
         handlers["resume"] = lambda control, _: ask(control, Resume())
     capacity, served = config.capacity_in(tiers), config.tiers_in(tiers)
     budget = budget or Budget(capacity.size)
-    slots = max(capacity.size.count(capacity.need(tier)) for tier in served)
+    slots = max(1, *(budget.size.count(capacity.need(tier)) for tier in served))
     # The executor limits the number of running tasks. The pool must not apply that limit too, because a suspended task
     # keeps its process.
     pool = partial(create_pool, MAX_SLOTS, IdleLimit(slots, budget))
-    factory = partial(TierExecutor, config, bus, store, registry, tiers, pool, hooks, PauseState(), budget)
+    factory = partial(
+        TierExecutor, config, bus, store, registry, tiers, pool, hooks, pause_state or PauseState(), budget
+    )
     return (
         ChildSpec(id=EXECUTOR, factory=factory, shutdown_s=config.drain_s + DRAIN_MARGIN_S),
         # Refresh after subscribing, because a task may have been cancelled since the executor last read the store.

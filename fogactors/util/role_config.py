@@ -14,7 +14,7 @@ class HeartbeatConfig:
 
     interval_s: Seconds = 30.0
     ttl_s: Seconds = 90.0
-    loop_blocked_s: Seconds = 30.0
+    loop_blocked_s: Seconds = 3.0
     loop_dead_s: Seconds = 60.0
 
 

@@ -8,21 +8,27 @@ import traceback
 from collections.abc import Iterable
 from itertools import dropwhile
 from pathlib import Path
+from types import FrameType
 from typing import Any, Final
 
 Frame = tuple[str, int, str]
 """A file name, a line number and a function name."""
 
-_PACKAGE: Final = f"{Path(__file__).parents[1]}/"
-_INTERNAL: Final = re.compile(r"^<frozen|/(asyncio|anyio|uvloop|typer|click)/|/threading\.py$|/bin/fogactors$")
+_OUTER: Final = (f"{Path(__file__).parents[1]}/", "<frozen", f"{Path(traceback.__file__).parent}/")
+"""The locations of the code that calls user code: this package and the standard library."""
+_LIBRARIES: Final = re.compile(r"/(anyio|uvloop|typer|click|fogactors)/")
 _DUMPED: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 
 def thread_stack(ident: int | None) -> str:
     """Return the stack of a thread in this process."""
-    frame = sys._current_frames().get(ident or 0)  # pyright: ignore[reportPrivateUsage]
-    frames = [(each.f_code.co_filename, line, each.f_code.co_name) for each, line in traceback.walk_stack(frame)]
-    return _format(reversed(frames)) if frame else ""
+    return format_stack(sys._current_frames().get(ident or 0))  # pyright: ignore[reportPrivateUsage]
+
+
+def format_stack(frame: FrameType | None) -> str:
+    """Return the stack that leads to a frame."""
+    frames = traceback.walk_stack(frame) if frame else ()
+    return _format([(each.f_code.co_filename, line or 0, each.f_code.co_name) for each, line in frames][::-1])
 
 
 def coroutine_stack(coroutine: Any) -> str:
@@ -42,5 +48,9 @@ def dumped_stacks(dump: str) -> list[str]:
 
 def _format(frames: Iterable[Frame]) -> str:
     """Format a stack, starting at the first frame of user code. The result is empty if there is no such frame."""
-    own = dropwhile(lambda frame: frame[0].startswith(_PACKAGE) or _INTERNAL.search(frame[0]), frames)
-    return "".join(traceback.format_list([(*frame, None) for frame in own]))
+    return "".join(traceback.format_list([(*frame, None) for frame in dropwhile(_is_outer, frames)]))
+
+
+def _is_outer(frame: Frame) -> bool:
+    _, is_installed, file = frame[0].rpartition("-packages")
+    return bool(_LIBRARIES.match(file)) if is_installed else file.startswith(_OUTER) or file.endswith("/bin/fogactors")

@@ -384,6 +384,8 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         services: The services whose tasks the process runs.
         labels: The worker's labels, apart from the name of its node.
         instance: A random ID that distinguishes workers with the same node and role. It is empty for other processes.
+        process: The number of a worker process. `Store.heartbeats` merges the processes of a worker, and reports their
+            count here.
         uplink: The state of the uplink, if the process runs an edge site.
         interval_s: The time in seconds until the next heartbeat is due, or 0 if it is unspecified.
         failing_jobs: The background jobs that keep failing.
@@ -401,6 +403,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
     services: tuple[Text, ...] = ()
     labels: tuple[Text, ...] = ()
     instance: Text = ""
+    process: Count = 0
     uplink: UplinkReport | None = None
     interval_s: Seconds = 0.0
     failing_jobs: tuple[Text, ...] = ()

@@ -179,7 +179,7 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
     """
     # The heartbeat runs alongside every role, so it does not count as a separate role.
     names, config = [role for role in roles if role != "heartbeat"], context.metrics
-    if context.has_actors and not names:  # A process that runs only actors reports as a worker.
+    if (context.has_actors or context.executors) and not names:  # Such a process reports as a worker.
         names = ["tier-executor"]
     if config is None or config.interval_s <= 0 or not set(names) & set(REPORTING):
         return ()

@@ -410,8 +410,6 @@ class TierExecutor(Actor[Any]):
             held.outcome = Cancelled(with_flow=self._cancelled.has_flow_of(held.task))
         elif delivery.redelivered and (delivery.delivery_count or 0) >= RECYCLE_AFTER:
             held.outcome = held.outcome or Recycled()
-        if self._state.stuck:
-            held.outcome = held.outcome or self._stuck.check_start(held)
         # Before RabbitMQ 4.3, a returned task goes to the back of its queue, so a large task could starve.
         if held.task.hops >= PIN_AFTER and self._bus.version < UNCOUNTED_REQUEUE:
             held.is_pinned = held.task.cpu is not None or held.task.memory_mb is not None

@@ -124,7 +124,7 @@ class Attempt:
             args, kwargs = definition.bind(task)
             fn = partial(_outlined, definition) if thread and definition.returns_flow else definition.fn
             call = partial(fn, *args, **kwargs) if args or kwargs else fn
-            returned = await invoke(call, "the task", limit_s, self.limits, interceptor, thread)
+            returned = await invoke(call, "", limit_s, self.limits, interceptor, thread)
             is_in_user_code = False
             if isinstance(returned, _FLOWS):
                 returned = definition.outline(cast("object", returned))

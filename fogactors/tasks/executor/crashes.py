@@ -12,8 +12,10 @@ reaches the thresholds for isolation and permanent failure one crash earlier.
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
+from weakref import WeakSet
 
 import anyio
 
@@ -21,6 +23,7 @@ from fogactors.entropy import random_hex
 from fogactors.store import UNCOUNTED, AttemptStart
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.store import GuardedStore
+from fogactors.tasks.invoke import TimeLimits
 from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 
@@ -74,6 +77,18 @@ def _update(held: HeldTask, starts: int | None) -> None:
         held.crashes = _crashes(held, starts if starts == UNCOUNTED else starts - 1)
 
 
+_counters: Final[WeakSet[CrashCounter]] = WeakSet()
+
+
+def other_starts(culprit: asyncio.Task[Any] | None) -> list[AttemptStart]:
+    """Return this process's registrations that must not count as crashes if it is killed because of `culprit`.
+
+    Call this from another thread while the event loop is blocked. The list is empty if the culprit may be any attempt.
+    """
+    is_known = culprit in TimeLimits.running()
+    return [start for each in _counters for start in each.other_starts(culprit)] if is_known else []
+
+
 class CrashCounter:
     """The part of an executor that registers attempts in the store in order to count crashes."""
 
@@ -84,6 +99,11 @@ class CrashCounter:
         self._to_release: dict[AttemptStart, None] = {}
         self._is_flushing = False
         self._background = anyio.Semaphore(BACKGROUND_REQUESTS)
+        _counters.add(self)
+
+    def other_starts(self, culprit: object) -> list[AttemptStart]:
+        """Return the registrations, except that of the attempt which runs in the asyncio task `culprit`."""
+        return [*self._to_release, *(start for held, start in self._registered.items() if held.job is not culprit)]
 
     async def register(self, held: HeldTask) -> bool:
         """Register an attempt that is about to start, and update `held.crashes` if the store replies.

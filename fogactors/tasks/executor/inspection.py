@@ -60,13 +60,13 @@ class Inspector:
         return bool(self._state.tasks or self._state.stuck)
 
     def load(self) -> Load:
-        state, size, free = self._state, self._state.budget.size, self._state.budget.free
+        state, size, used = self._state, self._state.budget.size, self._state.budget.owned - self._state.budget.free
         return Load(
             tier=self._tier,
             cpu=size.cpu,
             memory_mb=int(size.memory_mb),
-            cpu_used=round(size.cpu - free.cpu, 3),
-            memory_used_mb=round(size.memory_mb - free.memory_mb),
+            cpu_used=round(used.cpu, 3),
+            memory_used_mb=round(used.memory_mb),
             running=sum(map(_is_running, state.tasks | state.stuck)),
             waiting=sum(held.stage in WAITING or held.stage == "preparing" for held in state.tasks),
             unrecorded=self._store.unrecorded,

@@ -103,7 +103,7 @@ class SchedulingPolicy:
             second item lists the queues of those larger tasks.
         """
         too_large: list[Source[T]] = []
-        for source in sorted(sources, key=self._rank) if len(sources) > 1 else sources:
+        for source in sorted(sources, key=self.rank) if len(sources) > 1 else sources:
             if not free.fits(source.need):
                 too_large.append(source)
             elif blockers := [each for each in too_large if each.level < source.level or each.passed >= PASSES]:
@@ -130,7 +130,8 @@ class SchedulingPolicy:
                 source.passed += 1
         self._skipped = skipped
 
-    def _rank(self, source: Source[Any]) -> tuple[int, int, int, float]:
+    def rank(self, source: Source[Any]) -> tuple[int, int, int, float]:
+        """Return the key that sorts queues in the order in which they are considered."""
         return -_overdue(self._skipped[source.level]), source.level, -_overdue(source.skipped), -source.precedence
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar
 
 from msgspec import Struct
 
-from fogactors.tasks.capacity import Budget
+from fogactors.tasks.capacity import Budget, Want
 from fogactors.tasks.executor.outcomes import (
     CONCLUSIVE,
     Cancelled,
@@ -126,6 +126,7 @@ MAX_IDLE_CHANNELS: Final = 100
 
 ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)
+_ZERO: Final = Amount(0.0, 0.0)
 
 
 class Entry(Struct, eq=False):
@@ -199,7 +200,7 @@ class WorkerState(Generic[T]):
 
     Attributes:
         tasks: The tasks that are not `done`, as an ordered set.
-        stuck: The tasks whose threads kept running after the attempt ended. They hold capacity until `reclaim`.
+        stuck: The tasks whose threads kept running after the attempt ended. They hold capacity until the threads exit.
         suspect: The task that must run alone, if any.
         rate: The recent number of task starts per second.
         round_trip_s: The round-trip time to the broker and the store, which the executor keeps up to date.
@@ -290,8 +291,9 @@ class WorkerState(Generic[T]):
     def close(self) -> None:
         """Release all capacity, because other executors may share the budget."""
         for task in (*self.tasks, *self.stuck):
-            self.reclaim(task)
+            self._reclaim(task)
         self.budget.leave_line(self)
+        self._offer(self.budget.free, None)
 
     # -- events about consumers
 
@@ -444,10 +446,9 @@ class WorkerState(Generic[T]):
         """Forget a stuck task, and release its capacity."""
         if task in self.stuck:
             del self.stuck[task]
-            self.reclaim(task)
+            self._reclaim(task)
 
-    def reclaim(self, task: T) -> None:
-        """Release the capacity of a stuck task, even if its thread is still running."""
+    def _reclaim(self, task: T) -> None:
         self.budget.stuck.pop(task, None)
         self._release(task)
 
@@ -503,7 +504,7 @@ class WorkerState(Generic[T]):
             can_subscribe = source.can_subscribe(now)
             if source.must_subscribe and can_subscribe:
                 detached = sum(task.subscription.source is source for task in self.tasks)
-                prefetch = max(self.budget.size.count(source.need) + (self._fixed_lookahead or 0), detached)
+                prefetch = max(self._slots_for(source) + (self._fixed_lookahead or 0), detached)
                 self._instructions.append(source.subscribe(prefetch, now))
             elif now < source.retry_at:
                 self._wake_by(source.retry_at)
@@ -518,23 +519,30 @@ class WorkerState(Generic[T]):
         budget, policy = self.budget, self._policy
         if self._resume_tasks(now) and self.suspect is not None:
             self._start_suspect(self.suspect, now)
-        if self.suspect is not None or self._next_to_resume() is not None:
-            # Queuing for capacity also blocks the other executors that share the budget.
-            return budget.join_line(self, self._wake)
+        if (task := self.suspect or self._next_to_resume()) is not None:
+            budget.join_line(self, self._wake)  # This also blocks the other executors that share the budget.
+            if task.has_capacity or task.stage not in ("isolated", "resuming"):
+                return self._offer(budget.free, None)
+            want = Want(task.amount, task.subscription.source.priority)
+            fits = budget.free.fits(task.amount)
+            return self._offer(budget.free - task.amount, None) if fits else self._offer(budget.free, want)
         for source in contenders:
             if source.waiting:
                 source.need = source.waiting[0].amount
         if budget.stuck:
             contenders = self._without_unreachable(contenders, now)
         free = budget.free if budget.is_turn_of(self) else _NOTHING
-        undecided = contenders.copy()
+        undecided, want, awaited = contenders.copy(), None, _ZERO
         while undecided:
             source, blockers = policy.choose(undecided, free)
             if source is None:
                 self._recheck(undecided, blockers, free, now)
+                first = blockers[0] if blockers else min(undecided, key=policy.rank)
+                want = Want(first.need, first.priority)
                 break
             if not source.waiting:
-                free = self._request(source, free, now)
+                before, free = free, self._request(source, free, now)
+                awaited += source.need if free == before else _ZERO
                 undecided.remove(source)
                 continue
             policy.record_start(source, contenders, free)
@@ -548,7 +556,16 @@ class WorkerState(Generic[T]):
             if budget.is_wanted_by_others(self):
                 budget.leave_line(self)
                 break
-        return budget.join_line(self, self._wake) if contenders else budget.leave_line(self)
+        budget.join_line(self, self._wake) if contenders else budget.leave_line(self)
+        return self._offer(free - awaited, want)
+
+    def _offer(self, idle: Amount, want: Want | None) -> None:
+        if self.budget.is_turn_of(self):
+            self.budget.offer(idle, want)
+
+    def _slots_for(self, source: Source[T]) -> int:
+        """Return how many of a queue's tasks can run at once. A task that exceeds this process's share can borrow."""
+        return max(1, self.budget.size.count(source.need))
 
     def _without_unreachable(self, contenders: list[Source[T]], now: float) -> list[Source[T]]:
         """Filter out queues whose next task must wait for a stuck thread, so that they do not block other queues."""
@@ -589,7 +606,8 @@ class WorkerState(Generic[T]):
         This fetches one task. Another worker may have taken the presumed task, so the queue may now be empty or start
         with a smaller task.
         """
-        is_blocking_others = free is not _NOTHING and self.budget.is_wanted_by_others(self)
+        budget = self.budget
+        is_blocking_others = free is not _NOTHING and (budget.is_wanted_by_others(self) or budget.is_wanted_elsewhere())
         for source in sources:
             if now < source.expected_until:
                 self._wake_by(source.expected_until)
@@ -630,7 +648,8 @@ class WorkerState(Generic[T]):
         # Do not wait for suspended tasks, because they may be waiting for the isolated task.
         elif (
             budget.is_turn_of(self)
-            and budget.free.fits(budget.usable)
+            and budget.is_idle
+            and budget.free.fits(suspect.amount)
             and all(task is suspect or task.stage in ("suspended", "resuming", "orphaned") for task in self.tasks)
         ):
             self._reserve(suspect)
@@ -682,7 +701,7 @@ class WorkerState(Generic[T]):
         utilization, self._busy_s = self._busy_s / elapsed_s, 0.0
         for source in self.sources:
             source.rate, source.starts = max(source.starts / elapsed_s, source.rate / 2), 0
-            slots = self.budget.size.count(source.need)
+            slots = self._slots_for(source)
             if self._refill_s:
                 wanted = adjust_remote_lookahead(source, slots, utilization, self._refill_s)
             else:

@@ -3,9 +3,8 @@
 The state machine keeps their capacity reserved. This module reports when threads that are well past their time limits
 (*hung* threads) hold most of the capacity.
 
-After that report, a worker process drains and exits. A process that cannot exit, such as `fogactors up`, reclaims the
-capacity instead. To limit the number of threads, it stops starting a task if that task's hung threads would fill the
-worker.
+After that report, a worker process drains, and its parent replaces it. `fogactors.workers.watch` does not wait for the
+report unless replacing the process would interrupt a long task.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from collections.abc import Callable
 from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
-from fogactors.tasks.executor.outcomes import TooLarge
 from fogactors.tasks.executor.state import WorkerState
 from fogactors.tasks.tiers import Amount
 
@@ -28,8 +26,6 @@ class StuckThreads:
         self._config = config
         self._emit = emit
         self._is_reported = False
-        self._reclaimed: dict[str, Amount] = {}
-        """The capacity that has been reclaimed from hung threads, by task name."""
 
     def check(self) -> None:
         """Check whether hung threads hold most of the capacity."""
@@ -42,24 +38,9 @@ class StuckThreads:
         ]
         budget = self._state.budget
         of_others = (amount for task, amount in budget.stuck.items() if task not in self._state.stuck)
-        is_stuck = bool(hung) and not budget.size.fits(_total(*of_others, *(held.amount for held in hung)) * 2)
-        self._reclaimed = {}
+        total = sum((*of_others, *(held.amount for held in hung)), Amount(0, 0))
+        is_stuck = bool(hung) and not budget.size.fits(total * 2)
         if is_stuck and not self._is_reported:
             names = ", ".join(sorted({held.task.name for held in hung}))
             self._emit(WorkerStuck(at=now, worker=config.worker, threads=len(hung), names=names))
-        elif is_stuck:  # If the worker were going to exit, it would have started draining after the previous check.
-            for held in hung:
-                self._state.reclaim(held)
-                self._reclaimed[held.task.name] = self._reclaimed.get(held.task.name, _total()) + held.amount
         self._is_reported = is_stuck
-
-    def check_start(self, held: HeldTask) -> TooLarge | None:
-        """Return `TooLarge` if a task must wait because too many of its earlier runs have hung, or `None` otherwise."""
-        reclaimed = self._reclaimed.get(held.task.name)
-        if reclaimed is None or self._state.budget.size.fits(reclaimed + held.amount):
-            return None
-        return TooLarge("too many earlier runs of this task are stuck in this worker")
-
-
-def _total(*amounts: Amount) -> Amount:
-    return sum(amounts, Amount(0, 0))

@@ -64,6 +64,11 @@ class Pipe:
                     except BlockingIOError:
                         await anyio.wait_writable(self.socket)
 
+    def send_nowait(self, data: bytes) -> None:
+        """Send a small message, or drop it if either end is closed."""
+        with suppress(OSError):
+            self.socket.send(data)
+
     async def read(self, size: int | None = None) -> bytes:
         """Return `size` bytes, or by default any that are available. Raises `EOFError` if either end is closed."""
         await self._fill(size or 1)
@@ -209,5 +214,4 @@ class ForkedProcess:
             self._kill_at(inf)
 
     def _kill_at(self, deadline: float) -> None:
-        with suppress(OSError):  # The process has exited.
-            self._lifeline.socket.send(NUMBER.pack(deadline))
+        self._lifeline.send_nowait(NUMBER.pack(deadline))

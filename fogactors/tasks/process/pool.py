@@ -16,6 +16,8 @@ import anyio
 import psutil
 from anyio import CancelScope
 
+from fogactors.bus.amqp.connection import start_timeout
+from fogactors.clock import loop_time
 from fogactors.errors import ChildCrashed, MemoryLimitExceeded, StartFailed, TaskError, TimeLimitExceeded
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import AttemptInfo
@@ -42,6 +44,7 @@ from fogactors.tasks.process.relay import RelayTarget, RequestRelay, current_ste
 from fogactors.tasks.process.setup import preloaded
 from fogactors.tasks.process.template import Template
 from fogactors.tasks.resources import CLOSE_S
+from fogactors.tasks.retry import MAX_DELAY_S
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import traceparent
 
@@ -380,8 +383,10 @@ class ProcessPool:
         is_first = job.name not in child.cache_mb
         before_mb = child.measure() if is_first else 0.0
         has_large_cache = not is_first and child.lacks_memory(memory_mb, child.resource_mb, ())
+        scope = CancelScope()  # If another task blocks the event loop, the reply may be waiting at the deadline.
+        timer = start_timeout(loop_time() + (timeout or MAX_DELAY_S), scope.cancel)
         try:
-            with anyio.move_on_after(inf if timeout is None else timeout):
+            with scope:
                 outcome = cast("Outcome | ResourceFailed", await child.ask(job, _watch(child, job, memory_mb), relay))
                 if is_first and not isinstance(outcome, ResourceFailed):
                     child.cache_mb[job.name] = max(0.0, child.measure() - before_mb)
@@ -394,6 +399,8 @@ class ProcessPool:
             raise StartFailed(
                 f"task {job.name} needs a new process, because this one holds memory from earlier tasks: {error}"
             ) from error
+        finally:
+            timer.cancel()
         exceeded = TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
         exceeded.stack = await child.stack()
         raise exceeded

@@ -1,0 +1,368 @@
+"""Run an application: the parent loads it through `Application`, and each worker process runs `_work`."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import socket
+import sys
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+
+import anyio
+import psutil
+import typer
+
+from fogactors.bus.connect import sharing_connections
+from fogactors.cli.application import find_service
+from fogactors.cli.common import checked, load_settings, print_stderr, run_main, state
+from fogactors.cli.reload import DRAIN_S, SourceWatcher
+from fogactors.config.container import capacity_of, low_memory_warning, memory_limit_mb
+from fogactors.config.settings import Settings, updated
+from fogactors.core import Events
+from fogactors.core.scopes import background
+from fogactors.errors import ConfigError, StoppedAtBoot, StoreError, StoreRejected, exit_code
+from fogactors.observe.log import Log, log_to_stderr
+from fogactors.roles import CONSOLE, ROLES, Health, tier_executor
+from fogactors.runtime.boot import RESTART, Stopping, restart_command, retry_start, with_exit_deadline
+from fogactors.runtime.connect import wait_for_store
+from fogactors.runtime.discovery import with_instance
+from fogactors.runtime.process import hide_memory
+from fogactors.runtime.program import Program, runs_scripts
+from fogactors.service.connection import hosting
+from fogactors.service.service import Service
+from fogactors.service.worker import serve
+from fogactors.tasks.placement import LABEL
+from fogactors.tasks.process.forked import ForkedProcess
+from fogactors.tasks.process.setup import preload
+from fogactors.tasks.resources import opened
+from fogactors.tasks.task import default_registry
+from fogactors.tasks.tiers import Tiers
+from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.wire.url import is_redis_url
+from fogactors.workers.child import ParentLink
+from fogactors.workers.messages import Manifest
+from fogactors.workers.parent import EXIT_MARGIN_S, ForkServer, Workers, load
+from fogactors.workers.shares import count_processes, divide
+
+if TYPE_CHECKING:
+    import io
+
+Options = Mapping[str, str | None]
+"""Settings from the command line or from a service, by dotted key."""
+
+_SHARED_MODULES: Final = ("uvloop", "fogactors.bus.amqp.bus", "fogactors.service.link")
+"""The modules that every worker process imports late. The parent imports them first, so that their memory is shared."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerCommand:
+    """The command line of `up`, `worker` or `run`. `name` is `up`, `worker` or a role."""
+
+    name: str
+    services: tuple[str, ...]
+    imports: list[str] | None
+    options: Options
+    labels: list[str] | None
+    tiers: list[str] | None
+    reloads: bool = False
+
+    def settings(self, urls: Options | None = None) -> Settings:
+        """Load and check the settings, with the `urls` that a service specifies. Raises `ConfigError`."""
+        for label in self.labels or ():
+            if not LABEL.fullmatch(label):
+                raise ConfigError(
+                    f"invalid label {label!r}: use at most 63 letters, digits, hyphens and underscores; "
+                    "to specify several labels, repeat --label"
+                )
+        options = {**self.options, **(urls or {}), "executor.drain_s": str(DRAIN_S) if self.reloads else None}
+        settings = checked(load_settings(self.imports, options, is_client=self.name != "up"))
+        return updated(settings, {"node.labels": tuple(sorted({*settings.node.labels, *(self.labels or ())}))})
+
+    def size(self, settings: Settings) -> str:
+        """Return the largest tier that was given, or "" if there is none. Its workers also serve all smaller tiers."""
+        names = [tier.name for tier in settings.tiers]
+        if (unknown := next((name for name in self.tiers or () if name not in names), None)) is not None:
+            raise ConfigError(f"unknown tier {unknown!r}; [tiers] defines: {', '.join(names)}")
+        return max(self.tiers or (), key=names.index, default="")
+
+
+def start_logging(settings: Settings, role: str) -> Events:
+    """Configure logging, and return the dispatcher whose events are logged."""
+    log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=role)
+    Log().attach(events := Events())
+    return events
+
+
+async def check_store(program: Program, roles: tuple[str, ...], stop: Callable[[int], None]) -> None:
+    """Check the store as soon as it is reachable, and call `stop` with an exit code if it cannot be used."""
+    store, is_first = program.clients.store, program.context.part.number <= 1
+    try:
+        await wait_for_store(program.settings, store, runs_scripts=runs_scripts(roles))
+    except StoreRejected as error:
+        print_stderr(str(error))
+        # Only an operator should stop a broker, and the console is needed to diagnose the problem.
+        if CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles):
+            stop(exit_code(error))
+        return
+    with suppress(StoreError):
+        if is_first and runs_scripts(roles) and (await store.transport.describe()).get("aof_enabled") == 0:
+            print_stderr("Redis has appendonly no, so a restart loses results, flows and schedules; set appendonly yes")
+
+
+# -- in the parent
+
+
+@dataclass(slots=True)
+class Application:
+    """The parent's view of the application, which only the worker processes import. Create one with `load`.
+
+    Attributes:
+        manifest: The description of the application, or `None` if there is none or it cannot be imported.
+        is_broken: Whether it cannot be imported. This is an error unless the command has `--reload`.
+    """
+
+    _command: WorkerCommand
+    _server: ForkServer | None = None
+    _first: ForkedProcess | None = None
+    _watcher: SourceWatcher | None = None
+    manifest: Manifest | None = None
+    is_broken: bool = False
+
+    @classmethod
+    @contextmanager
+    def load(cls, command: WorkerCommand, data: Path | None = None) -> Generator[Application]:
+        """Import the application in the first worker process. No thread or connection may exist yet.
+
+        If the block raises `typer.Exit` with the code `RESTART`, the command starts again.
+        """
+        restart, application, hint = restart_command(), cls(command), None
+        hide_memory(unless=state.debug)
+        with suppress(ConfigError):  # The application may complete the settings by setting environment variables.
+            hint = command.settings()
+        if command.name != "up" or command.services or not hint or hint.tasks.modules:
+            uses_redis = hint is not None and is_redis_url(hint.store.url)
+            for module in (*_SHARED_MODULES, *["fogactors.store.redis"] * uses_redis):
+                with suppress(ImportError):
+                    importlib.import_module(module)
+            application._server = ForkServer(partial(_work, command))
+        try:
+            application._import(data)
+            yield application
+        except typer.Exit as leave:
+            if leave.exit_code != RESTART:
+                raise
+        else:
+            return
+        finally:
+            for each in filter(None, (application._watcher, application._server)):
+                each.close()
+        restart()
+
+    def _import(self, data: Path | None) -> None:
+        if (command := self._command).reloads:
+            self._watcher = SourceWatcher([*command.services, *(command.imports or ())], data)
+        if self._server is None:
+            return
+        self._first, self.manifest = anyio.run(load, self._server)
+        if self.manifest is not None:
+            os.environ.update(self.manifest.environment)
+        elif command.reloads:
+            self.is_broken = True
+            print_stderr(f"{'running without workers, and ' * (command.name == 'up')}waiting for a change")
+        elif (code := self._first.returncode or 1) > 0:
+            raise typer.Exit(code)  # The process has printed the error.
+        else:
+            raise ConfigError(f"the worker process {self._first.describe_exit()} while importing the application")
+
+    def stop_s(self, settings: Settings) -> float:
+        """Return the command's shutdown timeout in seconds."""
+        return self.manifest.stop_s + EXIT_MARGIN_S if self.manifest else settings.shutdown.timeout_s
+
+    def workers(self, settings: Settings) -> Workers | None:
+        """Print the capacity, and return the worker processes, or `None` if there is nothing to run."""
+        manifest, command, tier = self.manifest, self._command, self._command.size(settings)
+        if not (manifest and self._server and self._first):
+            return None
+        tiers, capacity = Tiers(settings.tiers), capacity_of(settings, tier)
+        served = tiers.up_to(tier) if tier else tiers.served_by(capacity.size)
+        slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
+        single = {"for an edge site": settings.uplink.url, "with --tier": tier, "with --reload": command.reloads}
+        cause = next((f"the default {text}" for text, applies in single.items() if applies), "")
+        count, reason = count_processes(settings.executor.processes, capacity.size, slots, manifest, cause)
+        if manifest.has_tasks:
+            names = ", ".join(each.name for each in served)
+            print_stderr(f"capacity: {capacity.size}; concurrency: {slots}; tiers: {names}")
+            if settings.node.labels:
+                print_stderr(f"labels: {', '.join(settings.node.labels)}")
+            if tier and (text := low_memory_warning(tier, served[-1].memory_mb, memory_limit_mb())):
+                print_stderr(text)
+        print_stderr(f"worker processes: {count} ({reason})")
+        shares = divide(capacity.size, slots, count)
+        return Workers(self._server, self._first, manifest, settings, shares, reloads=command.reloads)
+
+    async def reload(self, workers: Workers | None, stopping: Stopping) -> None:
+        """With `--reload`, replace the worker processes whenever a file changes."""
+        while self._watcher is not None:
+            await self._watcher.wait()
+            if workers is None:
+                return stopping.request(RESTART)
+            await workers.reload()
+        return None
+
+    async def wait_for_fix(self) -> int:
+        """Wait for a change to an application that cannot be imported, and return the exit code."""
+        stopping = Stopping(EXIT_MARGIN_S)
+        async with background(stopping.watch_signals, partial(self.reload, None, stopping)):
+            await stopping.event.wait()
+        return stopping.finish()
+
+
+# -- in a worker process
+
+
+def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
+    """Import the application, describe it to the parent, and run it."""
+    importlib.invalidate_caches()
+    if hasattr(sys.stdout, "reconfigure"):  # Output to a file would otherwise be lost if the process is killed.
+        cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True)
+    targets = command.services
+    if command.name == "tier-executor" and (target := command.settings().tasks.service):
+        targets = (target,)
+    services = [find_service(each) for each in targets]
+    urls = {"bus.url": services[0].url, "store.url": services[0].store} if command.name == "worker" else {}
+    if command.name == "up":
+        _check_services(services)
+    settings = command.settings(urls)
+    if command.name == "up" or not services:
+        default_registry.import_modules(settings.tasks.modules)
+    for target in (*targets, *settings.tasks.modules):  # Child processes import the same modules in the same order.
+        preload(target.partition(":")[0])
+    for each in services:
+        each.schedules.declared(settings.schedules)  # Reject invalid schedules before any task starts.
+    # An executor with no registered tasks would only delay tasks that are meant for other executors.
+    has_bare = bool(default_registry.names()) if command.name == "up" else not services
+    parts = {"resources": "resources", "background jobs": "background_jobs"}
+    manifest = Manifest(
+        services=tuple(each.name for each in services),
+        urls=urls,
+        environment={name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")},
+        has_tasks=has_bare or any(each.registry.names() for each in services),
+        exclusive=" and ".join(text for text, name in parts.items() if any(getattr(each, name) for each in services)),
+        stop_s=_stop_s(settings, services),
+        memory_mb=psutil.Process().memory_info().rss >> 20,
+    )
+    link = ParentLink(parent, manifest)
+    if url := link.assignment.url:
+        settings = with_instance(settings, url)
+    if link.assignment.share is not None:  # The machine's size must not change when a process is replaced.
+        size = link.assignment.capacity
+        settings = updated(settings, {"node.cpu": round(size.cpu, 9), "node.memory_mb": round(size.memory_mb)})
+    run_main(lambda: with_exit_deadline(_serve(command, settings, services, has_bare, link, manifest.stop_s)))
+
+
+def _check_services(services: Sequence[Service]) -> None:
+    """Raise `ConfigError` if the services cannot run together on the broker of `fogactors up`."""
+    names = [each.name for each in services]
+    for each in services:
+        if names.count(each.name) > 1:
+            raise ConfigError(f"two services are named {each.name}; they would consume each other's tasks")
+        if each.url is not None:
+            raise ConfigError(
+                f"service {each.name} specifies a broker with url=; remove that argument, or run `fogactors worker`"
+            )
+
+
+def _stop_s(settings: Settings, services: Sequence[Service]) -> float:
+    """Return the shutdown timeout in seconds, including time to stop background jobs and drain handlers and actors."""
+    jobs_s = max((job.shutdown_s for each in services for job in each.background_jobs.values()), default=0.0)
+    messages_s = DEFAULT_TIMINGS.event_drain_s if any(each.has_messaging for each in services) else 0.0
+    actors_s = DEFAULT_TIMINGS.event_drain_s if any(each.actor_types for each in services) else 0.0
+    return jobs_s + settings.shutdown.timeout_s + messages_s + actors_s
+
+
+async def _serve(
+    command: WorkerCommand, settings: Settings, services: list[Service], has_bare: bool, link: ParentLink, stop_s: float
+) -> int:
+    is_up, tier, health = command.name == "up", command.size(settings), Health()
+    # Several services are added after startup, so that a resource that does not open delays only its own service.
+    service, others = (services[0], []) if len(services) == 1 and not has_bare else (None, services)
+    has_executor = bool(service.registry.names()) if service else has_bare
+    roles = ("heartbeat", "tier-executor") if has_executor else ("heartbeat",)
+    name = f"worker-{service.name}" if service and command.name == "worker" else command.name
+    process = tier_executor.name_of(tier, service.name if service else "") if has_executor else name
+    events = start_logging(settings, name)
+    stopping = Stopping(stop_s, events)
+
+    @asynccontextmanager
+    async def start() -> AsyncGenerator[Program]:
+        async with (
+            Program.start(
+                settings,
+                roles,
+                tier=tier,
+                events=events,
+                request_stop=link.stop_all,
+                stop=stopping.event,
+                health=health,
+                registry=service.registry if service else default_registry,
+                needs=_needs(service),
+                service=service.name if service else "",
+                has_actors=any(each.actor_types for each in services),
+                added_later=tuple(each.name for each in others),
+                part=replace(link.part, records_node=not (is_up and settings.uses_up)),
+            ) as program,
+            serve(service, program, settings.store.url) if service else nullcontext(),
+        ):
+            yield program
+
+    async with background(stopping.obey_parent), link.connected(health), AsyncExitStack() as stack:
+        stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings))
+        await stack.enter_async_context(hosting(settings, services, state.config))
+        if service is not None:
+            await stack.enter_async_context(opened(service.resources, retry_open=True, stop=stopping.event))
+        program, center = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s)), None
+        checks = partial(check_store, program, roles, link.stop_all), partial(link.watch, program, stopping)
+        await stack.enter_async_context(background(*checks))
+        if is_up and services and settings.uplink.url:
+            from fogactors.edge.commands import CentralTasks  # Only an edge site needs this package.
+
+            center = await stack.enter_async_context(
+                CentralTasks.start(program, [each.name for each in services], link.problems)
+            )
+
+        async def run(each: Service, started: anyio.Event) -> None:
+            with suppress(StoppedAtBoot):
+                async with AsyncExitStack() as own:
+                    if each is not service:
+                        await own.enter_async_context(opened(each.resources, retry_open=True, stop=stopping.event))
+                        await own.enter_async_context(serve(each, program, settings.store.url))
+                    if center is not None:
+                        await own.enter_async_context(background(partial(center.serve, each.name, each.registry)))
+                    if is_up and link.part.number == 1:
+                        print_stderr(f"worker-{each.name} is up")
+                    started.set()
+                    await stopping.event.wait()
+            started.set()
+
+        async with anyio.create_task_group() as running:
+            started = [anyio.Event() for _ in services]
+            for each, event in zip(services, started, strict=True):
+                running.start_soon(run, each, event)
+            for event in started:
+                await event.wait()
+            link.ready()
+            await stopping.event.wait()
+        await program.drain()
+    return stopping.finish()
+
+
+def _needs(service: Service | None) -> tuple[str, ...]:
+    """Return the `[users]` roles that a service's worker needs. These roles determine which queues must exist."""
+    if service is None:
+        return ()
+    return ("heartbeat", "task-worker") if service.registry.names() or service.actor_types else ("heartbeat",)

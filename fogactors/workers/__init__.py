@@ -1,0 +1,20 @@
+"""The processes of `fogactors worker` and `fogactors up`: a supervising parent and its worker processes.
+
+```text
+parent                   runs no user code; in `up`, it also runs the broker, the store and the console
+  fork server            forked before any thread exists, so that the worker processes share its memory
+    worker process 1     imports the application, and runs tasks, handlers, actors and background jobs
+    worker process 2     the same, without the background jobs
+```
+
+The arrangement follows gunicorn and Dramatiq. Replacing a process is the one remedy for a hung thread, a blocked event
+loop and changed code.
+
+| Module | Content |
+|---|---|
+| `messages` | The protocol between the parent and a worker process |
+| `parent` | The supervision of the worker processes |
+| `child` | A worker process's connection to its parent |
+| `shares` | The division of the machine's capacity |
+| `watch` | The detection of a stuck process |
+"""

@@ -1,0 +1,131 @@
+"""A worker process's connection to its parent."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import cast
+
+import anyio
+from msgspec import Struct
+
+from fogactors.core.scopes import background
+from fogactors.errors import StoreError
+from fogactors.roles import Health
+from fogactors.roles.base import WorkerPart
+from fogactors.runtime.boot import Stopping
+from fogactors.runtime.program import Program
+from fogactors.tasks.events import WorkerStuck
+from fogactors.tasks.process.frames import HEADER, encode
+from fogactors.tasks.requests import PauseState
+from fogactors.workers.messages import (
+    Allowance,
+    Assignment,
+    Manifest,
+    Recall,
+    StopAll,
+    WorkerStatus,
+    decode_from_parent,
+)
+from fogactors.workers.shares import SharedBudget
+from fogactors.workers.watch import TICK_S, Pulse, StuckWatch, report_stuck
+
+
+class ParentLink:
+    """The socket to the parent. Messages are small and the parent runs no user code, so a send does not block for long.
+
+    Attributes:
+        assignment: The parent's reply to the manifest.
+        part: The process's part in the worker, for `Program.start`.
+        problems: The problems to report to the parent's uplink, by service.
+    """
+
+    def __init__(self, connection: socket.socket, manifest: Manifest) -> None:
+        """Send the manifest, and block until the parent starts the work."""
+        self._socket = connection
+        self._sending = threading.Lock()
+        self.send(manifest)
+        try:
+            (pulse,) = socket.recv_fds(connection, 1, 1)[1]
+            self._pulse = Pulse(pulse)
+            os.close(pulse)
+            self.assignment = given = cast("Assignment", self._receive())
+        except (OSError, ValueError, EOFError):
+            raise SystemExit from None  # The parent has exited, or has no work for this process.
+        self._budget = given.share and SharedBudget(given.share, given.capacity, self.send)
+        pauses = {name: PauseState(paused=True) for name in given.paused}
+        self.part = WorkerPart(given.instance, given.number, self._budget, pauses)
+        self.problems: dict[str, str] = {}
+        self._status = WorkerStatus()
+        self._is_ready = False
+
+    def send(self, message: Struct) -> None:
+        """Send a message from any thread."""
+        with self._sending, suppress(OSError):  # The parent has exited, so the fork server is killing this process.
+            self._socket.sendall(encode(message))
+
+    def stop_all(self, code: int = 0) -> None:
+        """Ask the parent to drain all worker processes and to exit with the given code."""
+        self.send(StopAll(code))
+
+    @asynccontextmanager
+    async def connected(self, health: Health) -> AsyncGenerator[None]:
+        """Exchange capacity and status with the parent until the block exits."""
+        self._health = health
+        async with background(self._listen, self._report):
+            yield
+
+    def ready(self) -> None:
+        """Tell the parent that startup is complete."""
+        self._is_ready = True
+        self._send_status()
+
+    async def watch(self, program: Program, stopping: Stopping) -> None:
+        """Replace this process if it gets stuck, and clear the attempts that its predecessor's culprit interrupted."""
+
+        def replace(reason: str, stack: str = "") -> None:
+            if not stopping.event.is_set():
+                report_stuck(reason, stack)
+            stopping.abandon_threads()
+
+        def on_stuck(event: object) -> None:
+            replace(f"threads of {cast('WorkerStuck', event).names} hold most of its capacity")
+
+        program.system.events.subscribe(on_stuck, lambda kind: kind is WorkerStuck)
+        grace_s, dead_s = program.settings.timings.stuck_grace_s, program.settings.heartbeat.loop_dead_s
+        async with background(partial(StuckWatch(self._pulse, grace_s, dead_s, replace, self.send).run, program)):
+            for start in self.assignment.innocent:
+                with suppress(StoreError):
+                    await program.clients.store.release_start(start)
+            await anyio.sleep_forever()
+
+    def _receive(self) -> object:
+        def read(size: int) -> bytes:
+            if len(data := self._socket.recv(size, socket.MSG_WAITALL)) < size:
+                raise EOFError
+            return data
+
+        return decode_from_parent(read(HEADER.unpack(read(HEADER.size))[0]))
+
+    async def _listen(self) -> None:
+        with suppress(EOFError, OSError):
+            while self._budget is not None:
+                await anyio.wait_readable(self._socket)
+                self._budget.receive(cast("Allowance | Recall", self._receive()))
+
+    async def _report(self) -> None:
+        while True:
+            self._send_status()
+            await anyio.sleep(TICK_S)
+
+    def _send_status(self) -> None:
+        self._health.run_checks()
+        paused = tuple(name for name, state in self.part.pauses.items() if state.paused)
+        status = WorkerStatus(self._is_ready, self._health.report("readyz", 0).checks, paused, dict(self.problems))
+        if status != self._status:
+            self._status = status
+            self.send(status)

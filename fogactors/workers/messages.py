@@ -1,0 +1,112 @@
+"""The messages between the parent and a worker process. They are framed like those of `tasks.process.frames`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from fogactors.store import AttemptStart
+from fogactors.tasks.capacity import Want
+from fogactors.tasks.tiers import Amount
+
+# -- from a worker process
+
+
+class Manifest(Struct, frozen=True, tag=True):
+    """The first message, which describes the application that the process has imported.
+
+    Attributes:
+        services: The names of the services.
+        urls: The broker and the store that a lone service specifies, by setting name.
+        environment: The `FOGACTORS_*` variables, which the application may have set.
+        has_tasks: Whether there are any tasks, in a service or not.
+        exclusive: The parts that may own a device or a large model, such as `resources`, or an empty string.
+        stop_s: The time that the process needs to shut down, in seconds.
+        memory_mb: The process's memory usage, in MiB.
+    """
+
+    services: tuple[str, ...]
+    urls: dict[str, str | None]
+    environment: dict[str, str]
+    has_tasks: bool
+    exclusive: str
+    stop_s: float
+    memory_mb: int
+
+
+class WorkerStatus(Struct, frozen=True, tag=True):
+    """The state of a worker process. It is sent whenever it changes.
+
+    Attributes:
+        is_ready: Whether the process has finished starting.
+        checks: The results of its readiness checks, by name.
+        paused: The executors that an operator has paused.
+        problems: The reasons why an edge site cannot receive central tasks, by service.
+    """
+
+    is_ready: bool = False
+    checks: dict[str, str] = {}
+    paused: tuple[str, ...] = ()
+    problems: dict[str, str] = {}
+
+
+class Surplus(Struct, frozen=True, tag=True):
+    """Capacity that the process gives up, and the task for which it needs more, if any."""
+
+    amount: Amount
+    want: Want | None
+
+
+class StopAll(Struct, frozen=True, tag=True):
+    """A request to shut down the whole command with an exit code."""
+
+    code: int
+
+
+class Frozen(Struct, frozen=True, tag=True):
+    """A request to kill the process. `innocent` lists the attempts that must not be counted as crashes."""
+
+    innocent: list[AttemptStart]
+
+
+# -- from the parent
+
+
+class Assignment(Struct, frozen=True, tag=True):
+    """The reply to a manifest, which starts the work.
+
+    Attributes:
+        number: The process's number, starting at 1. A replacement gets the number of its predecessor.
+        instance: The ID that the heartbeats of all the processes share.
+        url: The URL of `fogactors up`, or an empty string if the settings specify the servers.
+        share: The process's share of the capacity, or `None` if it is the only process.
+        capacity: The capacity of the machine.
+        paused: The executors to start paused.
+        innocent: The attempts that were interrupted when the predecessor was killed.
+    """
+
+    number: int
+    instance: str
+    url: str
+    share: Amount | None
+    capacity: Amount
+    paused: tuple[str, ...]
+    innocent: list[AttemptStart]
+
+
+class Allowance(Struct, frozen=True, tag=True):
+    """Capacity that the process may use in addition to what it has."""
+
+    amount: Amount
+
+
+class Recall(Struct, frozen=True, tag=True):
+    """The start or end of a period in which processes give up all capacity that they are not using."""
+
+    is_active: bool
+
+
+decode_from_worker: Final = msgspec.msgpack.Decoder(Manifest | WorkerStatus | Surplus | StopAll | Frozen).decode
+decode_from_parent: Final = msgspec.msgpack.Decoder(Assignment | Allowance | Recall).decode

@@ -1,0 +1,344 @@
+"""Start, supervise and stop the worker processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any, Final, NoReturn
+
+import anyio
+from msgspec import Struct
+
+from fogactors.clock import loop_time, utc_now
+from fogactors.config.settings import Settings
+from fogactors.core import Actor, ActorSystem, Backoff, ChildSpec, Events, Intensity, StopRequested, SupervisorSpec
+from fogactors.core.scopes import background, move_on_when
+from fogactors.entropy import random_hex
+from fogactors.errors import ConfigError
+from fogactors.logs.events import log_event
+from fogactors.roles.health import OK, PROGRAM
+from fogactors.roles.heartbeat import loop_blocked
+from fogactors.runtime.boot import EXIT_STUCK, RESTART, THREAD_WAIT_S, Stopping
+from fogactors.runtime.workers import WorkerExited
+from fogactors.store import AttemptStart
+from fogactors.tasks.process import forkserver
+from fogactors.tasks.process.forked import REAP_S, ForkedProcess, Pipe
+from fogactors.tasks.process.frames import encode
+from fogactors.tasks.tiers import Amount
+from fogactors.workers.messages import Assignment, Frozen, Manifest, StopAll, Surplus, WorkerStatus, decode_from_worker
+from fogactors.workers.shares import Allocator
+from fogactors.workers.watch import INTERRUPT, INTERRUPT_S, Pulse, report_stuck
+
+CHECK_S: Final = 1.0
+"""How often the parent checks that Python code can run in a worker process, in seconds."""
+RELOAD_S: Final = 3.0
+"""The time until a process that `--reload` is replacing is killed, in seconds."""
+EXIT_MARGIN_S: Final = 2.0
+"""The time by which the parent's shutdown timeout exceeds that of its worker processes, in seconds."""
+FATAL_CODES: Final = (2, 3, 4)
+"""The exit codes that stop the whole command if they occur during its startup. `runtime/boot.py` lists them."""
+BACKOFF: Final = Backoff(first_s=0.2, max_s=10.0)
+
+_SERVER: Final = "FOGACTORS_FORK_SERVER"
+
+
+class ForkServer:
+    """The parent's fork server. Create it before any thread or connection exists.
+
+    Args:
+        main: The function that runs in each worker process, given its connection to the parent.
+    """
+
+    def __init__(self, main: Callable[[socket.socket], NoReturn]) -> None:
+        if not hasattr(os, "fork"):
+            raise ConfigError("workers require Linux or macOS; on Windows, use WSL")
+        if descriptor := os.environ.pop(_SERVER, ""):  # `_start_again` has started this command.
+            main(forkserver.serve(socket.socket(fileno=int(descriptor))))
+        self._start_options: dict[str, Any] = {"env": dict(os.environ), "cwd": Path.cwd(), "start_new_session": True}
+        ours, theirs = socket.socketpair()
+        sys.stdout.flush()
+        if (pid := os.fork()) == 0:
+            ours.close()
+            os.setsid()  # The server must survive a signal to the parent's process group, in order to clean up.
+            main(forkserver.serve(theirs))
+        theirs.close()
+        self._pid, self._pipe = pid, Pipe(ours)
+
+    async def fork(self) -> ForkedProcess:
+        """Start a worker process. Raises `WorkerExited`."""
+        try:
+            if self._has_exited():
+                self._start_again()
+            return await ForkedProcess.fork(self._pipe)
+        except (OSError, EOFError) as error:
+            raise WorkerExited(f"a worker process could not be started: {str(error) or 'no reply'}") from error
+
+    def close(self) -> None:
+        """Stop the server, which kills any remaining worker processes."""
+        self._pipe.socket.close()
+        deadline = time.monotonic() + REAP_S
+        while not self._has_exited() and time.monotonic() < deadline:
+            time.sleep(0.005)
+
+    def _has_exited(self) -> bool:
+        with suppress(ChildProcessError):
+            return os.waitpid(self._pid, os.WNOHANG)[0] != 0
+        return True
+
+    def _start_again(self) -> None:
+        """Replace a server that was killed. Forking is no longer safe, so this runs the command again."""
+        self._pipe.close()
+        ours, theirs = socket.socketpair()
+        self._pipe = Pipe(ours)
+        self._start_options["env"][_SERVER] = str(theirs.fileno())
+        with theirs:
+            command = [sys.executable, *sys.orig_argv[1:]]
+            self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()], **self._start_options)  # noqa: S603
+        self._pid = self._process.pid
+
+
+async def load(server: ForkServer) -> tuple[ForkedProcess, Manifest | None]:
+    """Start a process, and wait for it to import the application. The manifest is `None` if the process has exited."""
+    process = await server.fork()
+    try:
+        if isinstance(manifest := decode_from_worker(await process.channel.receive()), Manifest):
+            return process, manifest
+    except EOFError:
+        with anyio.move_on_after(REAP_S):  # Let the process finish printing its error.
+            await process.wait()
+    except BaseException:
+        await process.kill()
+        raise
+    await process.kill()
+    return process, None
+
+
+@dataclass(slots=True)
+class _Seat:
+    """The state of one of a worker's processes that survives when the process is replaced."""
+
+    index: int
+    loaded: ForkedProcess | None = None
+    process: ForkedProcess | None = None
+    status: WorkerStatus = field(default_factory=WorkerStatus)
+    paused: tuple[str, ...] = ()
+    innocent: list[AttemptStart] = field(default_factory=list[AttemptStart])
+
+
+class Workers:
+    """The worker processes of one command. Each has a separate root supervisor, so that their restarts are independent.
+
+    Args:
+        server: The fork server.
+        first: The process that has sent the manifest, which becomes the first worker process.
+        manifest: The description of the application.
+        settings: The parent's settings.
+        shares: The capacity of each process.
+        reloads: Whether a process that fails to start waits for `reload`, instead of stopping the command.
+
+    Attributes:
+        instance: The ID that the heartbeats of all the processes share.
+    """
+
+    def __init__(
+        self,
+        server: ForkServer,
+        first: ForkedProcess,
+        manifest: Manifest,
+        settings: Settings,
+        shares: list[Amount],
+        *,
+        reloads: bool,
+    ) -> None:
+        self.instance = random_hex(4)
+        self._stop_s = manifest.stop_s + 1
+        self._server = server
+        self._manifest = manifest
+        self._settings = settings
+        self._shares = shares
+        self._reloads = reloads
+        self._seats = [_Seat(index, None if index else first) for index in range(len(shares))]
+        self._allocator = Allocator(shares, self._send)
+        self._has_started = self._is_reloading = False
+        self._changed = anyio.Event()
+
+    @asynccontextmanager
+    async def running(self, url: str, stopping: Stopping, events: Events) -> AsyncGenerator[None]:
+        """Run the processes, and drain them when the block exits. `url` is that of `fogactors up`, if it is used."""
+        self._url, self._stopping = url, stopping
+        async with ActorSystem(events=events) as self._system:
+            await self._start()
+            try:
+                yield
+            finally:
+                with anyio.CancelScope(shield=True):  # The shutdown timeouts of the actors bound this wait.
+                    await self._stop()
+
+    async def wait_ready(self) -> None:
+        """Wait until every process has finished starting."""
+        while not all(seat.status.is_ready for seat in self._seats):
+            await self._changed.wait()
+
+    async def reload(self) -> None:
+        """Replace all processes, so that they import the application again."""
+        self._is_reloading = True
+        await self._stop()
+        self._is_reloading = False
+        await self._start()
+
+    def checks(self) -> dict[str, str]:
+        """Return the readiness checks of the healthiest process, because a restart is not an outage."""
+        found = [seat.status.checks or {PROGRAM: "starting"} for seat in self._seats]
+        return min(found, key=lambda checks: sum(text != OK for text in checks.values()))
+
+    def problems(self) -> dict[str, str]:
+        """Return the reasons why an edge site cannot receive central tasks, by service."""
+        return {service: text for seat in self._seats for service, text in seat.status.problems.items()}
+
+    async def _start(self) -> None:
+        for seat in self._seats:
+            factory = partial(WorkerProcess, partial(self._run, seat))
+            child = ChildSpec(id="process", factory=factory, restart="transient", shutdown_s=self._stop_s + REAP_S)
+            intensity, name = Intensity(max_restarts=3, period_s=10.0), f"worker-process-{seat.index + 1}"
+            await self._system.start(
+                SupervisorSpec(id=name, children=(child,), intensity=intensity, exceeded="pause", backoff=BACKOFF)
+            )
+
+    async def _stop(self) -> None:
+        async with anyio.create_task_group() as stops:
+            for root in self._system.tree():
+                stops.start_soon(self._system.stop, self._system.ref(root.path))
+
+    async def _run(self, seat: _Seat, actor: WorkerProcess) -> None:
+        """Run one process until it exits or the actor is stopped. Raises `WorkerExited` if it must be restarted."""
+        process: Any = seat.loaded
+        seat.loaded, manifest = None, self._manifest
+        if process is None:
+            async with move_on_when(actor.ctx.wait_stop):
+                process, manifest = await load(self._server)
+        if process is None:
+            return
+        try:
+            if manifest is not None and self._reloads and manifest.services != self._manifest.services:
+                self._stopping.request(RESTART)  # The parent has registered the old services.
+                return
+            if manifest is not None:
+                await self._supervise(seat, process, actor)
+        finally:
+            await process.kill()
+            was_ready, seat.process, seat.status = seat.status.is_ready, None, WorkerStatus()
+            self._allocator.leave(seat.index)
+        code = process.returncode or 0
+        if actor.ctx.stop_requested or self._stopping.event.is_set():
+            if self._stopping.code == 0 and not self._is_reloading and code != -signal.SIGTERM:
+                self._stopping.code = code if code >= 0 else EXIT_STUCK
+        elif was_ready or not (self._reloads or (not self._has_started and code in FATAL_CODES)):
+            text = "was stuck" if code == EXIT_STUCK or actor.has_killed else process.describe_exit()
+            raise WorkerExited(f"worker process {process.pid} {text}")
+        elif self._reloads:
+            print(f"fogactors: the worker {process.describe_exit()}; waiting for a change", file=sys.stderr)
+        else:
+            self._stopping.request(code)
+
+    async def _supervise(self, seat: _Seat, process: ForkedProcess, actor: WorkerProcess) -> None:
+        """Serve a process until it exits."""
+
+        async def drain() -> None:
+            await actor.ctx.wait_stop()
+            process.send_signal(signal.SIGTERM)
+            await anyio.sleep(RELOAD_S if self._is_reloading else self._stop_s)
+
+        # A container may have no writable directory.
+        with os.fdopen(os.memfd_create("pulse"), "wb") if sys.platform == "linux" else TemporaryFile() as file:
+            file.truncate(Pulse.SIZE)
+            pulse = Pulse(file.fileno())
+            pulse.alive_at[0] = inf
+            with suppress(OSError):  # The process has exited.
+                socket.send_fds(process.channel.socket, [b"p"], [file.fileno()])
+        share, capacity = self._shares[seat.index], sum(self._shares[1:], self._shares[0])
+        is_shared, seat.process = len(self._shares) > 1, process
+        given = (seat.index + 1, self.instance, self._url, share if is_shared else None, capacity)
+        self._send(seat.index, Assignment(*given, seat.paused, seat.innocent))
+        if is_shared:
+            self._allocator.join(seat.index)
+        seat.innocent = []
+
+        async def kill_after(wait: Callable[[], Awaitable[None]]) -> None:
+            await wait()
+            actor.has_killed = True
+            process.send_signal(signal.SIGKILL)
+
+        listen, watch = partial(self._listen, seat, process), partial(self._watch_gil, process, pulse)
+        async with background(*(partial(kill_after, each) for each in (drain, listen, watch))):
+            await process.wait()
+
+    async def _listen(self, seat: _Seat, process: ForkedProcess) -> None:
+        """Handle a process's messages, and return if it asks to be killed."""
+        with suppress(EOFError):
+            while True:
+                match message := decode_from_worker(await process.channel.receive()):
+                    case Surplus():
+                        self._allocator.offered(seat.index, message)
+                    case WorkerStatus():
+                        seat.status, seat.paused = message, message.paused
+                        self._has_started = self._has_started or message.is_ready
+                        self._changed.set()
+                        self._changed = anyio.Event()
+                    case StopAll(code):
+                        self._stopping.request(code)
+                    case Frozen(innocent):
+                        seat.innocent = innocent
+                        return
+                    case _:
+                        pass
+        await anyio.sleep(THREAD_WAIT_S + EXIT_MARGIN_S)  # The process is exiting.
+
+    async def _watch_gil(self, process: ForkedProcess, pulse: Pulse) -> None:
+        """Return once no Python code has run in a process for too long. `StuckWatch` handles the other cases."""
+        settings, checks, stack = self._settings, 0, None
+        while True:
+            await anyio.sleep(CHECK_S)
+            # Count the checks instead of reading the clock, because the parent may have been suspended too.
+            checks = checks + 1 if loop_time() - pulse.alive_at[0] > CHECK_S else 0
+            if (blocked_s := checks * CHECK_S) < settings.heartbeat.loop_blocked_s:
+                stack = None
+                continue
+            if stack is None:
+                stack, name = "\n".join(await process.stacks()), f"a call that holds the GIL in process {process.pid}"
+                log_event(loop_blocked(utc_now(), settings.node.name, blocked_s, name, stack))
+            process.send_signal(INTERRUPT)
+            # If no time limit applied when the process stopped responding, the culprit has none.
+            has_limit = pulse.deadline[0] > pulse.alive_at[0] - settings.timings.stuck_grace_s
+            overdue_s = loop_time() - pulse.deadline[0] - settings.timings.stuck_grace_s
+            if overdue_s > INTERRUPT_S if has_limit else blocked_s >= settings.heartbeat.loop_dead_s:
+                report_stuck("it does not respond, and all its time limits have passed", stack, process.pid)
+                return
+
+    def _send(self, index: int, message: Struct) -> None:
+        # The buffer cannot fill up, because the parent sends only a few messages for each one that it receives.
+        if (process := self._seats[index].process) is not None:
+            process.channel.send_nowait(encode(message))
+
+
+class WorkerProcess(Actor[Any]):
+    """The actor that represents a worker process. It fails if the process exits, so that its supervisor restarts it."""
+
+    def __init__(self, run: Callable[[WorkerProcess], Awaitable[None]]) -> None:
+        self._run = run
+        self.has_killed = False
+
+    async def run(self) -> None:
+        await self._run(self)
+        if self.ctx.stop_requested:
+            raise StopRequested

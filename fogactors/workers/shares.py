@@ -1,0 +1,188 @@
+"""Divide one machine's capacity among its worker processes. This module does no I/O.
+
+Each process normally owns an equal share, and starts tasks without consulting the parent. If its next task is larger
+than everything it owns, the parent *recalls* the capacity: each process gives up what it is not using, and asks before
+it starts a task. The parent applies the executor's scheduling policy to these requests, so priorities hold across the
+processes and a large task cannot starve. The recall ends once every waiting task fits in its process.
+
+Capacity moves only in increments, and the sender subtracts an increment before it sends it. The processes therefore
+never own more than the machine has, however their messages are delayed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from fogactors.tasks.capacity import Budget, Want
+from fogactors.tasks.executor.policy import SchedulingPolicy
+from fogactors.tasks.executor.sources import Source
+from fogactors.tasks.tiers import Amount
+from fogactors.workers.messages import Allowance, Manifest, Recall, Surplus
+
+NONE: Final = Amount(0.0, 0.0)
+MEMORY_SHARE: Final = 0.5
+"""The part of the memory that the default number of processes may use before they run any task."""
+RUNNING_MB: Final = 15
+"""The memory that a worker process needs for its connections and threads, in addition to its imports."""
+
+
+def count_processes(wanted: int, size: Amount, slots: int, manifest: Manifest, single: str) -> tuple[int, str]:
+    """Return the number of worker processes, and the reason for that number.
+
+    Args:
+        wanted: The configured number, or 0 for the default.
+        size: The machine's capacity.
+        slots: The number of ordinary tasks that can run at once.
+        manifest: The description of the application.
+        single: The reason why the command defaults to one process, if any.
+    """
+    if wanted:
+        return min((wanted, "as configured"), (slots, "limited by the concurrency"))
+    if single := single or (manifest.exclusive and f"the default for a service with {manifest.exclusive}"):
+        return 1, single
+    each_mb = manifest.memory_mb + RUNNING_MB
+    limits = (
+        (int(size.cpu), "one per core"),
+        (slots, "limited by the concurrency"),
+        (int(size.memory_mb * MEMORY_SHARE / each_mb), f"limited by memory, at {each_mb} MiB each"),
+    )
+    count, reason = min(limits, key=lambda limit: max(1, limit[0]))
+    return max(1, count), reason
+
+
+def divide(size: Amount, slots: int, count: int) -> list[Amount]:
+    """Divide a capacity into `count` shares that each hold a whole number of slots."""
+    return [size * (len(range(number, slots, count)) / slots) for number in range(count)]
+
+
+class SharedBudget(Budget):
+    """The budget of one of several worker processes. It owns nothing until the parent's first `Allowance`.
+
+    Args:
+        share: The capacity that the process normally owns.
+        limit: The capacity of the machine.
+        send: Sends a message to the parent.
+    """
+
+    def __init__(self, share: Amount, limit: Amount, send: Callable[[Surplus], None]) -> None:
+        super().__init__(share)
+        self.limit, self.owned, self.free = limit, NONE, NONE
+        self._send = send
+        self._is_recalled = False
+        self._want: Want | None = None
+
+    def receive(self, message: Allowance | Recall) -> None:
+        if isinstance(message, Allowance):
+            self.owned, self.free = self.owned + message.amount, self.free + message.amount
+        else:
+            self._is_recalled = message.is_active
+        self._want = None  # The parent has forgotten the request, or may have.
+        if self._line:
+            self._wake_first()
+        else:
+            self.offer(self.free, None)
+
+    def release(self, amount: Amount) -> None:
+        super().release(amount)
+        if self._is_recalled:  # The next local task would otherwise take this capacity out of turn.
+            self._give_up(amount, self._want)
+
+    def is_wanted_elsewhere(self) -> bool:
+        return self._is_recalled
+
+    def offer(self, idle: Amount, want: Want | None) -> None:
+        if self._is_recalled:
+            self._give_up(idle, want)
+        elif want is not None and self.owned.fits(want.need):  # The task waits only for this process's other tasks.
+            self._give_up(NONE, None)
+        else:
+            excess = self.owned - self.size
+            self._give_up(Amount(min(idle.cpu, excess.cpu), min(idle.memory_mb, excess.memory_mb)), want)
+
+    def _give_up(self, amount: Amount, want: Want | None) -> None:
+        amount = _at_least_zero(amount)
+        if want != self._want or not NONE.fits(amount):
+            self.owned, self.free, self._want = self.owned - amount, self.free - amount, want
+            self._send(Surplus(amount, want))
+
+
+class Allocator:
+    """The parent's record of the capacity that each worker process owns. Processes are identified by their index.
+
+    Args:
+        shares: The capacity that each process normally owns.
+        send: Sends a message to a process.
+    """
+
+    def __init__(self, shares: Sequence[Amount], send: Callable[[int, Allowance | Recall], None]) -> None:
+        self._shares = shares
+        self._send = send
+        self._owned: dict[int, Amount] = {}
+        self._wants: dict[int, Source[None]] = {}
+        self._policy = SchedulingPolicy()
+        self._is_recalling = False
+
+    def join(self, index: int) -> None:
+        self._owned[index] = NONE
+        self._send(index, Recall(self._is_recalling))
+        self._rebalance()
+
+    def leave(self, index: int) -> None:
+        """Take back everything that a process owned. Call this only after it has exited."""
+        self._owned.pop(index, None)
+        self._wants.pop(index, None)
+        self._rebalance()
+
+    def offered(self, index: int, offer: Surplus) -> None:
+        self._owned[index] -= offer.amount
+        known, want = self._wants.get(index), offer.want
+        if want is None:
+            self._wants.pop(index, None)
+        elif known is None or want != Want(known.need, known.priority):
+            self._wants[index] = Source(str(index), "", want.priority, want.need)
+        self._rebalance()
+
+    @property
+    def _pool(self) -> Amount:
+        return sum(self._shares, NONE) - sum(self._owned.values(), NONE)
+
+    def _rebalance(self) -> None:
+        while self._is_recalling and self._wants:
+            wants = list(self._wants.values())
+            if (chosen := self._policy.choose(wants, self._pool)[0]) is None:
+                break
+            self._policy.record_start(chosen, wants, self._pool)
+            del self._wants[int(chosen.queue)]
+            self._allow(int(chosen.queue), chosen.need)
+        extra = self._spread()
+        must_recall = any(
+            not (self._owned[index] + extra[index]).fits(each.need) for index, each in self._wants.items()
+        )
+        if must_recall != self._is_recalling:
+            self._is_recalling = must_recall
+            for index in self._owned:
+                self._send(index, Recall(must_recall))
+            if must_recall:
+                return self._rebalance()  # The pool may suffice, even if no process has anything to give up.
+        if not must_recall:
+            self._wants.clear()
+            for index, amount in extra.items():
+                self._allow(index, amount)
+        return None
+
+    def _spread(self) -> dict[int, Amount]:
+        """Divide the pool in proportion to what each process lacks of its share."""
+        lacking = {index: _at_least_zero(self._shares[index] - owned) for index, owned in self._owned.items()}
+        total, pool = sum(lacking.values(), NONE), _at_least_zero(self._pool)
+        cpu, memory = min(1.0, pool.cpu / (total.cpu or 1)), min(1.0, pool.memory_mb / (total.memory_mb or 1))
+        return {index: Amount(each.cpu * cpu, each.memory_mb * memory) for index, each in lacking.items()}
+
+    def _allow(self, index: int, amount: Amount) -> None:
+        if not NONE.fits(amount):
+            self._owned[index] += amount
+            self._send(index, Allowance(amount))
+
+
+def _at_least_zero(amount: Amount) -> Amount:
+    return Amount(max(0.0, amount.cpu), max(0.0, amount.memory_mb))
