@@ -17,12 +17,12 @@ from msgspec import Raw
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import ConfigError, FlowNotResumable, FogError, ScheduleError, TaskResultError, leaves
 from fogactors.ops.dlq import Operator, Selection, edited, find, task_of
+from fogactors.ops.index import FAILURES, FINAL_STATES, STATES, TaskFilter
 from fogactors.ops.nodes import forget_nodes, lost_nodes
 from fogactors.ops.queues import set_paused
 from fogactors.runtime.connect import create_submitter
 from fogactors.schedules.manage import ScheduleClient
 from fogactors.tasks.executor.inspection import Kind, ParameterInfo
-from fogactors.web.index import FAILURES, FINAL_STATES, STATES, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.pages import Query, parsed
 from fogactors.wire.binary import with_values

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from fogactors.web.index import BUCKET_S, Row
+from fogactors.ops.index import BUCKET_S, Row
 from fogactors.web.monitor import CHARTED, Monitor
 
 POINTS: Final = 90

@@ -25,15 +25,15 @@ from fogactors.errors import FogError, StoreError, leaves
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.formats import moment
+from fogactors.ops.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
 from fogactors.ops.queues import QueueState
+from fogactors.ops.redaction import Redactor
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MASTER, Store
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
-from fogactors.web.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
-from fogactors.web.redaction import Redactor
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ClusterChange, Command, Reason, Text
 

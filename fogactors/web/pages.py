@@ -20,13 +20,13 @@ from fogactors.errors import BusError, ConfigError, StoreError, WireError
 from fogactors.observe.trees import flatten
 from fogactors.ops.actors import no_actor, report
 from fogactors.ops.dlq import Operator, task_of
+from fogactors.ops.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.ops.queues import unfolded
 from fogactors.ops.trees import trees_by_process
 from fogactors.schedules.manage import ScheduleClient
 from fogactors.store.breaker import within
 from fogactors.store.results import holder_of
 from fogactors.web.charts import charts_of
-from fogactors.web.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.web.monitor import DeadLetterFilter, Monitor
 from fogactors.web.timeline import Axis, Lane, group_bars_of, lane_of
 from fogactors.wire.binary import with_sizes

@@ -33,12 +33,12 @@ from starlette.types import ASGIApp
 from fogactors.clock import loop_time
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreError
 from fogactors.ops import formats
+from fogactors.ops.index import FINAL_STATES, ROWS
 from fogactors.ops.nodes import condition_of
 from fogactors.ops.problems import backlog_text, memory_text, problems_of
 from fogactors.util.text import printable
 from fogactors.web import actions, pages
 from fogactors.web.access import Access, relative_url
-from fogactors.web.index import FINAL_STATES, ROWS
 from fogactors.web.monitor import Monitor
 from fogactors.web.pages import Query, Values, View
 

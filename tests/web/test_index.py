@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from fogactors.ops.formats import indented
+from fogactors.ops.index import Index, TaskFilter
+from fogactors.ops.redaction import Redactor
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record
-from fogactors.web.index import Index, TaskFilter
-from fogactors.web.redaction import Redactor
 from fogactors.wire.messages import ErrorInfo
 from tests.support.errors import raises
 

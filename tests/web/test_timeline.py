@@ -3,7 +3,7 @@
 import pytest
 
 from fogactors.flows.model import StepStatus
-from fogactors.web.index import ROWS, StepFilter
+from fogactors.ops.index import ROWS, StepFilter
 from fogactors.web.timeline import Axis, Bar, lane_of
 from tests.web.test_index import NOW, add, index, record
 

@@ -19,9 +19,9 @@ from msgspec import Meta, Struct
 
 from fogactors.errors import ConfigError
 from fogactors.ops.formats import moment
+from fogactors.ops.redaction import Redactor
 from fogactors.store.history import Page
 from fogactors.tasks.history import Record, State, records_of
-from fogactors.web.redaction import Redactor
 from fogactors.wire.calls import brief
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskState, Text
