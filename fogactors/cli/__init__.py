@@ -19,6 +19,7 @@ __all__ = ["app", "main"]
 _PANELS: Final = {
     "Run processes": ("demo:demo", "serve:up", "serve:run", "serve:worker"),
     "Manage tasks": ("submit:submit", "control:cancel", "control:where", "flow:flow", "schedule:schedule", "dlq:dlq"),
+    "Inspect tasks": ("tasks:tasks", "tasks:logs", "tasks:stack"),
     "Manage actors": ("actor:actor",),
     "Monitor": ("status:status", "queues:queues", "nodes:nodes", "control:ping", "probe:probe", "check:tree"),
     "Control workers": ("control:pause", "control:resume", "control:drain"),

@@ -36,10 +36,12 @@ from fogactors.runtime.program import Program, runs_scripts
 from fogactors.service.connection import hosting
 from fogactors.service.service import Service
 from fogactors.service.worker import serve
+from fogactors.tasks.output import capture_output
 from fogactors.tasks.placement import LABEL
 from fogactors.tasks.process.forked import ForkedProcess
 from fogactors.tasks.process.setup import preload
 from fogactors.tasks.resources import opened
+from fogactors.tasks.slot import output_sink
 from fogactors.tasks.task import default_registry
 from fogactors.tasks.tiers import Tiers
 from fogactors.timings import DEFAULT_TIMINGS
@@ -296,6 +298,7 @@ async def _serve(
     name = f"worker-{service.name}" if service and command.name == "worker" else command.name
     process = tier_executor.name_of(tier, service.name if service else "") if has_executor else name
     events = start_logging(settings, name)
+    capture_output(output_sink)
     stopping = Stopping(stop_s, events)
 
     @asynccontextmanager

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import UTC, datetime
+from contextvars import ContextVar
+from datetime import UTC, datetime, tzinfo
 from itertools import accumulate
 from typing import Final
 
@@ -17,18 +18,21 @@ from fogactors.wire.messages import LimitBacklog
 
 MAX_DEPTH: Final = 32
 """The maximum JSON nesting depth to process. Deep nesting is expensive, because the data is reparsed at each level."""
+local_zone: Final[ContextVar[tzinfo]] = ContextVar("fogactors time zone", default=UTC)
+"""The time zone in which times are shown and entered. The console sets it to that of each browser."""
+
 _UNITS_S: Final = {"d": 86400, "h": 3600, "min": 60, "m": 60, "s": 1}
 
 
 def moment(text: str, now: float) -> float:
-    """Convert an age such as `15m`, or a date and time (UTC by default), to Unix time. Raises `ConfigError`."""
+    """Convert an age such as `15m`, or a date and time (in `local_zone`), to Unix time. Raises `ConfigError`."""
     if found := re.fullmatch(r"(\d{1,9}) ?(d|h|min|m|s)", text.strip()):
         return now - int(found[1]) * _UNITS_S[found[2]]
     try:
         at = datetime.fromisoformat(text.strip())
     except ValueError:
         raise ConfigError(f"invalid time {text!r}; use an age (15m, 2h, 3d) or a date (2030-01-31 14:00)") from None
-    return at.replace(tzinfo=at.tzinfo or UTC).timestamp()
+    return at.replace(tzinfo=at.tzinfo or local_zone.get()).timestamp()
 
 
 def unix(at: datetime | float) -> float:
@@ -37,9 +41,9 @@ def unix(at: datetime | float) -> float:
 
 
 def clock(at: datetime | float) -> str:
-    """Format a date and time in UTC."""
+    """Format a date and time in `local_zone`."""
     try:
-        return f"{datetime.fromtimestamp(unix(at), UTC):%Y-%m-%d %H:%M:%S}"
+        return f"{datetime.fromtimestamp(unix(at), local_zone.get()):%Y-%m-%d %H:%M:%S}"
     except (ValueError, OverflowError, OSError):  # Messages from other clients can contain any timestamp.
         return "out of range"
 

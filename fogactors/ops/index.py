@@ -1,4 +1,4 @@
-"""The console's searchable copy of the history, in a temporary SQLite database.
+"""A searchable copy of the history, in a temporary SQLite database.
 
 The index is built entirely from the store's log, so consoles are stateless and any number of them can run. All times
 are Unix times. Queries run in a thread, because in `fogactors up` the broker shares the event loop.
@@ -32,6 +32,7 @@ Row = sqlite3.Row
 ROWS: Final = 50
 """The number of rows per page."""
 WORDS: Final = 8
+CUT: Final = "[earlier output was not kept]\n"
 BUCKET_S: Final = 5
 """The time resolution of the charts, in seconds."""
 TOTALS_S: Final = 24 * 3600
@@ -57,7 +58,7 @@ CREATE INDEX by_time ON tasks (at);
 CREATE INDEX by_parent ON tasks (parent) WHERE parent NOT NULL;
 CREATE INDEX unfinished ON tasks (state, queue) WHERE rank < 2;
 CREATE TABLE attempts (
-    id, generation, attempt, state, at, started, wait_s, name, worker, position, error, traceback,
+    id, generation, attempt, state, at, started, wait_s, name, worker, position, error, traceback, output,
     UNIQUE (id, generation, attempt, state, at) ON CONFLICT IGNORE
 );
 CREATE INDEX by_position ON attempts (position);
@@ -249,14 +250,18 @@ class Index:
         run, first = self._db.execute, page.first or self.position + 1
         records = [(position, each) for position, chunk in page.chunks for each in records_of(chunk)]
         self._db.executemany(_PUT_TASK, [self._task_row(*each) for each in records])
-        attempts = [_attempt_row(position, each) for position, each in records if each.state != "queued"]
-        self._db.executemany("INSERT INTO attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", attempts)
+        attempts = [self._attempt_row(position, each) for position, each in records if each.state != "queued"]
+        self._db.executemany("INSERT INTO attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", attempts)
         run(_COUNT, {"after": self.position, "step": BUCKET_S})
         run("DELETE FROM tasks WHERE at <= ? AND position < ?", (first / 1e6, first))
         run("DELETE FROM attempts WHERE position < ?", (first,))
         run("DELETE FROM totals WHERE at < ?", (now - TOTALS_S,))
         run(_COARSEN, (now - FINE_S,))
         run(f"DELETE {_OLD}", (now - FINE_S,))
+
+    def _attempt_row(self, position: int, it: Record) -> tuple[Any, ...]:
+        output = self._redactor.scrubbed(it.name, it.args, it.output)
+        return (*_attempt_row(position, it), CUT * (it.written > len(it.output)) + output)
 
     def _task_row(self, position: int, it: Record) -> tuple[Any, ...]:
         rank = 0 if it.state == "queued" else 2 if it.state in FINAL_STATES else 1

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -52,6 +52,28 @@ class Redactor:
         with suppress(*BAD_VALUE):
             raw = msgspec.json.format(raw, indent=-1)
         return raw.decode(errors="replace")
+
+    def scrubbed(self, task: str, args: bytes, output: str) -> str:
+        """Remove the values of a task's hidden arguments from its output. If they are unknown, hide all of it."""
+        keys = (found[1][1:-1].decode(errors="replace") for found in _STRING.finditer(args) if found[2])
+        if not output or not (self.hides(task, "") or any(self.hides(task, key) for key in keys)):
+            return output
+        with suppress(*BAD_VALUE):
+            if not self.hides(task, ""):
+                for secret in sorted(self._secrets(task, msgspec.json.decode(args)), key=len, reverse=True):
+                    output = output.replace(secret, HIDDEN.decode()[1:-1])
+                return output
+        return f"{HIDDEN.decode()[1:-1]}\n"
+
+    def _secrets(self, task: str, value: Any, is_hidden: bool = False) -> Iterator[str]:
+        if isinstance(value, dict | list):
+            parts: Any = (
+                cast("Any", value).items() if isinstance(value, dict) else (("", each) for each in cast("Any", value))
+            )
+            for key, part in parts:
+                yield from self._secrets(task, part, is_hidden or self.hides(task, key))
+        elif is_hidden and isinstance(value, str | int) and not isinstance(value, bool) and value != "":
+            yield from (str(value), repr(value).strip("'\""))
 
     def _masked(self, task: str, raw: bytes, depth: int = 0) -> bytes:
         if depth > MAX_DEPTH:  # Limit memory use, because each nesting level copies the data.

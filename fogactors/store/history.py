@@ -46,6 +46,7 @@ class Page(Struct, frozen=True):
 _APPEND: Final = LuaScript("history/append", wall_clock=True)
 _LIMIT: Final = LuaScript("history/limit", wall_clock=True)
 _READ: Final = LuaScript("history/read")
+_SEARCH: Final = LuaScript("history/search")
 
 
 class HistoryStore(Operations):
@@ -64,3 +65,14 @@ class HistoryStore(Operations):
         """Return the page of chunks that follows a position. Pass 0 to read from the start of the log."""
         first, found = await _READ.run(self.transport, "read the history", position=after, durable=False)
         return Page(int(first) if first else None, [(int(position), chunk) for position, chunk in found])
+
+    async def search(self, text: str) -> list[bytes]:
+        """Return the chunks that contain a text. The store searches in steps, so that it stays responsive."""
+        position, chunks = 0, list[bytes]()
+        while True:
+            last, found = await _SEARCH.run(
+                self.transport, "search the history", position=position, text=text, durable=False
+            )
+            if int(last) == position:
+                return chunks
+            position, chunks = int(last), chunks + found

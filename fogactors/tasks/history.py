@@ -19,6 +19,7 @@ from msgspec import Raw, Struct
 from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
+from fogactors.tasks.output import Tail
 from fogactors.util.ranges import Count as Positive
 from fogactors.util.ranges import Delay
 from fogactors.wire.binary import with_sizes
@@ -60,6 +61,8 @@ class Record(Struct, array_like=True, gc=False):
         parent: The ID of the task, event or call that submitted the task.
         worker: The executor, as `node/tier`. It is empty in records written by a submitter.
         started: When this attempt started, or `None` if it did not start.
+        output: The end of what the attempt printed and logged.
+        written: The length of the whole output, in characters.
     """
 
     id: Text
@@ -78,6 +81,8 @@ class Record(Struct, array_like=True, gc=False):
     started: UTC | None
     value: bytes
     error: ErrorInfo | None
+    output: str = ""
+    written: Count = 0
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -90,6 +95,13 @@ def records_of(chunk: bytes) -> list[Record]:
         return _decode(chunk)
     except BAD_VALUE:
         return []
+
+
+async def records_of_task(store: Store, task_id: str) -> list[Record]:
+    """Return a task's records in the order of their times. This searches the whole history. Raises `StoreError`."""
+    chunks = await store.history.search(task_id)
+    records = (record for chunk in chunks for record in records_of(chunk) if record.id == task_id)
+    return sorted(records, key=lambda record: (record.generation, record.at))
 
 
 class HistoryWriter:
@@ -110,6 +122,7 @@ class HistoryWriter:
         started: datetime | None = None,
         value: Raw | None = None,
         error: ErrorInfo | None = None,
+        output: Tail | None = None,
     ) -> None:
         """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
         # Concatenating with `b""` is twice as fast as `bytes(...)[:JSON_BYTES]`.
@@ -136,6 +149,8 @@ class HistoryWriter:
                 error,
             )
         )
+        if output is not None:
+            self._records[-1].output, self._records[-1].written = output.read()
         if len(self._records) >= CHUNK_RECORDS:
             self._seal()
 

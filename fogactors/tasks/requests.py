@@ -68,6 +68,32 @@ class GetStatus(Struct, frozen=True):
     task_id: str
 
 
+class Examine(Struct, frozen=True):
+    """A request for the `Activity` of a task. The reply is `None` if this executor is not running the task."""
+
+    task_id: str
+    with_stack: bool = False
+
+
+class Activity(Struct, kw_only=True, frozen=True):
+    """What a running task is doing.
+
+    Attributes:
+        generation: The number of times that the task has been replayed.
+        args: The start of the task's arguments, so that hidden values can be removed from the output.
+        output: The end of what the attempt has printed and logged.
+        written: The length of the whole output, in characters.
+        stack: Where the task is, if that was requested, with the innermost call last.
+    """
+
+    status: HeldTaskStatus
+    generation: int
+    args: bytes
+    output: str
+    written: int
+    stack: str = ""
+
+
 class Cancel(Struct, frozen=True):
     """A request to cancel a task if this executor holds it, and to skip the task if it is delivered later.
 

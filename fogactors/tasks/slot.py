@@ -16,6 +16,7 @@ from weakref import ref
 import anyio
 
 from fogactors.errors import TaskError
+from fogactors.tasks.output import Sink, Tail
 from fogactors.tasks.process import is_child_process
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import at_fork
@@ -101,6 +102,12 @@ class TaskSlot:
                 held.handles = deque()
             held.handles.append((self._loop.time(), ref(handle)))
 
+    def write(self, text: str) -> None:
+        """Add text to the output of the attempt. Any thread may call this method."""
+        held = self._held
+        held.output = output = held.output or Tail()
+        output.write(text)
+
     def _enter_wait(self) -> None:
         self._waits += 1
         if self._waits == 1 and not self.is_over:
@@ -113,6 +120,12 @@ class TaskSlot:
     async def _reacquire(self) -> None:
         if (ready := self._exit_wait()) is not None:
             await ready.wait()
+
+
+def output_sink() -> Sink | None:
+    """Return the function that collects the current task's output, or `None` outside a task."""
+    slot = current.get()
+    return None if slot is None or slot.is_over else slot.write
 
 
 def _call(function: Callable[[], object]) -> object:

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, Literal, TypeVar
+from weakref import WeakValueDictionary
 
 import anyio
 import anyio.to_thread
@@ -143,6 +144,8 @@ class ThreadPool:
         self._calls: queue.SimpleQueue[tuple[Context, ThreadCall, asyncio.Future[None]] | None] = queue.SimpleQueue()
         """The queue of pending calls. A `None` item tells one thread to exit."""
         self._threads: set[asyncio.Task[None]] = set()
+        self.calls: WeakValueDictionary[str, ThreadCall] = WeakValueDictionary()
+        """The calls of running tasks, by task ID. An abandoned call stays here until its thread exits."""
         self._free = 0
         self._finished: deque[asyncio.Future[None]] = deque()
         self._will_wake = False

@@ -15,7 +15,7 @@ from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S, ExecutorConfig
 from fogactors.tasks.executor.hooks import ExecutorHooks
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
-from fogactors.tasks.requests import Cancel, GetStatus, Inspect, Pause, PauseState, Place, Refresh, Resume
+from fogactors.tasks.requests import Cancel, Examine, GetStatus, Inspect, Pause, PauseState, Place, Refresh, Resume
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import MAX_SLOTS, Tiers
@@ -78,6 +78,8 @@ def build_worker(
         "place": place,
         "cancel": lambda control, command: ask(control, Cancel(command.task_id or "", command.generation)),
         "where": lambda control, command: ask(control, GetStatus(command.task_id or "")),
+        "logs": lambda control, command: ask(control, Examine(command.task_id or "")),
+        "stack": lambda control, command: ask(control, Examine(command.task_id or "", with_stack=True)),
         "refresh": lambda control, _: ask(control, Refresh()),
         "inspect": lambda control, _: ask(control, Inspect()),
         **(commands or {}),

@@ -18,6 +18,7 @@ from fogactors.actors.store import is_outbox
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import BusError, ConfigError, StoreError, WireError
 from fogactors.observe.trees import flatten
+from fogactors.ops.activity import activity_of
 from fogactors.ops.actors import no_actor, report
 from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
@@ -98,14 +99,21 @@ async def task(monitor: Monitor, query: Query) -> Values:
         # Also check the store, because the task's final history record may be delayed or lost.
         if row is None or row["state"] not in FINAL_STATES:
             result = await monitor.store.result(id_)
+    running, activity = next((each.running[id_] for _, _, each in monitor.executors if id_ in each.running), None), None
+    if running is not None:
+        with anyio.move_on_after(STORE_S), suppress(BusError):
+            activity = await activity_of(
+                monitor.commands, "stack" if "stack" in query else "logs", id_, monitor.redactor
+            )
     return {
         "id": id_,
         "task": row,
+        "activity": activity,
         "result": result if result and (row is None or result.generation >= row["generation"]) else None,
         "original": holder_of(result),
         "letter": letter,
         "attempts": await index.attempts(id_),
-        "running": next((each.running[id_] for _, _, each in monitor.executors if id_ in each.running), None),
+        "running": running,
         "parent": row and row["parent"] and await index.task(row["parent"]),
         "children": await index.search(children, now),
         "child_count": sum((await index.counts(children, now)).values()),

@@ -9,11 +9,13 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlencode
+from zoneinfo import ZoneInfo
 
 import anyio
 import jinja2
@@ -28,7 +30,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from fogactors.clock import loop_time
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreError
@@ -129,7 +131,15 @@ class ConsoleApp:
         app = Starlette(routes=routes, exception_handlers=handlers, max_body_size=FORM_BYTES)
         # Disable trailing-slash redirects, because they would drop the proxy prefix.
         app.router.redirect_slashes = False
-        return self._access.guard(app)
+        guarded = self._access.guard(app)
+
+        async def in_local_time(scope: Scope, receive: Receive, send: Send) -> None:
+            if scope["type"] == "http":
+                with suppress(KeyError, ValueError, OSError):  # Without a valid cookie, times are in UTC.
+                    formats.local_zone.set(ZoneInfo(Request(scope).cookies["fog_zone"]))
+            await guarded(scope, receive, send)
+
+        return in_local_time
 
     # -- Pages
 
@@ -150,6 +160,7 @@ class ConsoleApp:
             "query": request.query_params,
             "snapshot": snapshot,
             "problems": problems_of(snapshot) if snapshot else [],
+            "zone": formats.local_zone.get(),
             "error": "",
             "form": {},
             **values,

@@ -633,7 +633,19 @@ class NodeMetrics(Struct, kw_only=True, omit_defaults=True):
 
 
 Command = Literal[
-    "ping", "drain", "pause", "resume", "cancel", "where", "tree", "refresh", "inspect", "describe", "place"
+    "ping",
+    "drain",
+    "pause",
+    "resume",
+    "cancel",
+    "where",
+    "tree",
+    "refresh",
+    "inspect",
+    "describe",
+    "place",
+    "logs",
+    "stack",
 ]
 
 

@@ -27,6 +27,7 @@ from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.results import RESULT_PREFIX, holder_of
 from fogactors.tasks.client.hooks import ClientHooks, ResultHooks
+from fogactors.tasks.history import records_of_task
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW
@@ -34,6 +35,9 @@ from fogactors.wire.messages import UTC, Command, ControlReply, TaskResult, Task
 
 REREAD_S: Final = 0.2
 """How often to read the store while waiting for a task's status to appear, in seconds."""
+HISTORY_S: Final = 5.0
+"""The timeout for searching the history, in seconds."""
+EXPIRED: Final = "its result has expired"
 THREAD: Final = "it runs in a thread, which cannot be stopped, so it may still run (process=True allows killing it)"
 
 
@@ -64,7 +68,8 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
         task_id: The ID of the task.
         state: `queued or unknown`, `waiting`, `running`, or a final state: `succeeded`, `failed`, `cancelled`,
             `expired` or `worker_lost`. `waiting` means that a worker has received the task but has not started it.
-            The final state `result_expired` means that the task has finished and its outcome is no longer known.
+            The final state `result_expired` means that the task has finished, and that neither its result nor a
+            readable record in the history remains.
         name: The name of the task, or an empty string if it is not known.
         worker: The worker that holds or last held the task, as `node/tier`, or `None`.
         attempts: The number of attempts so far.
@@ -237,12 +242,22 @@ class Tracker:
             if (body := await self._store.statuses.get(task_id)) is not None:
                 return _unfinished(task_id, decode(body, HeldTaskStatus))
             if record is None and await self.has_expired(task_id):
-                return TaskStatus(task_id=task_id, state="result_expired")
+                return await self._status_in_history(task_id)
             if rest_s <= 0:
                 if (held := await self._unwritten_status(task_id, wait_s)) is not None:
                     return _unfinished(task_id, held)
                 return TaskStatus(task_id=task_id, state="queued or unknown", name=record.name if record else "")
             await anyio.sleep(min(rest_s, REREAD_S))
+
+    async def _status_in_history(self, task_id: str) -> TaskStatus:
+        """Return the status of a task whose result has expired. Only an operator's store user may read the history."""
+        with anyio.move_on_after(HISTORY_S), suppress(StoreError):
+            for each in (await records_of_task(self._store, task_id))[::-1]:
+                if each.state in get_args(TaskState):
+                    fields: dict[str, Any] = {"state": each.state, "name": each.name, "worker": each.worker or None}
+                    attempts = each.attempt - (each.started is None)
+                    return TaskStatus(task_id=task_id, attempts=attempts, since=each.at, note=EXPIRED, **fields)
+        return TaskStatus(task_id=task_id, state="result_expired")
 
     async def _unwritten_status(self, task_id: str, wait_s: float) -> HeldTaskStatus | None:
         """Ask the executors for a task's status if the store rejects writes, for example because the store is full."""

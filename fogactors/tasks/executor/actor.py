@@ -60,7 +60,9 @@ from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.requests import (
+    Activity,
     Cancel,
+    Examine,
     GetLoad,
     GetStatus,
     HeldTaskStatus,
@@ -278,7 +280,7 @@ class TierExecutor(Actor[Any]):
                 cleanup.start_soon(self._intake.close)
         self._state.close()
 
-    async def handle(self, message: Any) -> Load | Inspection | HeldTaskStatus | None:
+    async def handle(self, message: Any) -> Load | Inspection | HeldTaskStatus | Activity | None:
         match message:
             case GetLoad():
                 return self._inspector.load()
@@ -286,6 +288,8 @@ class TierExecutor(Actor[Any]):
                 return self._inspector.inspect()
             case GetStatus(task_id):
                 return self._inspector.status_of(task_id)
+            case Examine(task_id, with_stack):
+                return await self._inspector.examine(task_id, self._attempt.stack_of if with_stack else None)
             case Cancel(task_id, generation):
                 status = self._inspector.status_of(task_id)
                 self._cancelled.add(task_id, generation)

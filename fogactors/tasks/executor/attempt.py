@@ -28,6 +28,7 @@ from fogactors.errors import (
 )
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
     Crashed,
@@ -44,6 +45,7 @@ from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
+from fogactors.util.stacks import coroutine_stack
 from fogactors.util.tracing import join
 from fogactors.wire.calls import error_info
 from fogactors.wire.ids import node_of
@@ -92,6 +94,14 @@ class Attempt:
     rng: random.Random
     replace: Callable[[TaskMessage, Outline], Awaitable[AttemptOutcome]]
 
+    async def stack_of(self, held: HeldTask) -> str:
+        """Return the stack of a running task, or an empty string if it is not in the task's own code."""
+        if held.definition.mode == "process":
+            return await self.pool.stack_of(held.task.id)
+        if (thread := self.threads.calls.get(held.task.id)) is not None and (stack := thread.stack()):
+            return stack
+        return coroutine_stack(held.job and held.job.get_coro())
+
     async def run(
         self,
         task: TaskMessage,
@@ -116,7 +126,7 @@ class Attempt:
         limit_s = task.time_limit or definition.settings.time_limit or self.config.time_limit_s
         join(task.correlation_id or task.id, task.id, task.traceparent)
         policy, is_in_user_code = definition.settings.retry, False
-        thread = _InThread(self.threads, on_abandoned) if definition.mode == "thread" else None
+        thread = _InThread(self.threads, task.id, on_abandoned) if definition.mode == "thread" else None
         try:
             if definition.mode == "process":
                 return await self._in_process(task, definition, limit_s, memory_mb, queue, interceptor)
@@ -219,13 +229,14 @@ class Attempt:
 class _InThread:
     """A function that runs one call in a thread, and abandons the thread if the wait is interrupted."""
 
-    def __init__(self, threads: ThreadPool, on_abandoned: Callable[[], Callable[[], None]]) -> None:
+    def __init__(self, threads: ThreadPool, task_id: str, on_abandoned: Callable[[], Callable[[], None]]) -> None:
         self._threads = threads
+        self._task_id = task_id
         self._on_abandoned = on_abandoned
         self.is_interrupted = False
 
     async def __call__(self, call: Callable[[], Any]) -> Any:
-        thread = ThreadCall(call)
+        thread = self._threads.calls[self._task_id] = ThreadCall(call)
         try:
             await self._threads.run(thread)
         except asyncio.CancelledError:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.executor.hooks import ExecutorHooks
     from fogactors.tasks.interception import Interceptor
+    from fogactors.tasks.output import Tail
     from fogactors.tasks.task import TaskDef
 
 
@@ -42,6 +43,7 @@ class HeldTask(Entry, kw_only=True):
         started: When the attempt started, or `None` if it has not.
         finished: When the attempt finished, or `None` if it has not.
         interceptor: The attempt's middleware, if there is any.
+        output: What the attempt has printed and logged, if anything.
         result: The result of a successful attempt, once it has been sent to the store.
         resumed: The event that a suspended function is waiting for.
         stuck_threads: The number of the attempt's threads that are still running although they were interrupted.
@@ -63,6 +65,7 @@ class HeldTask(Entry, kw_only=True):
     started: datetime | None = None
     finished: datetime | None = None
     interceptor: Interceptor | None = None
+    output: Tail | None = None
     result: TaskResult | None = None
     resumed: anyio.Event | None = None
     stuck_threads: int = 0

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from typing import Any, Final, Literal
 
@@ -19,7 +19,8 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.passed_on import PassedOn
 from fogactors.tasks.executor.state import WAITING, WorkerState
-from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.tasks.history import JSON_BYTES
+from fogactors.tasks.requests import Activity, HeldTaskStatus
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.messages import AttemptCount, Count, Load, Number, Priority, Seconds, Text
 
@@ -92,6 +93,16 @@ class Inspector:
         copies = [held for held in self._state.tasks | self._state.stuck if held.task.id == task_id]
         held = next(filter(_is_running, copies), None) or next((each for each in copies if not each.outcome), None)
         return self._passed_on.status_of(task_id, self._clock()) if held is None else self._status(held)
+
+    async def examine(self, task_id: str, stack_of: Callable[[HeldTask], Awaitable[str]] | None) -> Activity | None:
+        """Return what a task is doing, or `None` if it is not running here."""
+        tasks = self._state.tasks | self._state.stuck
+        if (held := next((each for each in tasks if each.task.id == task_id and _is_running(each)), None)) is None:
+            return None
+        task, (output, written) = held.task, held.output.read() if held.output else ("", 0)
+        fields: dict[str, Any] = {"generation": task.generation, "args": bytes(task.args)[:JSON_BYTES]}
+        stack = await stack_of(held) if stack_of else ""
+        return Activity(status=self._status(held), output=output, written=written, stack=stack, **fields)
 
     def statuses(
         self, known: Mapping[str, HeldTaskStatus], min_age_s: float, *, review_suspended: bool

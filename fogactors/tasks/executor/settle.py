@@ -323,7 +323,8 @@ class Settler:
     def _add_history(self, held: HeldTask, state: State, error: ErrorInfo | None = None) -> None:
         if self._history is not None:
             at = held.finished or self._config.now()
-            self._history.add(held.task, held.delivery.queue, state, at, held.started, error=error)
+            output = None if state == "running" else held.output
+            self._history.add(held.task, held.delivery.queue, state, at, held.started, error=error, output=output)
 
     async def _record(self, held: HeldTask, result: TaskResult) -> None:
         if await self._write(result) == "duplicate":
@@ -355,8 +356,8 @@ class Settler:
             )
         )
         if self._history is not None:
-            queue = held.delivery.queue
-            self._history.add(task, queue, result.state, result.finished, held.started, result.value, result.error)
+            queue, at = held.delivery.queue, result.finished
+            self._history.add(task, queue, result.state, at, held.started, result.value, result.error, held.output)
         if self._config.feed or task.reply_to:
             announce(self._bus, result, task.reply_to, feed=self._config.feed)
 

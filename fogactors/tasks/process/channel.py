@@ -14,11 +14,13 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from fogactors.errors import ConfigError, MessageTooLarge
+from fogactors.tasks.output import Sink
 from fogactors.tasks.process.frames import (
     HEADER,
     Command,
     Initialize,
     Operation,
+    Printed,
     Progress,
     Request,
     Response,
@@ -30,6 +32,8 @@ from fogactors.util.tracing import traceparent
 
 PROGRESS_S: Final = 0.1
 """The minimum interval between progress frames, in seconds."""
+MAX_PRINTED: Final = 65_536
+"""The most characters to send from one write. The worker keeps fewer than this."""
 
 
 class Channel:
@@ -120,6 +124,15 @@ class Channel:
                 threading.Timer(wait_s, self._send_progress).start()
             else:
                 self._send_progress()
+
+    def output_sink(self) -> Sink | None:
+        """Return the function that sends the running task's output to the worker, or `None` between tasks."""
+        return self._print if self.job is not None and os.getpid() == self._pid else None
+
+    def _print(self, text: str) -> None:
+        with self._writing, suppress(OSError, RuntimeError):  # A signal handler may print during another write.
+            if self.job is not None:
+                self.send(encode(Printed(text[-MAX_PRINTED:].encode(errors="replace").decode())))
 
     def _send_progress(self) -> None:
         with self._writing:

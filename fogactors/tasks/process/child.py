@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import inspect
+import logging
 import os
 import signal
 import socket
@@ -18,7 +19,7 @@ import weakref
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -30,6 +31,7 @@ from fogactors.errors import SoftTimeLimitExceeded, StartFailed, TaskArgumentErr
 from fogactors.logs.records import configure_logging
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.middleware import Execution, installed
+from fogactors.tasks.output import capture_output
 from fogactors.tasks.process import forkserver
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
@@ -198,7 +200,16 @@ def _open(command: OpenResource, resources: ProcessResources) -> ChildReady | Fa
     return ChildReady()
 
 
+@cache
+def _capture_output() -> None:
+    """Start capturing once, after the imports have configured logging."""
+    if not logging.root.handlers and logging.lastResort:
+        logging.root.addHandler(logging.lastResort)  # Python uses this handler only if there is no other.
+    capture_output(channel.output_sink)
+
+
 def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
+    _capture_output()
     policy, interceptor = RetryPolicy(), None
     try:
         definition = _find(job.module, job.name)

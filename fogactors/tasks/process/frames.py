@@ -145,6 +145,12 @@ class Progress(Struct, frozen=True, array_like=True, tag="progress"):
     note: str
 
 
+class Printed(Struct, frozen=True, array_like=True, tag="printed"):
+    """Output of the running task. The parent sends no response."""
+
+    text: str
+
+
 class GetStep(Struct, frozen=True, array_like=True, tag="get step"):
     """The operation that reads a step's stored result."""
 
@@ -300,7 +306,7 @@ Reply = ChildReady | ResourceFailed | Outcome
 
 _encoder: Final = msgspec.msgpack.Encoder()
 decode_command: Final = msgspec.msgpack.Decoder(Initialize | Command | Response).decode
-decode_reply: Final = msgspec.msgpack.Decoder(Reply | Request | Progress).decode
+decode_reply: Final = msgspec.msgpack.Decoder(Reply | Request | Progress | Printed).decode
 
 
 def encode(frame: Struct) -> bytes:

@@ -31,6 +31,7 @@ from fogactors.tasks.process.frames import (
     ImportModule,
     OpenResource,
     Outcome,
+    Printed,
     Progress,
     Reply,
     Request,
@@ -45,6 +46,7 @@ from fogactors.tasks.process.setup import preloaded
 from fogactors.tasks.process.template import Template
 from fogactors.tasks.resources import CLOSE_S
 from fogactors.tasks.retry import MAX_DELAY_S
+from fogactors.tasks.slot import output_sink
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import traceparent
 
@@ -99,11 +101,15 @@ class _Child:
             await channel.send(frame)
             while True:
                 received = decode_reply(await (watch.during(channel.receive) if watch else channel.receive()))
-                if not isinstance(received, Progress | Request):
+                if not isinstance(received, Progress | Printed | Request):
                     return received
                 relay = cast("RequestRelay", relay)  # The child sends these frames only while it runs a task.
                 if isinstance(received, Progress):
                     relay.report(received)
+                elif isinstance(received, Printed):
+                    if sink := output_sink():
+                        sink(received.text)
+                    await anyio.lowlevel.checkpoint()  # A task that prints constantly must not block the event loop.
                 else:
                     await channel.send(encode(await relay.respond(received)))
         except EOFError as error:

@@ -4,6 +4,9 @@
 const root = document.documentElement;
 const RETRY_MS = 3000;
 
+// The server formats and parses times in this zone.
+document.cookie = `fog_zone=${Intl.DateTimeFormat().resolvedOptions().timeZone}; samesite=strict; max-age=31536000`;
+
 // -- Theme. It is set before the first paint to avoid a flash of the wrong theme.
 
 root.dataset.theme = localStorage.theme ?? "";
@@ -43,7 +46,7 @@ function drawCharts() {
       scales: { y: { range: (_, __, max) => [0, max * 1.1 || 1] } },
       axes: [
         { ...axis, size: 26, space: 60, incrs: [60, 120, 300, 600, 1800, 3600, 7200, 21600],
-          values: (_, ticks) => ticks.map((at) => new Date(at * 1000).toISOString().slice(11, 16)) },
+          values: (_, ticks) => ticks.map((at) => new Date(at * 1000).toTimeString().slice(0, 5)) },
         { ...axis, size: 46, space: 24, values: (_, ticks) => ticks.map(compact.format) },
       ],
       series: [{}, ...colours.map((stroke) => ({ stroke, width: 2, spanGaps: true, points: { show: true, size: 3, fill: stroke } }))],

@@ -1,0 +1,41 @@
+"""Ask the workers what their tasks are doing, for the CLI and the console."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
+from fogactors.ops.redaction import Redactor
+from fogactors.tasks.requests import Activity
+from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.messages import ControlReply
+
+
+async def activity_of(
+    commands: CommandClient,
+    command: Literal["logs", "stack"],
+    task_id: str,
+    redactor: Redactor,
+    wait_s: float = COMMAND_WAIT_S,
+) -> Activity | None:
+    """Return the activity of a task, or `None` if no worker reports within `wait_s` that it is running the task.
+
+    Raises:
+        BusError: The command could not be sent.
+    """
+    replies = await commands.ask(command, task_id=task_id, wait_s=wait_s, enough=lambda seen: bool(_decoded(seen)))
+    for found in _decoded(replies):
+        return replace(found, args=b"", output=redactor.scrubbed(found.status.name, found.args, found.output))
+    return None
+
+
+def _decoded(replies: list[ControlReply]) -> list[Activity]:
+    found: list[Activity] = []
+    for reply in replies:
+        with suppress(*BAD_VALUE):
+            found.append(msgspec.json.decode(reply.data or b"", type=Activity))
+    return found

@@ -1,0 +1,94 @@
+"""Capture what a task prints and logs. The output still goes wherever it would have gone.
+
+A task that writes nothing costs nothing. Output that bypasses `sys.stdout`, `sys.stderr` and `logging`, such as that of
+a subprocess, is not captured.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from types import FrameType
+from typing import Any, Final
+
+KEPT_CHARS: Final = 8192
+"""The length of the end of an attempt's output that is kept."""
+
+Sink = Callable[[str], None]
+
+
+class Tail:
+    """The end of an attempt's output. Any thread may write to it.
+
+    Attributes:
+        written: The total number of characters, including those that were dropped.
+    """
+
+    def __init__(self) -> None:
+        self._parts: list[str] = []
+        self._size = self.written = 0
+        self._lock = threading.RLock()
+
+    def write(self, text: str) -> None:
+        with self._lock:
+            self._parts.append(text[-KEPT_CHARS:])
+            self._size, self.written = self._size + len(text), self.written + len(text)
+            if self._size > 2 * KEPT_CHARS:
+                self._parts, self._size = ["".join(self._parts)[-KEPT_CHARS:]], KEPT_CHARS
+
+    def read(self) -> tuple[str, int]:
+        """Return the last `KEPT_CHARS` characters, and the value of `written`."""
+        with self._lock:
+            text, written = "".join(self._parts)[-KEPT_CHARS:], self.written
+        return text.encode(errors="replace").decode(), written  # A lone surrogate could not be stored.
+
+
+def capture_output(find_sink: Callable[[], Sink | None]) -> None:
+    """Copy this process's output to the sink that `find_sink` returns, if any. Call this after configuring logging."""
+    for stream in (sys.stdout, sys.stderr):
+        # Replacing the method instead of the stream also covers code that already has a reference to the stream.
+        with suppress(AttributeError):
+            stream.write = _copying(stream.write, find_sink)
+    logging.root.addHandler(_CaptureHandler(find_sink))
+
+
+def _copying(write: Callable[[str], int], find_sink: Callable[[], Sink | None]) -> Any:
+    def write_and_copy(text: str) -> int:
+        written = write(text)
+        if (sink := find_sink()) is not None and not _is_logging(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage]
+            sink(text)
+        return written
+
+    return write_and_copy
+
+
+def _is_logging(caller: FrameType) -> bool:
+    """Return whether the caller is a log handler that writes a record which `_CaptureHandler` receives too."""
+    if caller.f_globals.get("__name__") != "logging" or (record := caller.f_locals.get("record")) is None:
+        return False
+    logger = logging.getLogger(record.name)
+    while logger.propagate and logger.parent is not None:
+        logger = logger.parent
+    return any(isinstance(each, _CaptureHandler) for each in logger.handlers)
+
+
+class _CaptureHandler(logging.Handler):
+    def __init__(self, find_sink: Callable[[], Sink | None]) -> None:
+        super().__init__()
+        self._find_sink = find_sink
+        formatter = logging.Formatter("%(asctime)sZ %(levelname)s %(name)s: %(message)s", "%H:%M:%S")
+        formatter.converter = time.gmtime
+        self.setFormatter(formatter)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if (sink := self._find_sink()) is not None and not _is_telemetry(record):
+            with suppress(Exception):  # The other handlers report a malformed record.
+                sink(f"{self.format(record)}\n")
+
+
+def _is_telemetry(record: logging.LogRecord) -> bool:
+    return record.name.startswith("fogactors.") and hasattr(record, "event")
