@@ -163,7 +163,8 @@ def _run_workers(job: WorkerCommand) -> NoReturn:
     with Application.load(job) as application:
         if (manifest := application.manifest) is None:
             run_main(application.wait_for_fix)
-        settings = with_discovered(job.settings(manifest.urls), service := next(iter(manifest.services), ""))
+        job.size(settings := job.settings(manifest.urls))
+        settings = with_discovered(settings, service := next(iter(manifest.services), ""))
         _require_shared_broker(settings)
         name = f"worker-{service}" if job.name == "worker" else job.name
         run_main(lambda: _serve(settings, (), name, application))

@@ -161,7 +161,7 @@ class Application:
         else:
             return
         finally:
-            for each in filter(None, (application._watcher, application._server)):
+            for each in filter(None, (application._watcher, application._first, application._server)):
                 each.close()
         restart()
 
@@ -244,6 +244,7 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
         default_registry.import_modules(settings.tasks.modules)
     for target in (*targets, *settings.tasks.modules):  # Child processes import the same modules in the same order.
         preload(target.partition(":")[0])
+    settings = checked(settings)  # The rules for bare tasks apply only now that those tasks are imported.
     for each in services:
         each.schedules.declared(settings.schedules)  # Reject invalid schedules before any task starts.
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
@@ -346,7 +347,7 @@ async def _serve(
                         await own.enter_async_context(serve(each, program, settings.store.url))
                     if center is not None:
                         await own.enter_async_context(background(partial(center.serve, each.name, each.registry)))
-                    if is_up and link.part.number == 1:
+                    if (is_up or link.assignment.is_reload) and link.part.number == 1:
                         print_stderr(f"worker-{each.name} is up")
                     started.set()
                     await stopping.event.wait()

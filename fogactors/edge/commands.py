@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import count
+from typing import Final
 
 import anyio
 
@@ -30,6 +31,9 @@ from fogactors.tasks.placement import Placement, place
 from fogactors.tasks.task import Registry
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.wire.topology import Topology
+
+TREE: Final = "central-tasks"
+"""The ID of the supervisor of the executors for the center's tasks."""
 
 
 class CentralTasks:
@@ -63,17 +67,17 @@ class CentralTasks:
                     role_context(clients, request_stop=_reject_drain, tier=program.tier),
                     budget=own.budget,
                     part=replace(own.part, pauses={}),
-                    executors=tuple(f"{path}/{name}/{EXECUTOR}" for path in (ROOT, f"{ROOT}/{NAME}") for name in names),
+                    executors=tuple(f"{path}/{name}/{EXECUTOR}" for path in (ROOT, f"{ROOT}/{TREE}") for name in names),
                     process=SITE,
                     instance=own.part.instance,
                 )
-                tree = SupervisorSpec(id=NAME, exceeded="pause", children=(heartbeat.tree(context),))
+                tree = SupervisorSpec(id=TREE, exceeded="pause", children=(heartbeat.tree(context),))
                 await root.ask(StartChild(tree), timeout=START_S)
                 try:
                     yield cls(program, clients, context, problems)
                 finally:
                     with anyio.CancelScope(shield=True), suppress(ActorError):
-                        await root.ask(RemoveChild(NAME), timeout=settings.shutdown.timeout_s)
+                        await root.ask(RemoveChild(TREE), timeout=settings.shutdown.timeout_s)
 
     async def serve(self, service: str, registry: Registry) -> None:
         """Wait for the uplink, and start an executor for the service's central tasks that name this site."""
@@ -98,7 +102,7 @@ class CentralTasks:
                 await bus.declare(topology)
                 self._problems.pop(service, None)
                 child = StartChild(tier_executor.tree(context, self._program.tier))
-                await self._program.system.ref(f"{ROOT}/{NAME}").ask(child, timeout=2 * START_S)
+                await self._program.system.ref(f"{ROOT}/{TREE}").ask(child, timeout=2 * START_S)
                 return
             except (BusUnavailable, ActorError):
                 pass

@@ -85,6 +85,7 @@ class Assignment(Struct, frozen=True, tag=True):
         capacity: The capacity of the machine.
         paused: The executors to start paused.
         innocent: The attempts that were interrupted when the predecessor was killed.
+        is_reload: Whether `--reload` has replaced the original processes.
     """
 
     number: int
@@ -94,6 +95,7 @@ class Assignment(Struct, frozen=True, tag=True):
     capacity: Amount
     paused: tuple[str, ...]
     innocent: list[AttemptStart]
+    is_reload: bool
 
 
 class Allowance(Struct, frozen=True, tag=True):

@@ -170,7 +170,7 @@ class Workers:
         self._reloads = reloads
         self._seats = [_Seat(index, None if index else first) for index in range(len(shares))]
         self._allocator = Allocator(shares, self._send)
-        self._has_started = self._is_reloading = False
+        self._has_started = self._is_reloading = self._has_reloaded = False
         self._changed = anyio.Event()
 
     @asynccontextmanager
@@ -192,7 +192,7 @@ class Workers:
 
     async def reload(self) -> None:
         """Replace all processes, so that they import the application again."""
-        self._is_reloading = True
+        self._is_reloading = self._has_reloaded = True
         await self._stop()
         self._is_reloading = False
         await self._start()
@@ -269,7 +269,7 @@ class Workers:
         share, capacity = self._shares[seat.index], sum(self._shares[1:], self._shares[0])
         is_shared, seat.process = len(self._shares) > 1, process
         given = (seat.index + 1, self.instance, self._url, share if is_shared else None, capacity)
-        self._send(seat.index, Assignment(*given, seat.paused, seat.innocent))
+        self._send(seat.index, Assignment(*given, seat.paused, seat.innocent, self._has_reloaded))
         if is_shared:
             self._allocator.join(seat.index)
         seat.innocent = []

@@ -10,20 +10,23 @@ import sys
 import threading
 import time
 from pathlib import Path
-from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from fogactors import Service, cli, task
-from fogactors.cli import serve
+from fogactors import cli, task
+from fogactors.cli import serve, workers
 from fogactors.cli.common import state
 from fogactors.config import container
 from fogactors.errors import ConfigError
 from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.tiers import Amount
+from fogactors.workers.messages import Manifest
+from tests.support.commands import forks, run_in_subprocess
 from tests.support.errors import Mentions
 from tests.support.polling import eventually_sync
 
+SYSTEM = pytest.mark.system
 TASKS = """
 import os
 import time
@@ -68,10 +71,13 @@ def here(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def fog(here, capsys, monkeypatch):
-    """Run the command in this process: `code, out, err = fog("check")`."""
+def fog(here, capsys, monkeypatch, request):
+    """Run the command in this process, unless it is a system test that would fork: `code, out, err = fog("check")`."""
+    monkeypatch.setattr(workers, "ForkServer", Mock(side_effect=AssertionError("add @pytest.mark.system")))
 
     def run(*words: str) -> tuple[int, str, str]:
+        if forks(words) and request.node.get_closest_marker("system"):
+            return run_in_subprocess(words)
         monkeypatch.setattr(sys, "argv", ["fogactors", *words])
         with pytest.raises(SystemExit) as left:
             cli.main()
@@ -127,10 +133,10 @@ def test_task_that_kills_its_worker_fails_permanently(fog, here):
         (["worker", "{m}:shop", "-c", "4"], "`fogactors worker --help`"),
         (["dlq", "list", "--nonsense"], "`fogactors dlq list --help`"),
         (["run", "tier-executor", "--concurrency", "10001"], "--concurrency"),
-        (["run", "tier-executor", "--tier", "huge"], ("huge", "[tiers]", "light", "medium", "heavy")),
+        pytest.param(["run", "tier-executor", "-t", "huge"], ("huge", "[tiers]", "light", "heavy"), marks=SYSTEM),
         (["submit", "{m}.add", "-i", "{m}", "a=1", "--key", ""], ("idempotency_key", 200)),
         (["submit", "{m}.add", "-i", "{m}", "a=1", "--no-wait"], ("[bus] url", "--no-wait")),
-        (["up", "no_such_module:shop"], ("no_such_module", "ModuleNotFoundError")),
+        pytest.param(["up", "no_such_module:shop"], ("no_such_module", "ModuleNotFoundError"), marks=SYSTEM),
         (["up", "--data", "here", "--memory"], ("--data", "--memory")),
         (["tree", "nobody"], "nobody"),
         (["actor", "list", "Bike"], ("shop/Cart", "'Bike'")),
@@ -158,8 +164,13 @@ def test_unknown_key_error_gives_location_and_closest_match(fog):
     assert (code, err) == (2, Mentions("actors.toml", "[executor] concurency", "concurrency"))
 
 
-@pytest.mark.parametrize("words", [["check"], ["run", "dlq-reaper"], ["up"], ["submit", "long.winded"]])
+@pytest.mark.parametrize(
+    "words", [["check"], ["run", "dlq-reaper"], pytest.param(["up"], marks=SYSTEM), ["submit", "long.winded"]]
+)
 def test_excessive_time_limit_is_rejected_at_startup(fog, words, monkeypatch):
+    if forks(words):
+        Path("long.py").write_text("from fogactors import task\n@task(time_limit=1741)\ndef winded(): ...")
+        words = [*words, "-i", "long"]
     definition = task(name="long.winded", time_limit=1741, registry=Registry())(lambda: None)
     monkeypatch.setitem(default_registry._tasks, definition.name, definition)
     code, out, err = fog(*words)
@@ -195,24 +206,25 @@ def test_check_reports_conflicting_settings(fog):
     ],
 )
 def test_options_determine_worker_capacity(fog, monkeypatch, command, config, options, size, concurrency, tiers):
-    def start(settings, roles, *, tier, **_):
-        started.append(container.capacity_of(settings, tier))
+    def create_workers(_server, _first, _manifest, _settings, shares, **_):
+        started.append(sum(shares[1:], shares[0]))
         raise ConfigError("the test stops here")
 
     started = []
-    shop = Service("shop")
-    shop.task(name="shop.nothing")(lambda: None)
-    monkeypatch.setitem(sys.modules, "sized", SimpleNamespace(shop=shop))
+    manifest = Manifest(("shop",), {}, {}, has_tasks=True, exclusive="", stop_s=1.0, memory_mb=40)
+    monkeypatch.setattr(workers, "ForkServer", Mock())
+    monkeypatch.setattr(workers, "load", AsyncMock(return_value=(Mock(), manifest)))
+    monkeypatch.setattr(workers, "Workers", create_workers)
+    monkeypatch.setattr(workers, "log_to_stderr", lambda *_, **__: None)
     monkeypatch.setattr(container, "_machine_size", lambda: Amount(4, 8192))
+    monkeypatch.setattr(workers, "memory_limit_mb", lambda: None)
     monkeypatch.setattr(container, "memory_limit_mb", lambda: None)
     monkeypatch.setattr(serve, "_require_shared_broker", lambda _: None)
-    monkeypatch.setattr(serve, "log_to_stderr", lambda *_, **__: None)
-    monkeypatch.setattr(serve.Program, "start", start)
     Path("actors.toml").write_text(config)
 
     _, _, err = fog(*command, *options.split())
     assert f"fogactors: capacity: {size}; concurrency: {concurrency}; tiers: {tiers}" in err.splitlines()
-    assert [str(each.size) for each in started] == [size]
+    assert list(map(str, started)) == [size]
 
 
 def test_tree_prints_the_specification(fog):

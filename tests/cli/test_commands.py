@@ -52,6 +52,7 @@ def test_help_groups_every_command_into_a_panel():
         "Options",
         "Run processes",
         "Manage tasks",
+        "Inspect tasks",
         "Manage actors",
         "Monitor",
         "Control workers",

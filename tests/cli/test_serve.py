@@ -1,9 +1,8 @@
-"""Test how `fogactors run` handles an actor or a thread that cannot be stopped."""
+"""Test how `fogactors run` handles an actor that cannot be stopped."""
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager, nullcontext
-from datetime import UTC, datetime
+from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -14,7 +13,6 @@ from fogactors.config.settings import Settings
 from fogactors.core import ChildStuck
 from fogactors.runtime import boot
 from fogactors.runtime.boot import EXIT_STUCK
-from fogactors.tasks.events import WorkerStuck
 
 pytestmark = pytest.mark.asyncio
 
@@ -22,7 +20,7 @@ pytestmark = pytest.mark.asyncio
 @pytest.fixture(autouse=True)
 def skip_store_check(monkeypatch):
     """Skip the startup check, because the fake programs have no store."""
-    monkeypatch.setattr(serve, "_check_store", AsyncMock())
+    monkeypatch.setattr(serve, "check_store", AsyncMock())
 
 
 @pytest.mark.parametrize(("roles", "ends"), [(("heartbeat", "dlq-reaper"), True), (("node-sentinel",), False)])
@@ -36,27 +34,7 @@ async def test_stuck_actor_stops_process_unless_process_hosts_broker(monkeypatch
 
     monkeypatch.setattr(serve.Program, "start", start)
     monkeypatch.setattr(boot, "_call_later", lambda *_: None)  # The deadlines would terminate the test process.
-    code = await serve._serve(Settings(), roles, "", roles[-1])
+    code = await serve._serve(Settings(), roles, roles[-1])
 
     assert code == (EXIT_STUCK if ends else 0)
     assert "fogactors/it" in caplog.text
-
-
-@pytest.mark.parametrize("hosts_broker", [False, True])
-async def test_stuck_threads_stop_process_unless_process_hosts_broker(monkeypatch, capsys, hosts_broker):
-    @asynccontextmanager
-    async def start(settings, roles, *, events, stop, request_stop, **_):
-        events.emit(WorkerStuck(at=datetime.now(UTC), worker="a", threads=3, names="shop.poll"))
-        assert stop.is_set() is not hosts_broker
-        request_stop()
-        yield None
-
-    exits = []
-    monkeypatch.setattr(serve.Program, "start", start)
-    monkeypatch.setattr(serve, "_share_servers", lambda *_: nullcontext())
-    monkeypatch.setattr(boot, "_call_later", lambda *_: None)
-    monkeypatch.setattr(boot, "_exit_now", lambda code, reason: exits.append(code))
-    await serve._serve(Settings(), ("heartbeat",), "", "worker", at=object() if hosts_broker else None)
-
-    assert exits == ([] if hosts_broker else [EXIT_STUCK])
-    assert ("threads of shop.poll are stuck" in capsys.readouterr().err) is hosts_broker

@@ -30,7 +30,7 @@ def test_defaults_pass_all_checks():
         ({"shutdown": {"timeout_s": 20.0}}, "error", "shutdown.timeout_s", (20.0, "drain_s")),
         ({"tasks": {"time_limit_s": 1740.1}}, "error", "tasks.time_limit_s", 1740),
         ({"heartbeat": {"ttl_s": 59.0}}, "error", "heartbeat.ttl_s", (59.0, "interval_s", 30.0)),
-        ({"heartbeat": {"loop_dead_s": 29.0}}, "error", "heartbeat.loop_dead_s", (29.0, "loop_blocked_s")),
+        ({"heartbeat": {"loop_dead_s": 2.5}}, "error", "heartbeat.loop_dead_s", (2.5, "loop_blocked_s")),
         ({"probe": {"port": 9464}, "metrics": {"port": 9464}}, "error", "metrics.port", (9464, "[probe] port")),
         ({"store": {"result_ttl_s": 90.0}}, "warning", "store.result_ttl_s", (90.0, 90)),
         ({"shutdown": {"timeout_s": 27.9}}, "warning", "shutdown.timeout_s", (27.9, 8, 20.0)),

@@ -17,7 +17,8 @@ from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, NodeSettings, StoreSettings, UplinkSettings
 from fogactors.core import Events
 from fogactors.core.scopes import background
-from fogactors.edge.site import Site
+from fogactors.edge.commands import CentralTasks
+from fogactors.edge.site import Site, SiteWorkers
 from fogactors.journal import Journal
 from fogactors.runtime.connect import routes_of
 from fogactors.runtime.program import Program
@@ -87,9 +88,11 @@ class Network:
         ):
             self.recorder = EventRecorder(program.system.events)
             self.hub.url = self.hub.store = url_of(port)
+            problems: dict[str, str] = {}
             async with (
-                Site.start(program, journal, ["cams"]) as self.site,
-                background(partial(self.site.serve, "cams", self.cams.registry)),
+                Site.start(program, journal, SiteWorkers(("cams",), problems=lambda: problems)) as self.site,
+                CentralTasks.start(program, ["cams"], problems) as central,
+                background(partial(central.serve, "cams", self.cams.registry)),
                 self.hub,
             ):
                 if not self.proxy.refusing and password == PASSWORD:

@@ -18,6 +18,7 @@ from tests.integration.django_environments import NEWEST, PYTHONS, make_environm
 from tests.integration.fog import Done, Fog, Services, apply_topology, own_vhost
 from tests.services import PostgreSQL, ServiceUnavailable, service_url, skip_or_fail
 from tests.services.archive import ensure_tools
+from tests.support.commands import forks, run_in_subprocess
 
 VARIABLES = ("FOGACTORS_TEST_AMQP_URL", "FOGACTORS_TEST_MANAGEMENT_URL", "FOGACTORS_TEST_REDIS_URL")
 
@@ -83,6 +84,8 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
             patch.setattr(sys, "argv", ["fogactors", *words])
             for name, value in {**services.environment(), **Fog.variables(env)}.items():
                 patch.setenv(name, value)
+            if forks(words):
+                return Done(*run_in_subprocess(words))
             with pytest.raises(SystemExit) as left:
                 cli.main()
         printed = capsys.readouterr()

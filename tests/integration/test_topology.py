@@ -161,7 +161,7 @@ def test_role_exits_with_one_line_error_on_queue_type_mismatch(command, bare, ki
     operator.delete_queue("tasks.normal")
     operator.declare("tasks.normal", kind)
     done = command("run", "tier-executor", "--tier", "light")
-    assert (done.code, done.said) == (2, [Mentions("capacity"), Mentions("topology")]), done.err
+    assert (done.code, done.said) == (2, [Mentions("capacity"), Mentions("processes"), Mentions("topology")]), done.err
     assert "queue 'tasks.normal'" in done.err
     assert f"received 'quorum' but current is '{kind}'" in done.err
     assert done.err == Mentions("fogactors topology diff")

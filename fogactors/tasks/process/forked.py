@@ -168,6 +168,11 @@ class ForkedProcess:
             for each in (self._lifeline, self.channel, self._dumps):
                 each.close()
 
+    def close(self) -> None:
+        """Close the sockets from outside an event loop. The server then kills the process."""
+        for each in (self._lifeline, self.channel, self._dumps):
+            each.socket.close()
+
     async def stacks(self) -> list[str]:
         """Return the stacks of the threads that run user code. This works even if one of them holds the GIL."""
         dump = b""

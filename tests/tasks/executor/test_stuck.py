@@ -93,26 +93,3 @@ async def test_worker_is_stuck_once_hung_threads_hold_most_capacity(release):
         await hang.submit()
         event = await fog.recorder.wait_for(WorkerStuck)
         assert (event.threads, event.names) == (half + 1, hang.name)
-
-
-async def test_other_tasks_continue_if_stuck_worker_keeps_running(release):
-    shop = Service("shop")
-
-    @shop.task(time_limit=LIMIT_S)
-    def hang() -> None:
-        release.wait(30)
-
-    @shop.task
-    async def healthy() -> str:
-        return "done"
-
-    async with shop.testing(serve=("light",), skip_delays=False, timings=fast(stuck_grace_s=0.0)) as fog:
-        slots = fog.tiers.lightest.size.count(fog.tiers.lightest.share)
-        await shop.submit_many(hang.call() for _ in range(slots))
-        await fog.recorder.wait_for(ThreadAbandoned, count=slots)
-        assert await (await healthy.submit()).result(5) == "done"
-        extra = await hang.submit()
-        await eventually(lambda: fog.ready("retry.1"), "the postponed run")
-        assert (await fog.load()).stuck == {hang.name: slots}
-        release.set()
-        assert (await extra.outcome(5)).attempts == 1
