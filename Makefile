@@ -114,6 +114,9 @@ simulate: $(DEV) ## Simulate the whole system under faults, e.g. make simulate A
 test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
 	@$(call on-python,$(VERSION)) $(ARGS)
 
+test-lowest: $(DEV) ## Run the tests with the oldest dependencies that pyproject.toml allows
+	@$(PY) -m tests.services run -- $(PY) -m tests.pythons lowest -m "not slow and not swarm and not alone" $(ARGS)
+
 test-compatibility: $(DEV) ## Test the servers in docs/compatibility.md, e.g. make test-compatibility STORES=valkey-9.1
 	@$(call on-stores,$(STORES),$(PY) -m tests.services run -- $(PY) -m pytest $(STORE_TESTS) $(STORE_SYSTEM_TESTS) \
 		-m "services and not slow" -k "not TestBroker")
@@ -131,6 +134,7 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 	@for version in $(PYTHONS); do \
 		if $(PY) -V | grep -qF " $$version."; then continue; fi; \
 		$(STAGE) "Python $$version" $(call on-python,$$version) $(ARGS) || exit 1; done
+	@$(STAGE) "oldest dependencies" $(SUBMAKE) test-lowest
 	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
 	@$(STAGE) "Swarm scenarios" $(SUBMAKE) failover
 

@@ -1,9 +1,14 @@
-"""Run pytest on another Python version: ``python -m tests.pythons VERSION [PYTEST_ARGUMENT ...]``."""
+"""Run pytest on another Python version: ``python -m tests.pythons VERSION [PYTEST_ARGUMENT ...]``.
+
+The version ``lowest`` selects this Python, with the oldest version of each runtime dependency in pyproject.toml.
+"""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from contextlib import suppress
 from pathlib import Path
 
@@ -51,14 +56,24 @@ def _installed(version: str) -> str | None:
     return None
 
 
+def lowest_requirements() -> list[str]:
+    """Return the runtime dependencies, pinned to their lower bounds."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    requirements = [*project["dependencies"], *project["optional-dependencies"]["web"]]
+    return [re.sub(r">=([\d.]+)[^;]*", r"==\1", each) for each in requirements]
+
+
 def main(version: str, *arguments: str) -> int:
     try:
-        python = anyio.run(find_python, version)
+        python = sys.executable if version == "lowest" else anyio.run(find_python, version)
     except (pytest.skip.Exception, pytest.fail.Exception) as outcome:
         sys.stderr.write(f"{type(outcome).__name__}: {outcome.msg}\n")
         return 0 if isinstance(outcome, pytest.skip.Exception) else 1
     folder = ROOT / ".venv" / f"python-{version}"
-    for command in environment(folder, ["-e", f"{ROOT}[dev,swarm,web]"], python):
+    commands = environment(folder, ["-e", f"{ROOT}[dev,swarm,web]"], python)
+    if version == "lowest":  # This is a separate step, because the development tools may declare newer bounds.
+        commands.append([str(folder / "bin/python"), "-m", "pip", "-qq", "install", *lowest_requirements()])
+    for command in commands:
         subprocess.run(command, timeout=INSTALL_S, check=True)
     return subprocess.call([folder / "bin/python", "-m", "pytest", *arguments])
 

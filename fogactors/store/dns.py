@@ -19,12 +19,15 @@ import socket
 from functools import partial
 from ipaddress import ip_address
 from time import monotonic
-from typing import Any
+from typing import Any, Final
 
 import redis
 from redis.asyncio import Connection, ConnectionPool, SSLConnection
 
 from fogactors.util.bridge import in_new_thread
+
+_CONNECT: Final = "connect_check_health" if hasattr(Connection, "connect_check_health") else "connect"
+"""The method through which redis-py opens every connection. It was renamed in version 6."""
 
 
 def isolate_lookups(pool: ConnectionPool) -> None:
@@ -51,7 +54,7 @@ class _Connection(Connection):
         super().__init__(**options)  # pyright: ignore[reportUnknownMemberType]
         self._failed_at = failed_at
 
-    async def connect_check_health(self, check_health: bool = True, retry_socket_connect: bool = True) -> None:
+    async def resolve_and_connect(self, *args: Any, **options: Any) -> None:
         if self.is_connected:
             return
         name = self.host
@@ -59,7 +62,7 @@ class _Connection(Connection):
         for address in addresses:
             self.host = address
             try:
-                await super().connect_check_health(check_health, retry_socket_connect)
+                await getattr(super(), _CONNECT)(*args, **options)
             except (redis.ConnectionError, redis.TimeoutError, asyncio.CancelledError) as error:
                 # The caller's timeout may cancel the attempt before the connect timeout.
                 self._failed_at[address] = monotonic()
@@ -78,10 +81,14 @@ class _Connection(Connection):
 class _TlsConnection(SSLConnection):
     host: str
 
-    async def connect_check_health(self, check_health: bool = True, retry_socket_connect: bool = True) -> None:
+    async def resolve_and_connect(self, *args: Any, **options: Any) -> None:
         if not self.is_connected:
             await _resolve(self.host)
-        await super().connect_check_health(check_health, retry_socket_connect)
+        await getattr(super(), _CONNECT)(*args, **options)
+
+
+setattr(_Connection, _CONNECT, _Connection.resolve_and_connect)
+setattr(_TlsConnection, _CONNECT, _TlsConnection.resolve_and_connect)
 
 
 async def _resolve(host: str) -> list[str]:

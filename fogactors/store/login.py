@@ -10,8 +10,9 @@ import asyncio
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
+import redis
 from redis.asyncio import ConnectionPool
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ResponseError
@@ -20,6 +21,11 @@ from fogactors.clock import loop_time
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.timings import METERED_IDLE_S, Timings
 from fogactors.util.latency import RoundTrip
+
+NO_CLIENT_INFO: Final[dict[str, Any]] = dict.fromkeys(
+    ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]
+)
+"""The options that skip `CLIENT SETINFO`. Redis 7.0 lacks this command, and rejects an ACL that lists it."""
 
 
 class NamedPool(ConnectionPool):
@@ -35,7 +41,7 @@ class NamedPool(ConnectionPool):
 
     def make_connection(self) -> Any:
         connection: Any = super().make_connection()
-        _set_default_user(connection)
+        _prepare_login(connection)
         connection.register_connect_callback(self._set_name)
         connection.transfers = _Transfers(connection, self._round_trip)
         return connection
@@ -94,7 +100,7 @@ def blocking_login(name: str) -> Callable[[Any], None]:
     """Return the `redis_connect_func` for a blocking connection. `CLIENT LIST` shows `name`."""
 
     def log_in(connection: Any) -> None:
-        _set_default_user(connection)
+        _prepare_login(connection)
         connection.on_connect()
         connection.send_command("CLIENT", "SETNAME", name)
         with suppress(ResponseError):
@@ -111,7 +117,8 @@ def keepalive_options(timings: Timings) -> dict[str, Any]:
     return {"socket_keepalive_options": {socket.TCP_KEEPIDLE: idle_s, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 3}}
 
 
-def _set_default_user(connection: Any) -> None:
+def _prepare_login(connection: Any) -> None:
+    connection.driver_info = None  # redis-py 7 replaces `None` with its default.
     # A server without a password rejects `AUTH password`, but accepts `AUTH default password`.
     if connection.password and not connection.username:
         connection.username = "default"

@@ -44,7 +44,7 @@ from fogactors.store.capabilities import (
 )
 from fogactors.store.clock import clock_of
 from fogactors.store.dns import isolate_lookups
-from fogactors.store.login import NamedPool, blocking_login, keepalive_options
+from fogactors.store.login import NO_CLIENT_INFO, NamedPool, blocking_login, keepalive_options
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
@@ -384,7 +384,7 @@ async def _wait_subscribed(pubsub: PubSub) -> None:
 def _options(retry: type[AsyncRetry | Retry], timings: Timings) -> dict[str, Any]:
     return {
         "protocol": 2,  # RESP3 requires HELLO, which some servers and proxies lack.
-        "driver_info": None,  # Skip CLIENT SETINFO. Redis 7.0 lacks this command and rejects an ACL that lists it.
+        **NO_CLIENT_INFO,
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": REPLY_TIMEOUT_S,
         "retry": retry(ExponentialBackoff(cap=0.1, base=0.05), RETRIES, supported_errors=RETRY_AFTER),

@@ -28,7 +28,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.retry import Retry
 
 from fogactors.errors import StoreError, StoreRejected, StoreUnreachable, StoreUnsupported
-from fogactors.store.login import blocking_login, keepalive_options
+from fogactors.store.login import NO_CLIENT_INFO, blocking_login, keepalive_options
 from fogactors.store.mismatch import tls_mismatch
 from fogactors.store.replication import Member, Replication
 from fogactors.timings import Timings
@@ -345,11 +345,11 @@ def _client(url: str, timings: Timings) -> Any:
         protocol=2,
         # Without a handshake, redis-py would mistake a TLS session ticket for an unread reply and drop the connection.
         redis_connect_func=blocking_login("fogactors"),
-        driver_info=None,
         decode_responses=True,
         socket_connect_timeout=TIMEOUT_S,
         socket_timeout=TIMEOUT_S,
         retry=Retry(NoBackoff(), 1, supported_errors=(redis.ConnectionError,)),
+        **NO_CLIENT_INFO,
         **keepalive_options(timings),
     )
 

@@ -9,6 +9,7 @@ from typing import TypeVar
 import redis.asyncio
 from redis.exceptions import RedisError, ResponseError
 
+from fogactors.store.login import NO_CLIENT_INFO
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.services.routes import HOME
 from tests.services.server import Server
@@ -53,7 +54,7 @@ class RestrictedRedis(RedisServer):
     async def probe(self) -> str | None:
         if not self._renamed:
             return await super().probe()
-        async with redis.asyncio.from_url(self.url, protocol=2, driver_info=None) as client:
+        async with redis.asyncio.from_url(self.url, protocol=2, **NO_CLIENT_INFO) as client:
             try:
                 await client.ping()
             except ResponseError:
