@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import count
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
 
@@ -51,6 +51,9 @@ from fogactors.timings import Timings
 from fogactors.util.latency import TIMEOUT_ROUND_TRIPS
 from fogactors.wire.topology import TIER_MAX_LENGTH, WORK_MAX_LENGTH, Topology
 from fogactors.wire.url import is_redis_url, parse_redis_url
+
+if TYPE_CHECKING:
+    from fogactors.messaging.session import Session
 
 _BOOT_BACKOFF: Final = Backoff(first_s=0.2, max_s=2.0, jitter=0.2)
 
@@ -298,3 +301,11 @@ async def _check_topology(bus: Bus, required: Topology) -> None:
     except TopologyMismatch as error:
         text = f"the broker has a different topology: {error}; `fogactors topology diff` lists all differences"
         raise TopologyMismatch(text) from error
+
+
+def open_session(settings: Settings, name: str) -> AbstractAsyncContextManager[Session]:
+    """Open a broker connection that reconnects automatically. See `Session.open`."""
+    from fogactors.messaging.session import Session  # Most commands do not need this package.
+
+    bus, name = settings.bus, f"{settings.node.name}-{name}"
+    return Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes, timings=settings.timings)

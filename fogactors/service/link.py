@@ -30,17 +30,13 @@ from fogactors.logs.events import Log
 from fogactors.messaging.events import EventBus
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.session import Connected, Session
-from fogactors.roles import WORK
-from fogactors.runtime.connect import connect, create_submitter, routes_of
+from fogactors.runtime.connect import connect, create_submitter, open_session, routes_of
 from fogactors.runtime.discovery import attach, find, remember, with_instance
-from fogactors.runtime.program import Program
 from fogactors.schedules.manage import ScheduleClient
-from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.in_process import Fallback, report_unfinished
 from fogactors.service.isolation import check_instance, check_isolation, is_isolated
 from fogactors.service.nodes import Node, live_nodes
-from fogactors.service.worker import open_session, serve, serve_messages
 from fogactors.store import Store, placements_key
 from fogactors.store.embedded.uplink import RelayCalls, ask_relay
 from fogactors.tasks.client.submitter import Submitter
@@ -172,7 +168,10 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
 @asynccontextmanager
 async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> AsyncGenerator[Link]:
     """Connect a service to a test system, and run its event handlers, remote functions and actors there."""
-    from fogactors.testing.kit import NODE  # Only tests need the test kit.
+    # A client does not need these modules.
+    from fogactors.service.actors import serve_actors
+    from fogactors.service.worker import serve_messages
+    from fogactors.testing.kit import NODE
 
     store = fog.scheduler.store
     async with (
@@ -238,6 +237,11 @@ async def _ensure_queues(session: Session, store: Store, routes: TaskRoutes) -> 
 
 @asynccontextmanager
 async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerator[Link]:
+    # A client does not need these modules.
+    from fogactors.roles import WORK
+    from fogactors.runtime.program import Program
+    from fogactors.service.worker import serve
+
     Log().attach(events := Events())
     async with (
         opened(service.resources),

@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 from fogactors.core import ActorSystem, Backoff, ChildSpec
 from fogactors.messaging import EventBus, RPCServer, Session
 from fogactors.roles import background
+from fogactors.runtime.connect import open_session
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
 from fogactors.tasks.resources import injected
 
 if TYPE_CHECKING:
-    from fogactors.config.settings import Settings
     from fogactors.runtime.program import Program
     from fogactors.service.service import Service
-
-
-def open_session(settings: Settings, name: str) -> AbstractAsyncContextManager[Session]:
-    """Open a broker connection that reconnects automatically. See `Session.open`."""
-    bus, name = settings.bus, f"{settings.node.name}-{name}"
-    return Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes, timings=settings.timings)
 
 
 @asynccontextmanager
