@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
+from weakref import ref
 
 from fogactors.blocking.facade import Facade
+from fogactors.blocking.loop import check_thread
+from fogactors.tasks.client import collect
 from fogactors.tasks.client import handle as tasks
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.util.durations import Duration
@@ -30,6 +34,10 @@ class BlockingHandle(str, Generic[R]):
 
     _facade: Facade[Any]
     _handle: tasks.Handle[R]
+    _next: Callable[[], BlockingHandle[Any] | None] | None = None
+    """A weak reference to the handle that was submitted after this one."""
+    _window: int = 1
+    """The number of results to read together with this one. It grows while the results are read in order."""
 
     def __new__(cls, facade: Facade[Any], handle: tasks.Handle[R]) -> Self:
         self = super().__new__(cls, handle.id)
@@ -69,7 +77,23 @@ class BlockingHandle(str, Generic[R]):
             TaskFailed: The task raised an exception and has no retries left.
             ResultTimeout: The task did not finish in time. See `fogactors.Handle.result` for other errors.
         """
+        window = self._window
+        if window > 1 and self._handle.prefetched is None:
+            ahead = [each._handle for each in islice(self._following(), window)]
+            window = self._facade.ask(lambda service: collect.prefetch(service.read_many, ahead))
+            window = min(2 * window, collect.BATCH)
+        if (following := self._next and self._next()) is not None:
+            following._window = max(2, window)
+        if (prefetched := self._handle.prefetched) is not None:
+            check_thread()
+            return tasks.use_prefetched(self._handle, prefetched, returns)
         return self._ask(lambda handle: handle.result(timeout, returns=returns))
+
+    def _following(self) -> Generator[BlockingHandle[Any]]:
+        handle: BlockingHandle[Any] | None = self
+        while handle is not None:
+            yield handle
+            handle = handle._next and handle._next()
 
     def outcome(self, timeout: Duration) -> TaskResult:
         """Wait for the task to finish, and return its outcome.
@@ -135,3 +159,25 @@ class BlockingFlowHandle(BlockingHandle[R]):
             StoreUnavailable: The store is unreachable.
         """
         return self._ask(lambda handle: cast("FlowHandle[R]", handle).resume())
+
+
+class ReadAhead:
+    """The order of a service's submissions. A loop that reads their results in this order gets them in batches.
+
+    Like an operating system's readahead, the batches grow while they are used. Only results whose handles the
+    application still has are read. If threads submit concurrently, the order is incomplete, which is harmless.
+    """
+
+    def __init__(self) -> None:
+        self._last: Callable[[], BlockingHandle[Any] | None] = lambda: None
+
+    def add(self, handle: BlockingHandle[T]) -> BlockingHandle[T]:
+        last, self._last = self._last(), (reference := ref(handle))
+        if last is not None:
+            last._next = reference  # pyright: ignore[reportPrivateUsage]
+        return handle
+
+
+def async_handles(handles: Iterable[BlockingHandle[T]]) -> list[tasks.Handle[T]]:
+    """Return the asynchronous handles that the given handles wrap."""
+    return [each._handle for each in handles]  # pyright: ignore[reportPrivateUsage]

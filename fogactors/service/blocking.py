@@ -6,23 +6,25 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
 
 from fogactors.blocking.facade import Facade
-from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
+from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle, ReadAhead, async_handles
 from fogactors.blocking.loop import check_thread
 from fogactors.errors import FogError
-from fogactors.messaging.event import Event
+from fogactors.tasks.client import collect
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.task import TaskCall, TaskDef, Work
 from fogactors.util.bridge import LoopCall
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import from_json
 from fogactors.wire.ids import FLOW
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Generator, Iterable
     from functools import partial
 
     from fogactors.flows.define import Flow
+    from fogactors.messaging.event import Event
     from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.service import Service
@@ -45,6 +47,7 @@ class BlockingService(Facade["Service"]):
     def __init__(self, service: Service) -> None:
         super().__init__()
         self._service = service
+        self._order = ReadAhead()
 
     def __repr__(self) -> str:
         return self._service.title
@@ -87,7 +90,9 @@ class BlockingService(Facade["Service"]):
         return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service))
 
     def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
-        return BlockingFlowHandle(self, handle) if handle.endswith(FLOW) else BlockingHandle(self, handle)
+        return (
+            BlockingFlowHandle(self, handle) if handle.endswith(FLOW) else self._order.add(BlockingHandle(self, handle))
+        )
 
     @overload
     def submit(self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...
@@ -133,7 +138,7 @@ class BlockingService(Facade["Service"]):
             One blocking handle for each call, in the same order.
         """
         ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
-        return [BlockingHandle(self, handle) for handle in self.ask(lambda service: service.submit_many(ready))]
+        return list(map(self._wrap, self.ask(lambda service: service.submit_many(ready))))
 
     def _restore_handles(self, stored: bytes, call: partial[Any]) -> dict[str, BlockingHandle[Any]]:
         handles = call.args[0].restore_handles(stored, self._service)
@@ -153,6 +158,39 @@ class BlockingService(Facade["Service"]):
         """
         handles = self.ask(lambda service: service.submit_each(task, *args, **kwargs))
         return {node: BlockingHandle(self, handle) for node, handle in handles.items()}
+
+    def results(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> list[R]:
+        """Wait for many tasks, and return their values in order. See `Service.results`.
+
+        Args:
+            handles: The handles of this service's tasks or flows.
+            timeout: The maximum time to wait for all of them, in seconds.
+
+        Returns:
+            The value of each task.
+        """
+        given = async_handles(handles)
+        return self.ask(lambda service: service.results(given, timeout))
+
+    def as_completed(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> Generator[BlockingHandle[R]]:
+        """Yield each handle as soon as its task has finished. See `Service.as_completed`.
+
+        Args:
+            handles: The handles of this service's tasks or flows.
+            timeout: The maximum time to wait for all of them, in seconds.
+
+        Yields:
+            The handle of each task, whether the task succeeded or not.
+        """
+        batches = collect.completed(self._service.read_many, async_handles(given := list(handles)), to_seconds(timeout))
+        try:
+            while (batch := self.ask(lambda _: anext(batches, None))) is not None:
+                yield from (given[at] for at in batch)
+        except GeneratorExit:
+            if self.is_connected:  # The garbage collector may close this generator, even after a disconnect.
+                with suppress(FogError):
+                    self.ask(lambda _: batches.aclose())
+            raise
 
     def nodes(self, label: str | None = None) -> list[Node]:
         """List the nodes that are running a worker for the service's tasks. See `Service.nodes`.

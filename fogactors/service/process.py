@@ -99,6 +99,9 @@ class ProcessLink:
         ((task_id, _),) = await _request(ReserveTasks(self._service, [_relayed(call).options]), list[tuple[str, str]])
         return task_id
 
+    async def read_many(self, _task_ids: list[str]) -> list[TaskResult]:
+        return []
+
     async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
         deadline = loop_time() + (timeout := to_seconds(timeout))
         while True:

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from inspect import currentframe
@@ -40,6 +40,7 @@ from msgspec.structs import replace
 from fogactors.actors.turn import current_turn
 from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError
 from fogactors.service.connection import ServiceConnection
+from fogactors.tasks.client import collect
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.process import is_child_process, relay
@@ -820,6 +821,47 @@ class Service:
                 code="deadlock",
             )
         return await self.connection.run(lambda link: link.submitter.wait(task_id, timeout))
+
+    async def results(self, handles: Iterable[Handle[R]], timeout: Duration) -> list[R]:
+        """Wait for many tasks, and return their values in order. This is faster than a loop over `Handle.result`.
+
+        Args:
+            handles: The handles of this service's tasks or flows.
+            timeout: The maximum time to wait for all of them, in seconds.
+
+        Returns:
+            The value of each task.
+
+        Raises:
+            TaskFailed: A task failed. The first such task in `handles` is reported, and the others keep running.
+            ResultTimeout: A task did not finish in time. See `Handle.result` for other errors.
+        """
+        return await collect.results(self.read_many, list(handles), to_seconds(timeout))
+
+    async def as_completed(self, handles: Iterable[Handle[R]], timeout: Duration) -> AsyncGenerator[Handle[R]]:
+        """Yield each handle as soon as its task has finished, like `concurrent.futures.as_completed`.
+
+        Args:
+            handles: The handles of this service's tasks or flows.
+            timeout: The maximum time to wait for all of them, in seconds.
+
+        Yields:
+            The handle of each task, whether the task succeeded or not. Call its `result` method to get the value.
+
+        Raises:
+            ResultTimeout: A task did not finish in time. See `Handle.outcome` for other errors.
+        """
+        async with aclosing(collect.completed(self.read_many, given := list(handles), to_seconds(timeout))) as batches:
+            async for batch in batches:
+                for at in batch:
+                    yield given[at]
+
+    async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
+        """Return the stored results of several tasks, without waiting. See `collect.ReadMany`.
+
+        :meta private:
+        """
+        return [] if current_turn() else await self.connection.run(lambda link: link.submitter.read_many(task_ids))
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         """Cancel a queued or running task. See `Handle.cancel`.

@@ -158,6 +158,11 @@ class ResultOperations(Operations):
         body = await self.transport.command("read a result", "GET", result_key(task_id))
         return None if body is None else decode(body, TaskResult)
 
+    async def results(self, task_ids: Sequence[str]) -> list[TaskResult]:
+        """Return the results of those tasks that have one, with a single request."""
+        bodies = await self.transport.command("read results", "MGET", *map(result_key, task_ids))
+        return [decode(body, TaskResult) for body in bodies if body is not None]
+
     async def delete_result(self, task_id: str) -> None:
         """Delete a task's result, if it has one."""
         await self.transport.command("delete a result", "UNLINK", result_key(task_id), durable=False)

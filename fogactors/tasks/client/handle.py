@@ -67,6 +67,11 @@ class Handle(str, Generic[R]):
     _task: TaskDef[..., R] | None
     _submitter: TaskClient
     _is_read: bool = False
+    prefetched: TaskResult | None = None
+    """The result, if it was read together with others and has not been used yet.
+
+    :meta private:
+    """
     _returns: Any = Any
     """The type of the result, used when `_task` is `None`."""
 
@@ -119,8 +124,8 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
-        result = await self._submitter.wait(self.id, to_seconds(timeout))
-        self._is_read = True
+        result = self.prefetched or await self._submitter.wait(self.id, to_seconds(timeout))
+        self._is_read, self.prefetched = True, None
         return result
 
     @overload
@@ -162,7 +167,9 @@ class Handle(str, Generic[R]):
             rest_s = max(0, began + to_seconds(timeout) - loop_time())
             returns = returns or (self._task.returns if self._task else self._returns)
             return await flow(outcome.see).result(rest_s, returns=returns)
-        value = await self._value_of(outcome)
+        return self._decode(await self._value_of(outcome), returns)
+
+    def _decode(self, value: Raw, returns: Any) -> Any:
         if self._task is not None and returns is None:
             return self._task.decode_result(value)
         try:
@@ -236,6 +243,12 @@ class Handle(str, Generic[R]):
             TaskResultError: The handle refers to a flow, and the store has no record of that flow.
         """
         return await self._submitter.cancel(self.id, name=self.name)
+
+
+def use_prefetched(handle: Handle[Any], result: TaskResult, returns: Any) -> Any:
+    """Return the value of a handle's prefetched result. Unlike `Handle.result`, this needs no event loop."""
+    handle._is_read, handle.prefetched = True, None  # pyright: ignore[reportPrivateUsage]
+    return handle._decode(_value(result), returns)  # pyright: ignore[reportPrivateUsage]
 
 
 def unread_ttl_s(handle: Handle[Any], default_s: float) -> float | None:

@@ -77,6 +77,8 @@ MEMORY_S: Final = 10.0
 """The interval in seconds between checks for a full store while callers are waiting for results."""
 MAX_READS: Final = 100
 """The maximum number of concurrent result lookups. More could exceed the store client's limit on pending requests."""
+MAX_UNAWAITED: Final = 50
+"""The number of consecutive notifications without a waiter after which the submitter unsubscribes."""
 POLL_SIZE: Final = 1000
 """The number of awaited results that one poll looks for."""
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
@@ -167,7 +169,8 @@ class Submitter:
         )
         self._waiters = Waiters()
         self._reads = asyncio.Semaphore(MAX_READS)
-        self._has_custom_ids = asyncio.Event()
+        self._has_custom_ids, self._has_waited = asyncio.Event(), asyncio.Event()
+        self._unawaited = 0
         self._is_store_full = False
         self._has_flow_backpressure = False
         self._store_error = ""
@@ -525,9 +528,18 @@ class Submitter:
         except ResultTimeout as error:
             raise type(error)(f"{task_id} has the same idempotency key as {holder}: {error}") from None
 
+    async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
+        """Return the stored results of several tasks, without waiting. See `collect.ReadMany`.
+
+        :meta private:
+        """
+        with suppress(StoreError, WireError), anyio.move_on_after(self._store.round_trip.extend(CLOCK_WAIT_S)):
+            return await self._outcomes.results(task_ids)
+        return []  # `wait` retries, and explains the problem.
+
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
-        if not is_generated(task_id):
-            self._has_custom_ids.set()
+        self._unawaited = 0
+        (self._has_waited if is_generated(task_id) else self._has_custom_ids).set()
         scope, unreadable, is_woken = anyio.move_on_after(0 if self._is_closed else timeout), "", False
         with self._waiters.add(task_id, scope) as waiter, scope:
             while True:
@@ -652,14 +664,35 @@ class Submitter:
             raise StoreUnsupported(str(error), code=error.code)
 
     async def _listen(self, channel: str) -> None:
+        """Wake the waiters whose results are announced on a channel.
+
+        The submitter unsubscribes from its own channel while nobody waits, because a notification costs almost as much
+        CPU time as a submission.
+        """
         if channel == CUSTOM_CHANNEL:  # All submitters share this channel, so subscribe only if necessary.
             await self._has_custom_ids.wait()
-        await self._outcomes.subscribe(
-            DONE + channel,
-            ResultsReady,
-            lambda ready: self._waiters.notify(ready.tokens),
-            retry_s=self._timings.retry_s,
-        )
+
+        def receive(ready: ResultsReady) -> None:
+            self._waiters.notify(ready.tokens)
+            if not self._waiters and channel != CUSTOM_CHANNEL:
+                self._unawaited += 1
+                if self._unawaited == MAX_UNAWAITED:
+                    self._has_waited = asyncio.Event()
+                    scope.cancel()
+
+        def catch_up() -> None:
+            nonlocal was_paused
+            self._waiters.wake(self._waiters if was_paused else ())
+            was_paused = False
+
+        was_paused, retry_s = False, self._timings.retry_s
+        while True:
+            with anyio.CancelScope() as scope:
+                await self._outcomes.subscribe(
+                    DONE + channel, ResultsReady, receive, retry_s=retry_s, on_subscribed=catch_up
+                )
+            was_paused = True
+            await self._has_waited.wait()
 
     async def _poll(self) -> None:
         """Poll for awaited results, in case a notification was lost or went to another submitter.

@@ -1,0 +1,76 @@
+"""Read the results of many tasks with few requests to the store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from itertools import takewhile
+from typing import Any, Final, TypeVar
+
+import anyio
+
+from fogactors.clock import loop_time
+from fogactors.errors import ResultTimeout
+from fogactors.tasks.client.handle import Handle
+from fogactors.wire.ids import FLOW
+from fogactors.wire.messages import TaskResult
+
+R = TypeVar("R")
+
+BATCH: Final = 64
+"""The maximum number of results in one reply. This limits the size of the reply to a few MiB."""
+CANCEL_S: Final = 2.0
+
+ReadMany = Callable[[list[str]], Awaitable[Sequence[TaskResult]]]
+"""A function that returns the stored results of the given tasks without waiting. It may omit any of them."""
+
+
+async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
+    """Give each handle its result if the task has returned a value, and return how many leading handles have one.
+
+    Other outcomes are read when they are needed, because they can change, as when a dead letter is replayed.
+    """
+    wanted = {each.id: each for each in handles if each.prefetched is None and not each.endswith(FLOW)}
+    for result in await read(list(wanted)) if wanted else ():
+        if result.state == "succeeded" and not (result.code or result.skipped) and result.task_id in wanted:
+            wanted[result.task_id].prefetched = result
+    return len(list(takewhile(lambda each: each.prefetched is not None, handles)))
+
+
+async def results(read: ReadMany, handles: Sequence[Handle[R]], timeout_s: float) -> list[R]:
+    """Return the values of the tasks in order. See `Service.results`."""
+    deadline, values = loop_time() + timeout_s, list[R]()
+    for at, handle in enumerate(handles):
+        if handle.prefetched is None:
+            await prefetch(read, handles[at : at + BATCH])
+        values.append(await handle.result(round(max(0.0, deadline - loop_time()), 3)))
+    return values
+
+
+async def completed(read: ReadMany, handles: Sequence[Handle[R]], timeout_s: float) -> AsyncGenerator[list[int]]:
+    """Yield the positions of the handles whose tasks have finished, in batches. See `Service.as_completed`."""
+    deadline, unfinished = loop_time() + timeout_s, list[int]()
+    for start in range(0, len(handles), BATCH):
+        await prefetch(read, batch := handles[start : start + BATCH])
+        unfinished += (at for at, each in enumerate(batch, start) if each.prefetched is None)
+        yield [at for at, each in enumerate(batch, start) if each.prefetched is not None]
+
+    async def wait(at: int) -> int:
+        await handles[at].outcome(max(0.0, deadline - loop_time()))
+        return at
+
+    # A task group cannot span a `yield`. The waits have a deadline, and are cancelled when the generator is closed.
+    done, waits = asyncio.Queue[asyncio.Task[int]](), [asyncio.create_task(wait(at)) for at in unfinished]
+    for each in waits:
+        each.add_done_callback(done.put_nowait)
+    try:
+        for count in range(len(waits), 0, -1):
+            if type(error := (first := await done.get()).exception()) is ResultTimeout:
+                text = f"{count} of {len(handles)} tasks did not finish within {timeout_s:g} s"
+                raise ResultTimeout(text) from error
+            yield [first.result()]
+    finally:
+        for each in waits:
+            each.cancel()
+        with anyio.move_on_after(CANCEL_S, shield=True):
+            await asyncio.gather(*waits, return_exceptions=True)
