@@ -26,7 +26,7 @@ def test_node_table_shows_capacity_usage_and_clock_skew(capsys):
     )
     assert [line.rstrip() for line in capsys.readouterr().out.splitlines()] == [
         "node   role                 beat      lag    cpu       memory       running  processes",
-        "edge1  tier-executor-light  12 s ago  0 s    0.25/0.5  256/512 MiB        1          1",
+        "edge1  tier-executor-light  12 s ago  0 s    0.25/0.5  256/512 MiB        1",
         "hub    dlq-reaper           0 s ago   1.5 s",
         Mentions("hub", 3600, "NTP"),
     ]

@@ -1,0 +1,284 @@
+"""A worker with several processes: its capacity, and the replacement of killed and stuck processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+from uuid import uuid4
+
+import anyio
+import psutil
+import pytest
+import pytest_asyncio
+from msgspec import Raw
+
+from fogactors import Handle, Service, TaskFailed
+from tests.integration.fog import Command, Fog
+from tests.support.errors import Mentions
+from tests.support.polling import eventually
+
+pytestmark = [pytest.mark.services, pytest.mark.asyncio]
+
+WAIT_S = 90
+APP = """
+import asyncio
+import logging
+import os
+import time
+from pathlib import Path
+
+from fogactors import Context, Service
+
+app = Service(NAME)
+
+
+@app.task
+async def nap(seconds: float) -> tuple[int, float, float]:
+    began = time.monotonic()
+    await asyncio.sleep(seconds)
+    return os.getpid(), began, time.monotonic()
+
+
+@app.task(time_limit=120)
+async def hold() -> None:
+    Path(f"held-{os.getpid()}").touch()
+    while not Path("release").exists():
+        await asyncio.sleep(0.05)
+
+
+@app.task(time_limit=1)
+def hang() -> None:
+    time.sleep(600)
+
+
+@app.task(time_limit=1)
+async def block() -> None:
+    time.sleep(600)
+
+
+def talk(token: str, ctx: Context = Context()) -> None:
+    print("printed", token)
+    logging.getLogger("app").warning("logged %d", ctx.attempt)
+    Path("talking").touch()
+    while not Path("release").exists():
+        time.sleep(0.05)
+    print("goodbye")
+
+
+app.task(name="in_thread")(talk)
+
+
+@app.task(process=True)
+def in_child(token: str, ctx: Context = Context()) -> None:
+    talk(token, ctx)
+
+
+@app.task
+async def in_loop(token: str, ctx: Context = Context()) -> None:
+    print("printed", token)
+    logging.getLogger("app").warning("logged %d", ctx.attempt)
+    Path("talking").touch()
+    while not Path("release").exists():
+        await asyncio.sleep(0.05)
+    print("goodbye")
+
+
+if os.path.exists("with-job"):
+
+    @app.background
+    async def job() -> None:
+        Path(f"job-{os.getpid()}").touch()
+        await asyncio.Event().wait()
+"""
+
+
+@dataclass
+class App:
+    """The application in `APP`, and a client for it."""
+
+    fog: Fog
+    client: Service
+
+    async def worker(self, *options: str, **env: str) -> Command:
+        worker = self.fog.start("worker", "app:app", *options, **env)
+        await worker.line(" is up ")
+        return worker
+
+    async def submit(self, name: str, args: dict[str, Any] | None = None, **fields: Any) -> Handle[Any]:
+        name = name if name == "in_thread" else f"app.{name}"
+        encoded = json.dumps(args or {}).encode()
+        return await self.client.connection.run(lambda link: link.submitter.submit_raw(name, Raw(encoded), **fields))
+
+    async def naps(self, count: int, seconds: float, **fields: Any) -> list[Handle[Any]]:
+        return [await self.submit("nap", {"seconds": seconds}, **fields) for _ in range(count)]
+
+    async def pids(self, count: int) -> set[int]:
+        """Return the IDs of the worker processes, once that many have run tasks."""
+        with anyio.fail_after(WAIT_S):
+            while True:
+                if (
+                    len(pids := {each[0] for each in await self.client.results(await self.naps(8, 0.1), WAIT_S)})
+                    >= count
+                ):
+                    return pids
+
+    def marks(self, kind: str) -> list[int]:
+        return [int(path.name.partition("-")[2]) for path in self.fog.folder.glob(f"{kind}-*")]
+
+    def release(self) -> None:
+        (self.fog.folder / "release").touch()
+
+
+@pytest_asyncio.fixture
+async def app(fog: Fog) -> AsyncIterator[App]:
+    name = f"app{uuid4().hex[:8]}"
+    (fog.folder / "app.py").write_text(APP.replace("NAME", repr(name)))
+    async with Service(name, url=fog.services.amqp_url, store=fog.services.redis_url) as client:
+        yield App(fog, client)
+
+
+def peak(runs: list[list[float]], weights: list[float]) -> float:
+    """Return the largest total weight of the naps that ran at the same time."""
+    pairs = list(zip(runs, weights, strict=True))
+    return max(sum(weight for (_, began, ended), weight in pairs if began <= run[1] < ended) for run in runs)
+
+
+def have_exited(processes: list[psutil.Process]) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        return not any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in processes)
+    return False
+
+
+async def test_concurrency_holds_for_all_processes_together(app: App):
+    worker = await app.worker("--processes", "2", "--concurrency", "3")
+    assert "fogactors: worker processes: 2 (as configured)" in worker.err
+    runs = await app.client.results(await app.naps(24, 0.3), WAIT_S)
+    assert (len({run[0] for run in runs}), peak(runs, [1] * 24)) == (2, 3)
+
+
+async def test_task_as_large_as_the_machine_runs_alone(app: App):
+    await app.worker("--processes", "2", "--cpu", "2")
+    handles = [*await app.naps(8, 0.2, cpu=0.5), *await app.naps(2, 0.2, cpu=2.0), *await app.naps(8, 0.2, cpu=0.5)]
+    assert peak(await app.client.results(handles, WAIT_S), [0.5] * 8 + [2] * 2 + [0.5] * 8) == 2
+
+
+async def test_processes_appear_as_one_worker_on_one_node(app: App):
+    await app.worker("--processes", "2", "--cpu", "2", NODE__NAME=app.client.name)
+    await app.pids(2)
+    assert [node.name for node in await app.client.nodes()] == [app.client.name]
+    rows = [line.split() for line in (await app.fog.run("nodes")).out.splitlines() if "worker-" in line]
+    assert [row[-1] for row in rows if row[0] == app.client.name] == ["2"]
+
+
+async def test_background_job_runs_once_per_node(app: App):
+    (app.fog.folder / "with-job").touch()
+    worker = await app.worker("--processes", "2")
+    await app.pids(2)
+    assert (await worker.stop()).code == 0
+    assert len(app.marks("job")) == 1
+
+
+async def test_service_with_background_job_defaults_to_one_process(app: App):
+    (app.fog.folder / "with-job").touch()
+    worker = await app.worker("--cpu", "4")
+    assert await worker.line("worker processes") == Mentions("processes: 1", "background jobs")
+
+
+async def test_sigterm_drains_every_process(app: App):
+    worker = await app.worker("--processes", "2", "--concurrency", "2")
+    handles, family = [await app.submit("hold") for _ in range(8)], worker.children()
+    await eventually(lambda: len(app.marks("held")) == 2, "a task in each process", WAIT_S)
+    worker.process.terminate()
+    await worker.line("draining")
+    app.release()
+    assert (await worker.wait()).code == 0
+    assert have_exited(family)
+    await app.worker("--processes", "1")
+    assert {(await each.outcome(WAIT_S)).attempts for each in handles} == {1}
+
+
+@pytest.mark.parametrize("victims", ["process", "fork server", "parent", "parent and process", "all"])
+async def test_sigkill_under_load_loses_no_task_and_leaves_no_process(app: App, victims: str):
+    worker = await app.worker("--processes", "2", "--concurrency", "4")
+    pids, family = await app.pids(2), worker.children()
+    handles = await app.naps(200, 0.05)
+    await handles[0].result(WAIT_S)
+    process, server, parent = min(pids), family[0].pid, worker.process.pid
+    chosen = {
+        "process": [process],
+        "fork server": [server],
+        "parent": [parent],
+        "parent and process": [parent, process],
+    }
+    for pid in chosen.get(victims, [parent, server, *pids]):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    if victims not in ("process", "fork server"):
+        await eventually(lambda: have_exited(family), "the exit of all processes", WAIT_S)
+        worker = await app.worker("--processes", "2")
+    assert len(await app.client.results(handles, WAIT_S)) == 200
+    assert process not in await app.pids(2)
+    family += worker.children()
+    assert (await worker.stop()).code == 0
+    await eventually(lambda: have_exited(family), "the exit of all processes", WAIT_S)
+
+
+@pytest.mark.parametrize("culprit", ["hang", "block"])
+async def test_stuck_process_is_replaced_without_charging_its_other_tasks(app: App, culprit: str):
+    worker = await app.worker("--processes", "1", EXECUTOR__DRAIN_S="20" if culprit == "hang" else "1")
+    innocent = await app.submit("hold")
+    await eventually(lambda: app.marks("held"), "the other task", WAIT_S)
+    stuck = await app.submit(culprit)
+    assert await worker.line("ProcessStuck", WAIT_S) == Mentions(f"app.{culprit}", "time.sleep(600)")
+    if culprit == "block":
+        assert Mentions("app.block", "time.sleep(600)") in map(str, worker.logged("LoopBlocked"))
+        await eventually(lambda: len(app.marks("held")) == 2, "the other task in the new process", WAIT_S)
+    app.release()
+    with pytest.raises(TaskFailed, match="TimeLimitExceeded"):
+        await stuck.result(WAIT_S)
+    outcome = await innocent.outcome(WAIT_S)
+    assert (outcome.state, outcome.attempts) == ("succeeded", 1)
+    first = min(app.marks("held"), key=lambda pid: (app.fog.folder / f"held-{pid}").stat().st_mtime)
+    await eventually(lambda: not psutil.pid_exists(first), "the exit of the stuck process", WAIT_S)
+    assert first not in await app.pids(1)
+
+
+async def test_replacement_of_a_paused_process_stays_paused(app: App):
+    worker = await app.worker("--processes", "1", NODE__NAME=(node := app.client.name))
+    [pid] = await app.pids(1)
+    assert (await app.fog.run("pause", "--node", node)).code == 0
+    await anyio.sleep(2)  # The process reports its state to the parent twice a second.
+    [handle] = await app.naps(1, 0)
+    os.kill(pid, signal.SIGKILL)
+    await worker.line("SIGKILL")
+    with anyio.fail_after(WAIT_S):
+        while "tier-executor" not in (await app.fog.run("ping", "--node", node)).out:
+            pass
+    assert not (await handle.status()).is_finished
+    await app.fog.run("resume", "--node", node)
+    assert (await handle.result(WAIT_S))[0] != pid
+
+
+@pytest.mark.parametrize("name", ["in_thread", "in_child", "in_loop"])
+async def test_commands_show_a_running_task_and_keep_its_output(app: App, name: str):
+    await app.fog.role("dlq-reaper")
+    await app.worker("--processes", "2")
+    handle = await app.submit(name, {"token": "hunter2"})
+    await eventually((app.fog.folder / "talking").exists, "the output", WAIT_S)
+    follow = app.fog.start("logs", handle.id, "--follow")
+    running = json.loads((await app.fog.run("tasks", "--json")).out)
+    assert [(row["id"], row["state"]) for row in running] == [(handle.id, "running")]
+    assert (await app.fog.run("stack", handle.id)).out == Mentions("app.py", "in_loop" if name == "in_loop" else "talk")
+    await eventually(lambda: "logged" in follow.out, "the followed output", WAIT_S)
+    app.release()
+    expected = ["printed (hidden)", Mentions("WARNING app: logged 1"), "goodbye"]
+    assert (await follow.wait()).out.splitlines() == expected
+    assert (await app.fog.run("logs", handle.id)).out.splitlines() == expected
+    found = json.loads((await app.fog.run("tasks", handle.id, "--json")).out)
+    assert [(row["id"], row["state"]) for row in found] == [(handle.id, "succeeded")]
+    assert (await app.fog.run("stack", handle.id)).code == 1

@@ -1,0 +1,139 @@
+"""The division of a machine's capacity among worker processes, with arbitrarily delayed messages."""
+
+from collections import deque
+from dataclasses import dataclass, field
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from fogactors.tasks.capacity import Want
+from fogactors.tasks.tiers import Amount
+from fogactors.workers.messages import Manifest
+from fogactors.workers.shares import NONE, Allocator, SharedBudget, count_processes, divide
+
+MACHINE = Amount(4.0, 4096.0)
+SLOT = MACHINE * (1 / 8)
+PLAIN = Manifest(("shop",), {}, {}, has_tasks=True, exclusive="", stop_s=1.0, memory_mb=35)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "size", "slots", "changes", "single", "expected"),
+    [
+        (0, MACHINE, 32, {}, "", (4, "one per core")),
+        (0, Amount(0.5, 512), 4, {}, "", (1, "one per core")),
+        (0, MACHINE, 2, {}, "", (2, "limited by the concurrency")),
+        (0, MACHINE, 32, {"memory_mb": 985}, "", (2, "limited by memory, at 1000 MiB each")),
+        (0, MACHINE, 32, {"memory_mb": 9985}, "", (1, "limited by memory, at 10000 MiB each")),
+        (0, MACHINE, 32, {"exclusive": "resources"}, "", (1, "the default for a service with resources")),
+        (0, MACHINE, 32, {}, "the default with --tier", (1, "the default with --tier")),
+        (6, MACHINE, 32, {"exclusive": "resources"}, "the default with --tier", (6, "as configured")),
+        (6, MACHINE, 3, {}, "", (3, "limited by the concurrency")),
+    ],
+)
+def test_number_of_processes_comes_with_a_reason(wanted, size, slots, changes, single, expected):
+    assert count_processes(wanted, size, slots, replace(PLAIN, **changes), single) == expected
+
+
+def test_shares_hold_whole_slots_and_add_up_to_the_machine():
+    assert [share.count(SLOT) for share in divide(MACHINE, 8, 3)] == [3, 3, 2]
+
+
+@dataclass(eq=False)
+class Process:
+    """A worker process that starts its tasks in order, and the messages that are in transit to and from it."""
+
+    share: Amount
+    waiting: deque[Amount] = field(default_factory=deque)
+    running: list[Amount] = field(default_factory=list)
+    inbox: deque = field(default_factory=deque)
+    outbox: deque = field(default_factory=deque)
+
+    def __post_init__(self) -> None:
+        self.budget = SharedBudget(self.share, MACHINE, self.outbox.append)
+
+    def dispatch(self) -> None:
+        while self.waiting and self.budget.free.fits(self.waiting[0]):
+            self.running.append(self.waiting.popleft())
+            self.budget.reserve(self.running[-1])
+        if self.waiting:
+            self.budget.join_line(self, lambda: None)
+        else:
+            self.budget.leave_line(self)
+        self.budget.offer(self.budget.free, Want(self.waiting[0], "normal") if self.waiting else None)
+
+
+class Machine:
+    def __init__(self, count: int) -> None:
+        shares = divide(MACHINE, 8, count)
+        self.processes = list(map(Process, shares))
+        self.allocator = Allocator(shares, lambda index, message: self.processes[index].inbox.append(message))
+        self.messages = 0
+        for index in range(count):
+            self.allocator.join(index)
+
+    def run(self, rng: Random) -> None:
+        """Deliver messages and finish tasks in a random order until nothing is left to do."""
+        for _ in range(20_000):
+            steps = [
+                (index, each, kind)
+                for index, each in enumerate(self.processes)
+                for kind in ("inbox", "outbox", "running")
+                if getattr(each, kind)
+            ]
+            if not steps:
+                return
+            index, process, kind = rng.choice(steps)
+            if kind == "outbox":
+                self.messages += 1
+                self.allocator.offered(index, process.outbox.popleft())
+                continue
+            if kind == "inbox":
+                process.budget.receive(process.inbox.popleft())
+            else:
+                process.budget.release(process.running.pop(rng.randrange(len(process.running))))
+            process.dispatch()
+            assert MACHINE.fits(sum((need for each in self.processes for need in each.running), NONE))
+        raise AssertionError("the processes exchange messages forever")
+
+
+@pytest.mark.parametrize("count", [2, 3, 8])
+def test_every_task_runs_without_exceeding_the_machine(count):
+    needs = [SLOT, SLOT, SLOT, Amount(2.5, 100), Amount(0.1, 4000), MACHINE]
+    for rng in map(Random, range(60)):
+        machine = Machine(count)
+        for process in machine.processes:
+            process.waiting += rng.choices(needs, k=rng.randrange(12))
+        machine.run(rng)
+        assert not any(process.waiting for process in machine.processes)
+        assert all(process.budget.owned.fits(process.share) for process in machine.processes)
+
+
+def test_ordinary_tasks_need_no_messages_to_the_parent():
+    machine = Machine(2)
+    machine.run(Random(0))
+    before = machine.messages
+    for process in machine.processes:
+        process.waiting += [SLOT] * 100
+        process.dispatch()
+    machine.run(Random(0))
+    assert not any(process.waiting for process in machine.processes)
+    assert machine.messages == before
+
+
+def test_replacement_gets_its_share_after_its_predecessor_held_the_whole_machine():
+    machine = Machine(2)
+    first = machine.processes[0]
+    first.waiting.append(MACHINE)
+    while not first.running:
+        for index, process in enumerate(machine.processes):
+            while process.inbox:
+                process.budget.receive(process.inbox.popleft())
+            process.dispatch()
+            while process.outbox:
+                machine.allocator.offered(index, process.outbox.popleft())
+    machine.allocator.leave(0)
+    machine.processes[0] = Process(first.share)
+    machine.allocator.join(0)
+    machine.run(Random(0))
+    assert [process.budget.owned.count(SLOT) for process in machine.processes] == [4, 4]
