@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo shop kitt edge failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check docs prepare-tests test test-system test-python test-compatibility test-full simulate
+.PHONY: check docs prepare-tests test test-system test-python test-lowest test-compatibility test-full simulate
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
@@ -162,8 +162,9 @@ $(THEIRS): $(PY) bench/requirements.txt
 	@.venv-bench/bin/python -m pip --disable-pip-version-check --quiet install -r bench/requirements.txt
 	@touch $@
 
-bench: $(DEV) $(THEIRS) ## Compare with Celery, Dramatiq and others on a real RabbitMQ, e.g. make bench ARGS=--write
-	@$(PY) -m tests.services run -- $(PY) bench/compare.py $(ARGS)
+bench: $(DEV) $(THEIRS) ## Compare with Celery, Dramatiq and others on a real RabbitMQ, e.g. make bench BENCH=everyday
+	@for part in $(or $(BENCH),everyday compare drain); do \
+		echo "== bench/$$part.py"; $(PY) -m tests.services run -- $(PY) "bench/$$part.py" $(ARGS) || exit 1; done
 
 bench-actors: $(DEV) $(THEIRS) ## Compare durable actors with tasks and with Ray, e.g. make bench-actors ARGS=--quick
 	@$(PY) -m tests.services run -- $(PY) bench/actors.py $(ARGS)

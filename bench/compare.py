@@ -1,6 +1,6 @@
 """Compare the per-task cost of a fogactors worker with Celery, Dramatiq, Taskiq, FastStream and Repid.
 
-    make bench [ARGS="--rounds 5 --write"]
+    make bench BENCH=compare [ARGS="--rounds 5 --write"]
 
 Each worker is configured as its documentation recommends (see `bench/rivals/`), uses the same RabbitMQ and Redis, and
 starts with a queue full of no-op tasks. Libraries that can record results do so. The workers run in turn, and the
@@ -44,7 +44,7 @@ class Rival:
     """A library to benchmark.
 
     `command` contains the Python arguments that start its worker. `tasks` is the number of tasks to submit, chosen so
-    that a run takes a few seconds.
+    that a run takes a few seconds. If `program` is given, it runs the worker instead of Python.
     """
 
     package: str
@@ -53,6 +53,7 @@ class Rival:
     queue: str
     tasks: int
     records: bool = True
+    program: str = ""
 
     @property
     def is_ours(self) -> bool:
@@ -88,7 +89,9 @@ class Figure:
 @contextmanager
 def worker(rival: Rival, environment: dict[str, str]) -> Iterator[psutil.Process]:
     silent = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    process = subprocess.Popen([rival.python, *rival.command], cwd=HERE / "rivals", env=environment, **silent)
+    process = subprocess.Popen(
+        [rival.program or rival.python, *rival.command], cwd=HERE / "rivals", env=environment, **silent
+    )
     whole = psutil.Process(process.pid)
     try:
         yield whole

@@ -1,0 +1,70 @@
+"""Compare the common case: a synchronous client submits `def` tasks one at a time, and then reads their results.
+
+    make bench BENCH=everyday [ARGS="--rounds 5 --write"]
+
+Every worker has its default options. `bench/rivals/everyday_app.py` defines the tasks and the measurements.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import subprocess
+import sys
+import time
+
+import report
+from compare import DEADLINE_S, HERE, Rival, apply_topology, environment, worker
+
+WORKER_START_S = 4.0
+CELERY = ("-m", "celery", "-A", "everyday_app", "worker", "-l", "ERROR", "--without-mingle", "--without-gossip")
+LIBRARIES = {
+    "fogactors": ("fogactors", ("-m", "fogactors", "worker", "everyday_app:app")),
+    "celery-quorum": ("Celery, quorum queue", CELERY),
+    "celery-classic": ("Celery, classic queue", CELERY),
+    "dramatiq": ("Dramatiq, classic queue", ("-m", "dramatiq", "everyday_app")),
+    "pika": ("pika, quorum queue, one process", ("everyday_app.py", "work")),
+}
+ROWS = {
+    "loop_per_s": ("Submit in a loop, then read the results (tasks/s)", ",.0f"),
+    "client_us": ("Client CPU per task (µs)", ",.0f"),
+    "latency_ms": ("Submit to result (ms)", ".1f"),
+    "first_s": ("Import to first result (s)", ".2f"),
+    "compute_per_s": ("CPU-bound tasks (tasks/s)", ".0f"),
+    "worker_mib": ("Worker memory (MiB, PSS)", ".0f"),
+}
+
+
+def measure(library: str) -> dict[str, float]:
+    rival, variables = Rival(library, "", LIBRARIES[library][1], "", 0), environment() | {"BENCH_LIBRARY": library}
+    with worker(rival, variables) as process:
+        time.sleep(WORKER_START_S)
+        client = [rival.python, "everyday_app.py"]
+        figures = json.loads(subprocess.check_output(client, cwd=HERE / "rivals", env=variables, timeout=DEADLINE_S))
+        memory = [each.memory_full_info() for each in (process, *process.children(recursive=True))]
+    figures["worker_mib"] = sum(getattr(each, "pss", each.uss) for each in memory) / 2**20
+    print(library, figures, file=sys.stderr)
+    return figures
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--rounds", type=int, default=3, help="report the medians of this many runs (default: 3)")
+    parser.add_argument("--only", action="append", choices=LIBRARIES, help="a library to measure (default: all)")
+    parser.add_argument("--write", action="store_true", help="update the table in docs/performance.md")
+    options = parser.parse_args()
+    libraries = options.only or list(LIBRARIES)
+    apply_topology()
+    rounds = [{each: measure(each) for each in libraries} for _ in range(options.rounds)]
+    lines = [f"| | {' | '.join(LIBRARIES[each][0] for each in libraries)} |", "|---|" + "---:|" * len(libraries)]
+    for key, (title, spec) in ROWS.items():
+        medians = (statistics.median(figures[each][key] for figures in rounds) for each in libraries)
+        lines.append(f"| {title} | {' | '.join(format(each, spec) for each in medians)} |")
+    print(table := "\n".join(lines))
+    if options.write:
+        report.write_table("everyday.py", table)
+
+
+if __name__ == "__main__":
+    main()
