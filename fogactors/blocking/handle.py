@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
 from weakref import ref
@@ -162,10 +162,11 @@ class BlockingFlowHandle(BlockingHandle[R]):
 
 
 class ReadAhead:
-    """The order of a service's submissions. A loop that reads their results in this order gets them in batches.
+    """A record of a service's submission order, used to fetch results in batches when they are read in that order.
 
-    Like an operating system's readahead, the batches grow while they are used. Only results whose handles the
-    application still has are read. If threads submit concurrently, the order is incomplete, which is harmless.
+    As in an operating system's readahead, the batch size grows while the reads are sequential. A result is prefetched
+    only if the application still references its handle. If threads submit concurrently, the recorded order is
+    incomplete, which is harmless.
     """
 
     def __init__(self) -> None:
@@ -176,8 +177,3 @@ class ReadAhead:
         if last is not None:
             last._next = reference  # pyright: ignore[reportPrivateUsage]
         return handle
-
-
-def async_handles(handles: Iterable[BlockingHandle[T]]) -> list[tasks.Handle[T]]:
-    """Return the asynchronous handles that the given handles wrap."""
-    return [each._handle for each in handles]  # pyright: ignore[reportPrivateUsage]

@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
 
 from fogactors.blocking.facade import Facade
-from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle, ReadAhead, async_handles
+from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle, ReadAhead
 from fogactors.blocking.loop import check_thread
 from fogactors.errors import FogError
 from fogactors.tasks.client import collect
@@ -15,7 +15,7 @@ from fogactors.tasks.context import step_decoder
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.task import TaskCall, TaskDef, Work
 from fogactors.util.bridge import LoopCall
-from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.durations import Duration
 from fogactors.wire.calls import from_json
 from fogactors.wire.ids import FLOW
 
@@ -169,7 +169,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             The value of each task.
         """
-        given = async_handles(handles)
+        given = collect.to_handles(handles, self._service.handle)
         return self.ask(lambda service: service.results(given, timeout))
 
     def as_completed(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> Generator[BlockingHandle[R]]:
@@ -182,10 +182,14 @@ class BlockingService(Facade["Service"]):
         Yields:
             The handle of each task, whether the task succeeded or not.
         """
-        batches = collect.completed(self._service.read_many, async_handles(given := list(handles)), to_seconds(timeout))
+        given = handles if isinstance(handles, str) else list(handles)
+        inner = collect.to_handles(given, self._service.handle)
+        batches = collect.completed(self._service.read_many, inner, timeout)
         try:
             while (batch := self.ask(lambda _: anext(batches, None))) is not None:
-                yield from (given[at] for at in batch)
+                for at in batch:
+                    each = given[at]
+                    yield each if isinstance(each, BlockingHandle) else self._wrap(inner[at])
         except GeneratorExit:
             if self.is_connected:  # The garbage collector may close this generator, even after a disconnect.
                 with suppress(FogError):

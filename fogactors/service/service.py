@@ -836,7 +836,7 @@ class Service:
             TaskFailed: A task failed. The first such task in `handles` is reported, and the others keep running.
             ResultTimeout: A task did not finish in time. See `Handle.result` for other errors.
         """
-        return await collect.results(self.read_many, list(handles), to_seconds(timeout))
+        return await collect.results(self.read_many, collect.to_handles(handles, self.handle), timeout)
 
     async def as_completed(self, handles: Iterable[Handle[R]], timeout: Duration) -> AsyncGenerator[Handle[R]]:
         """Yield each handle as soon as its task has finished, like `concurrent.futures.as_completed`.
@@ -851,7 +851,8 @@ class Service:
         Raises:
             ResultTimeout: A task did not finish in time. See `Handle.outcome` for other errors.
         """
-        async with aclosing(collect.completed(self.read_many, given := list(handles), to_seconds(timeout))) as batches:
+        given = collect.to_handles(handles, self.handle)
+        async with aclosing(collect.completed(self.read_many, given, timeout)) as batches:
             async for batch in batches:
                 for at in batch:
                     yield given[at]

@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from fogactors import ResultTimeout, Service, TaskFailed, chain
+from fogactors.errors import ConfigError
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import MAX_UNAWAITED
 from fogactors.testing import eventually
@@ -137,3 +138,14 @@ async def test_submitter_unsubscribes_while_nobody_waits_and_misses_no_result():
         handle = await slow.submit()
         asyncio.get_running_loop().call_later(0.05, release.set)
         assert await handle.result(10) == (0, 0)
+
+
+def test_blocking_results_accepts_ids_and_rejects_other_values():
+    with shop.blocking as service:
+        handle = service.submit(double, 1)
+        assert service.results([handle, handle.id, shop.handle(handle.id)], timeout=5) == [(1, 1), [1, 1], [1, 1]]
+        assert [each.result(5) for each in service.as_completed([handle.id], timeout=5)] == [[1, 1]]
+        with raises(ConfigError, "list of handles"):
+            service.results(handle, timeout=5)
+        with raises(ConfigError, "submit"):
+            next(service.as_completed([double.call(1)], timeout=5))

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from itertools import takewhile
-from typing import Any, Final, TypeVar
+from math import inf
+from typing import Any, Final, TypeVar, cast
 
 import anyio
 
 from fogactors.clock import loop_time
-from fogactors.errors import ResultTimeout
+from fogactors.errors import ConfigError, ResultTimeout
 from fogactors.tasks.client.handle import Handle
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskResult
 
@@ -25,10 +27,23 @@ ReadMany = Callable[[list[str]], Awaitable[Sequence[TaskResult]]]
 """A function that returns the stored results of the given tasks without waiting. It may omit any of them."""
 
 
-async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
-    """Give each handle its result if the task has returned a value, and return how many leading handles have one.
+def to_handles(given: Iterable[object], from_id: Callable[[str], Handle[Any]]) -> list[Handle[Any]]:
+    """Convert handles, blocking handles and task IDs to handles. Raises `ConfigError` for anything else."""
+    if isinstance(given, str):
+        raise ConfigError("expected a list of handles, not a single handle; for one task, call its `result` method")
+    handles = list[Handle[Any]]()
+    for each in given:
+        if not isinstance(each, str):
+            raise ConfigError(f"expected the handle that `submit` returns, not {each!r:.60}")
+        inner: Any = getattr(each, "_handle", each)
+        handles.append(cast("Handle[Any]", inner) if isinstance(inner, Handle) else from_id(each))
+    return handles
 
-    Other outcomes are read when they are needed, because they can change, as when a dead letter is replayed.
+
+async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
+    """Cache each successful task's result on its handle, and return the number of leading handles with a result.
+
+    Other outcomes are read on demand because they can change, for example when a dead letter is replayed.
     """
     wanted = {each.id: each for each in handles if each.prefetched is None and not each.endswith(FLOW)}
     for result in await read(list(wanted)) if wanted else ():
@@ -37,19 +52,22 @@ async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
     return len(list(takewhile(lambda each: each.prefetched is not None, handles)))
 
 
-async def results(read: ReadMany, handles: Sequence[Handle[R]], timeout_s: float) -> list[R]:
+async def results(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> list[R]:
     """Return the values of the tasks in order. See `Service.results`."""
-    deadline, values = loop_time() + timeout_s, list[R]()
+    deadline, values = loop_time() + (timeout_s := _seconds(timeout)), list[R]()
     for at, handle in enumerate(handles):
         if handle.prefetched is None:
             await prefetch(read, handles[at : at + BATCH])
-        values.append(await handle.result(round(max(0.0, deadline - loop_time()), 3)))
+        try:
+            values.append(await handle.result(round(max(0.0, deadline - loop_time()), 3)))
+        except ResultTimeout as error:
+            raise type(error)(f"task {at + 1} of {len(handles)} has no result after {timeout_s:g} s: {error}") from None
     return values
 
 
-async def completed(read: ReadMany, handles: Sequence[Handle[R]], timeout_s: float) -> AsyncGenerator[list[int]]:
+async def completed(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> AsyncGenerator[list[int]]:
     """Yield the positions of the handles whose tasks have finished, in batches. See `Service.as_completed`."""
-    deadline, unfinished = loop_time() + timeout_s, list[int]()
+    deadline, unfinished = loop_time() + (timeout_s := _seconds(timeout)), list[int]()
     for start in range(0, len(handles), BATCH):
         await prefetch(read, batch := handles[start : start + BATCH])
         unfinished += (at for at, each in enumerate(batch, start) if each.prefetched is None)
@@ -74,3 +92,7 @@ async def completed(read: ReadMany, handles: Sequence[Handle[R]], timeout_s: flo
             each.cancel()
         with anyio.move_on_after(CANCEL_S, shield=True):
             await asyncio.gather(*waits, return_exceptions=True)
+
+
+def _seconds(timeout: Duration | None) -> float:
+    return inf if timeout is None else to_seconds(timeout)
