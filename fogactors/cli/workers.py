@@ -21,7 +21,7 @@ from fogactors.bus.connect import sharing_connections
 from fogactors.cli.application import find_service
 from fogactors.cli.common import checked, load_settings, print_stderr, run_main, state
 from fogactors.cli.reload import DRAIN_S, SourceWatcher
-from fogactors.config.container import capacity_of, low_memory_warning, memory_limit_mb
+from fogactors.config.container import available_cores, capacity_of, low_memory_warning, memory_limit_mb
 from fogactors.config.settings import Settings, updated
 from fogactors.core import Events
 from fogactors.core.scopes import background
@@ -43,13 +43,13 @@ from fogactors.tasks.process.setup import preload
 from fogactors.tasks.resources import opened
 from fogactors.tasks.slot import output_sink
 from fogactors.tasks.task import default_registry
-from fogactors.tasks.tiers import Tiers
+from fogactors.tasks.tiers import Amount, Tiers
 from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.wire.url import is_redis_url
 from fogactors.workers.child import ParentLink
 from fogactors.workers.messages import Manifest
 from fogactors.workers.parent import EXIT_MARGIN_S, ForkServer, Workers, load
-from fogactors.workers.shares import count_processes, divide
+from fogactors.workers.shares import count_processes, divide, largest_local
 
 if TYPE_CHECKING:
     import io
@@ -195,7 +195,8 @@ class Application:
         slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
         single = {"for an edge site": settings.uplink.url, "with --tier": tier, "with --reload": command.reloads}
         cause = next((f"the default {text}" for text, applies in single.items() if applies), "")
-        count, reason = count_processes(settings.executor.processes, capacity.size, slots, manifest, cause)
+        usable = Amount(min(capacity.size.cpu, available_cores()), capacity.size.memory_mb)
+        count, reason = count_processes(settings.executor.processes, usable, slots, manifest, cause)
         if manifest.has_tasks:
             names = ", ".join(each.name for each in served)
             print_stderr(f"capacity: {capacity.size}; concurrency: {slots}; tiers: {names}")
@@ -205,7 +206,8 @@ class Application:
                 print_stderr(text)
         print_stderr(f"worker processes: {count} ({reason})")
         shares = divide(capacity.size, slots, count)
-        return Workers(self._server, self._first, manifest, settings, shares, reloads=command.reloads)
+        local = largest_local(shares, slots)
+        return Workers(self._server, self._first, manifest, settings, shares, local, reloads=command.reloads)
 
     async def reload(self, workers: Workers | None, stopping: Stopping) -> None:
         """With `--reload`, replace the worker processes whenever a file changes."""

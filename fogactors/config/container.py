@@ -39,8 +39,13 @@ def capacity_of(settings: Settings, tier: str = "") -> Capacity:
 def _machine_size() -> Amount:
     import psutil  # Only workers need this import.
 
+    return Amount(available_cores(), task_memory_mb(psutil.virtual_memory().total >> 20))
+
+
+def available_cores() -> float:
+    """Return the number of cores that this process may use, according to its affinity and its container."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return Amount(min(cores, cpu_limit() or cores), task_memory_mb(psutil.virtual_memory().total >> 20))
+    return min(cores, cpu_limit() or cores)
 
 
 def task_memory_mb(total_mb: int) -> int:

@@ -7,8 +7,8 @@ parent                   runs no user code; in `up`, it also runs the broker, th
     worker process 2     the same, without the background jobs
 ```
 
-The arrangement follows gunicorn and Dramatiq. Replacing a process is the one remedy for a hung thread, a blocked event
-loop and changed code.
+The design follows gunicorn and Dramatiq. A hung thread, a blocked event loop and a code change are all handled in the
+same way: by replacing the process.
 
 | Module | Content |
 |---|---|

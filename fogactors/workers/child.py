@@ -40,12 +40,12 @@ class ParentLink:
 
     Attributes:
         assignment: The parent's reply to the manifest.
-        part: The process's part in the worker, for `Program.start`.
+        part: The process's number, budget and other state within the worker, for `Program.start`.
         problems: The problems to report to the parent's uplink, by service.
     """
 
     def __init__(self, connection: socket.socket, manifest: Manifest) -> None:
-        """Send the manifest, and block until the parent starts the work."""
+        """Send the manifest, and block until the parent replies with an assignment."""
         self._socket = connection
         self._sending = threading.Lock()
         self.send(manifest)
@@ -56,7 +56,7 @@ class ParentLink:
             self.assignment = given = cast("Assignment", self._receive())
         except (OSError, ValueError, EOFError):
             raise SystemExit from None  # The parent has exited, or has no work for this process.
-        self._budget = given.share and SharedBudget(given.share, given.capacity, self.send)
+        self._budget = given.share and SharedBudget(given.share, given.capacity, given.local, self.send)
         pauses = {name: PauseState(paused=True) for name in given.paused}
         self.part = WorkerPart(given.instance, given.number, self._budget, pauses)
         self.problems: dict[str, str] = {}
@@ -80,12 +80,16 @@ class ParentLink:
             yield
 
     def ready(self) -> None:
-        """Tell the parent that startup is complete."""
+        """Notify the parent that startup is complete."""
         self._is_ready = True
         self._send_status()
 
     async def watch(self, program: Program, stopping: Stopping) -> None:
-        """Replace this process if it gets stuck, and clear the attempts that its predecessor's culprit interrupted."""
+        """Replace this process if it becomes stuck.
+
+        Also release the attempts that were interrupted when its predecessor was killed, so that they are not counted as
+        crashes.
+        """
 
         def replace(reason: str, stack: str = "") -> None:
             if not stopping.event.is_set():
@@ -93,7 +97,7 @@ class ParentLink:
             stopping.abandon_threads()
 
         def on_stuck(event: object) -> None:
-            replace(f"threads of {cast('WorkerStuck', event).names} hold most of its capacity")
+            replace(f"hung threads of {cast('WorkerStuck', event).names} hold most of the process's capacity")
 
         program.system.events.subscribe(on_stuck, lambda kind: kind is WorkerStuck)
         grace_s, dead_s = program.settings.timings.stuck_grace_s, program.settings.heartbeat.loop_dead_s

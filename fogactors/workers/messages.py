@@ -19,9 +19,9 @@ class Manifest(Struct, frozen=True, tag=True):
 
     Attributes:
         services: The names of the services.
-        urls: The broker and the store that a lone service specifies, by setting name.
+        urls: The broker and the store that the service specifies if there is only one service, by setting name.
         environment: The `FOGACTORS_*` variables, which the application may have set.
-        has_tasks: Whether there are any tasks, in a service or not.
+        has_tasks: Whether there are any tasks, either inside or outside a service.
         exclusive: The parts that may own a device or a large model, such as `resources`, or an empty string.
         stop_s: The time that the process needs to shut down, in seconds.
         memory_mb: The process's memory usage, in MiB.
@@ -53,7 +53,7 @@ class WorkerStatus(Struct, frozen=True, tag=True):
 
 
 class Surplus(Struct, frozen=True, tag=True):
-    """Capacity that the process gives up, and the task for which it needs more, if any."""
+    """Capacity that the process releases, and the task for which it needs more, if any."""
 
     amount: Amount
     want: Want | None
@@ -75,7 +75,7 @@ class Frozen(Struct, frozen=True, tag=True):
 
 
 class Assignment(Struct, frozen=True, tag=True):
-    """The reply to a manifest, which starts the work.
+    """The reply to a manifest, which tells the process to start working.
 
     Attributes:
         number: The process's number, starting at 1. A replacement gets the number of its predecessor.
@@ -83,7 +83,8 @@ class Assignment(Struct, frozen=True, tag=True):
         url: The URL of `fogactors up`, or an empty string if the settings specify the servers.
         share: The process's share of the capacity, or `None` if it is the only process.
         capacity: The capacity of the machine.
-        paused: The executors to start paused.
+        local: The largest task that waits only for its own process.
+        paused: The executors that must start in the paused state.
         innocent: The attempts that were interrupted when the predecessor was killed.
         is_reload: Whether `--reload` has replaced the original processes.
     """
@@ -93,19 +94,20 @@ class Assignment(Struct, frozen=True, tag=True):
     url: str
     share: Amount | None
     capacity: Amount
+    local: Amount
     paused: tuple[str, ...]
     innocent: list[AttemptStart]
     is_reload: bool
 
 
 class Allowance(Struct, frozen=True, tag=True):
-    """Capacity that the process may use in addition to what it has."""
+    """Capacity that the process may use in addition to the capacity that it already owns."""
 
     amount: Amount
 
 
 class Recall(Struct, frozen=True, tag=True):
-    """The start or end of a period in which processes give up all capacity that they are not using."""
+    """The start or end of a period in which processes release all their unused capacity."""
 
     is_active: bool
 

@@ -43,7 +43,7 @@ from fogactors.workers.watch import INTERRUPT, INTERRUPT_S, Pulse, report_stuck
 CHECK_S: Final = 1.0
 """How often the parent checks that Python code can run in a worker process, in seconds."""
 RELOAD_S: Final = 3.0
-"""The time until a process that `--reload` is replacing is killed, in seconds."""
+"""The time that a process has to exit during a reload before it is killed, in seconds."""
 EXIT_MARGIN_S: Final = 2.0
 """The time by which the parent's shutdown timeout exceeds that of its worker processes, in seconds."""
 FATAL_CODES: Final = (2, 3, 4)
@@ -126,7 +126,7 @@ async def load(server: ForkServer) -> tuple[ForkedProcess, Manifest | None]:
 
 @dataclass(slots=True)
 class _Seat:
-    """The state of one of a worker's processes that survives when the process is replaced."""
+    """The per-process state that is kept when a worker process is replaced."""
 
     index: int
     loaded: ForkedProcess | None = None
@@ -145,6 +145,7 @@ class Workers:
         manifest: The description of the application.
         settings: The parent's settings.
         shares: The capacity of each process.
+        local: The largest task that waits only for its own process.
         reloads: Whether a process that fails to start waits for `reload`, instead of stopping the command.
 
     Attributes:
@@ -158,6 +159,7 @@ class Workers:
         manifest: Manifest,
         settings: Settings,
         shares: list[Amount],
+        local: Amount,
         *,
         reloads: bool,
     ) -> None:
@@ -166,16 +168,16 @@ class Workers:
         self._server = server
         self._manifest = manifest
         self._settings = settings
-        self._shares = shares
+        self._shares, self._local = shares, local
         self._reloads = reloads
         self._seats = [_Seat(index, None if index else first) for index in range(len(shares))]
-        self._allocator = Allocator(shares, self._send)
+        self._allocator = Allocator(shares, local, self._send)
         self._has_started = self._is_reloading = self._has_reloaded = False
         self._changed = anyio.Event()
 
     @asynccontextmanager
     async def running(self, url: str, stopping: Stopping, events: Events) -> AsyncGenerator[None]:
-        """Run the processes, and drain them when the block exits. `url` is that of `fogactors up`, if it is used."""
+        """Run the processes, and drain them when the block exits. `url` is the URL of `fogactors up`, if any."""
         self._url, self._stopping = url, stopping
         async with ActorSystem(events=events) as self._system:
             await self._start()
@@ -246,10 +248,10 @@ class Workers:
         elif was_ready or not (self._reloads or (not self._has_started and code in FATAL_CODES)):
             text = "was stuck" if code == EXIT_STUCK or actor.has_killed else process.describe_exit()
             raise WorkerExited(f"worker process {process.pid} {text}")
-        elif self._reloads:
-            print(f"fogactors: the worker {process.describe_exit()}; waiting for a change", file=sys.stderr)
-        else:
+        elif not self._reloads:
             self._stopping.request(code)
+        elif seat.index == 0:
+            print(f"fogactors: the worker {process.describe_exit()}; waiting for a change", file=sys.stderr)
 
     async def _supervise(self, seat: _Seat, process: ForkedProcess, actor: WorkerProcess) -> None:
         """Serve a process until it exits."""
@@ -268,7 +270,7 @@ class Workers:
                 socket.send_fds(process.channel.socket, [b"p"], [file.fileno()])
         share, capacity = self._shares[seat.index], sum(self._shares[1:], self._shares[0])
         is_shared, seat.process = len(self._shares) > 1, process
-        given = (seat.index + 1, self.instance, self._url, share if is_shared else None, capacity)
+        given = (seat.index + 1, self.instance, self._url, share if is_shared else None, capacity, self._local)
         self._send(seat.index, Assignment(*given, seat.paused, seat.innocent, self._has_reloaded))
         if is_shared:
             self._allocator.join(seat.index)
@@ -305,7 +307,7 @@ class Workers:
         await anyio.sleep(THREAD_WAIT_S + EXIT_MARGIN_S)  # The process is exiting.
 
     async def _watch_gil(self, process: ForkedProcess, pulse: Pulse) -> None:
-        """Return once no Python code has run in a process for too long. `StuckWatch` handles the other cases."""
+        """Return when a process has not run Python code for too long. `StuckWatch` handles the other cases."""
         settings, checks, stack = self._settings, 0, None
         while True:
             await anyio.sleep(CHECK_S)
@@ -318,11 +320,11 @@ class Workers:
                 stack, name = "\n".join(await process.stacks()), f"a call that holds the GIL in process {process.pid}"
                 log_event(loop_blocked(utc_now(), settings.node.name, blocked_s, name, stack))
             process.send_signal(INTERRUPT)
-            # If no time limit applied when the process stopped responding, the culprit has none.
+            # If no time limit applied when the process stopped responding, the blocking code has no time limit.
             has_limit = pulse.deadline[0] > pulse.alive_at[0] - settings.timings.stuck_grace_s
             overdue_s = loop_time() - pulse.deadline[0] - settings.timings.stuck_grace_s
             if overdue_s > INTERRUPT_S if has_limit else blocked_s >= settings.heartbeat.loop_dead_s:
-                report_stuck("it does not respond, and all its time limits have passed", stack, process.pid)
+                report_stuck("the process is unresponsive, and all its time limits have expired", stack, process.pid)
                 return
 
     def _send(self, index: int, message: Struct) -> None:

@@ -1,12 +1,12 @@
 """Divide one machine's capacity among its worker processes. This module does no I/O.
 
-Each process normally owns an equal share, and starts tasks without consulting the parent. If its next task is larger
-than everything it owns, the parent *recalls* the capacity: each process gives up what it is not using, and asks before
-it starts a task. The parent applies the executor's scheduling policy to these requests, so priorities hold across the
-processes and a large task cannot starve. The recall ends once every waiting task fits in its process.
+Each process normally owns an equal share, and starts tasks without consulting the parent. If its next task is large
+and does not fit, the parent *recalls* the capacity: each process releases its unused capacity, and
+requests capacity before it starts a task. The parent applies the executor's scheduling policy to these requests, so
+priorities apply across the processes and a large task cannot starve. The recall ends once no large task is waiting.
 
 Capacity moves only in increments, and the sender subtracts an increment before it sends it. The processes therefore
-never own more than the machine has, however their messages are delayed.
+never own more than the machine's capacity, even if their messages are delayed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fogactors.workers.messages import Allowance, Manifest, Recall, Surplus
 
 NONE: Final = Amount(0.0, 0.0)
 MEMORY_SHARE: Final = 0.5
-"""The part of the memory that the default number of processes may use before they run any task."""
+"""The fraction of the memory that the default number of processes may use before they run any task."""
 RUNNING_MB: Final = 15
 """The memory that a worker process needs for its connections and threads, in addition to its imports."""
 
@@ -56,18 +56,29 @@ def divide(size: Amount, slots: int, count: int) -> list[Amount]:
     return [size * (len(range(number, slots, count)) / slots) for number in range(count)]
 
 
+def largest_local(shares: Sequence[Amount], slots: int) -> Amount:
+    """Return the largest task that waits only for its own process: one slot, or a quarter of a share if that is more.
+
+    A larger task could wait for a long time while every process has capacity that is too small to use.
+    """
+    slot, part = sum(shares, NONE) * (1 / slots), shares[-1] * 0.25
+    return Amount(max(slot.cpu, part.cpu), max(slot.memory_mb, part.memory_mb))
+
+
 class SharedBudget(Budget):
     """The budget of one of several worker processes. It owns nothing until the parent's first `Allowance`.
 
     Args:
         share: The capacity that the process normally owns.
         limit: The capacity of the machine.
+        local: The result of `largest_local`.
         send: Sends a message to the parent.
     """
 
-    def __init__(self, share: Amount, limit: Amount, send: Callable[[Surplus], None]) -> None:
+    def __init__(self, share: Amount, limit: Amount, local: Amount, send: Callable[[Surplus], None]) -> None:
         super().__init__(share)
         self.limit, self.owned, self.free = limit, NONE, NONE
+        self._local = local
         self._send = send
         self._is_recalled = False
         self._want: Want | None = None
@@ -77,7 +88,7 @@ class SharedBudget(Budget):
             self.owned, self.free = self.owned + message.amount, self.free + message.amount
         else:
             self._is_recalled = message.is_active
-        self._want = None  # The parent has forgotten the request, or may have.
+        self._want = None  # The parent may have discarded the request.
         if self._line:
             self._wake_first()
         else:
@@ -94,7 +105,7 @@ class SharedBudget(Budget):
     def offer(self, idle: Amount, want: Want | None) -> None:
         if self._is_recalled:
             self._give_up(idle, want)
-        elif want is not None and self.owned.fits(want.need):  # The task waits only for this process's other tasks.
+        elif want is not None and self._local.fits(want.need) and self.owned.fits(want.need):
             self._give_up(NONE, None)
         else:
             excess = self.owned - self.size
@@ -112,11 +123,15 @@ class Allocator:
 
     Args:
         shares: The capacity that each process normally owns.
+        local: The result of `largest_local`.
         send: Sends a message to a process.
     """
 
-    def __init__(self, shares: Sequence[Amount], send: Callable[[int, Allowance | Recall], None]) -> None:
+    def __init__(
+        self, shares: Sequence[Amount], local: Amount, send: Callable[[int, Allowance | Recall], None]
+    ) -> None:
         self._shares = shares
+        self._local = local
         self._send = send
         self._owned: dict[int, Amount] = {}
         self._wants: dict[int, Source[None]] = {}
@@ -129,7 +144,7 @@ class Allocator:
         self._rebalance()
 
     def leave(self, index: int) -> None:
-        """Take back everything that a process owned. Call this only after it has exited."""
+        """Reclaim all the capacity that a process owned. Call this only after the process has exited."""
         self._owned.pop(index, None)
         self._wants.pop(index, None)
         self._rebalance()
@@ -157,14 +172,15 @@ class Allocator:
             self._allow(int(chosen.queue), chosen.need)
         extra = self._spread()
         must_recall = any(
-            not (self._owned[index] + extra[index]).fits(each.need) for index, each in self._wants.items()
+            not (self._local.fits(each.need) and (self._owned[index] + extra[index]).fits(each.need))
+            for index, each in self._wants.items()
         )
         if must_recall != self._is_recalling:
             self._is_recalling = must_recall
             for index in self._owned:
                 self._send(index, Recall(must_recall))
             if must_recall:
-                return self._rebalance()  # The pool may suffice, even if no process has anything to give up.
+                return self._rebalance()  # The pool may suffice, even if no process has capacity to release.
         if not must_recall:
             self._wants.clear()
             for index, amount in extra.items():
@@ -172,7 +188,7 @@ class Allocator:
         return None
 
     def _spread(self) -> dict[int, Amount]:
-        """Divide the pool in proportion to what each process lacks of its share."""
+        """Divide the pool in proportion to how far each process is below its share."""
         lacking = {index: _at_least_zero(self._shares[index] - owned) for index, owned in self._owned.items()}
         total, pool = sum(lacking.values(), NONE), _at_least_zero(self._pool)
         cpu, memory = min(1.0, pool.cpu / (total.cpu or 1)), min(1.0, pool.memory_mb / (total.memory_mb or 1))

@@ -1,10 +1,12 @@
-"""Detect that a worker process is stuck. Nothing is done before the culprit's time limit plus a grace period.
+"""Detect that a worker process is stuck.
 
-| Cause | Detected by | Remedy |
+No action is taken until the stuck code has exceeded its time limit by a grace period.
+
+| Cause | Detected by | Action |
 |---|---|---|
 | A thread hangs | The event loop | Drain the process |
 | A call blocks the event loop | A thread | Interrupt the call with a signal, and then drain the process |
-| The call ignores the signal | A thread | Kill the process, and clear its other attempts of the crash |
+| The call ignores the signal | A thread | Kill the process, and do not count its other attempts as crashes |
 | A call holds the GIL | The parent | Try the signal, and then kill the process |
 """
 
@@ -40,7 +42,7 @@ TICK_S: Final = 0.5
 INTERRUPT: Final = getattr(signal, "SIGURG", 0)
 """The signal that interrupts a blocking call. Applications do not use it, and its default action is to do nothing."""
 INTERRUPT_S: Final = 3.0
-"""The time for an interrupted call to return before its process is killed, in seconds."""
+"""The time that an interrupted call has to return before its process is killed, in seconds."""
 
 
 class ProcessStuck(Struct, frozen=True, kw_only=True):
@@ -54,7 +56,7 @@ class ProcessStuck(Struct, frozen=True, kw_only=True):
 
 
 class Pulse:
-    """Two times on the event loop's clock, in memory that a worker process shares with its parent.
+    """Two timestamps on the event loop's clock, stored in memory that a worker process shares with its parent.
 
     Attributes:
         alive_at: When Python code last ran in the process, as a one-item view.
@@ -108,7 +110,7 @@ class StuckWatch:
                 self._pulse.deadline[0] = max(TimeLimits.running().values(), default=0.0)
                 hung = next((each for each in tuple(threads.abandoned) if now > each.deadline + self._grace_s), None)
                 if hung is not None and not await _has_long_tasks(program):
-                    self._replace(f"a thread of {hung.owner} has hung past its time limit", hung.stack())
+                    self._replace(f"a thread of {hung.owner} is still running after its time limit", hung.stack())
                 await anyio.sleep(TICK_S)
         finally:
             stopped.set()
@@ -143,7 +145,7 @@ class StuckWatch:
         return job, max([self._ticked_at + self._dead_s - self._grace_s, *running.values()])
 
     def _interrupt(self, _signal: int, frame: FrameType | None) -> None:
-        """Cancel the blocking code from within. Python calls signal handlers in the main thread, which is blocked."""
+        """Raise `CancelledError` in the blocking code. Python runs signal handlers in the blocked main thread."""
         (job, deadline), now = self._culprit(), self._now()
         blocked_s = now - self._ticked_at
         is_overdue = blocked_s >= 2 * TICK_S and now >= deadline + self._grace_s

@@ -206,7 +206,7 @@ def test_check_reports_conflicting_settings(fog):
     ],
 )
 def test_options_determine_worker_capacity(fog, monkeypatch, command, config, options, size, concurrency, tiers):
-    def create_workers(_server, _first, _manifest, _settings, shares, **_):
+    def create_workers(_server, _first, _manifest, _settings, shares, _local, **_):
         started.append(sum(shares[1:], shares[0]))
         raise ConfigError("the test stops here")
 

@@ -167,6 +167,15 @@ async def test_task_as_large_as_the_machine_runs_alone(app: App):
     assert peak(await app.client.results(handles, WAIT_S), [0.5] * 8 + [2] * 2 + [0.5] * 8) == 2
 
 
+async def test_task_uses_capacity_that_is_free_in_different_processes(app: App):
+    await app.worker("--processes", "2", "--cpu", "2")
+    await app.pids(2)
+    for _ in range(6):
+        await app.submit("hold")
+    await eventually(lambda: len(app.marks("held")) == 2, "a long task in each process", WAIT_S)
+    assert len(await app.client.results(await app.naps(3, 0, cpu=1.0), WAIT_S)) == 3
+
+
 async def test_processes_appear_as_one_worker_on_one_node(app: App):
     await app.worker("--processes", "2", "--cpu", "2", NODE__NAME=app.client.name)
     await app.pids(2)

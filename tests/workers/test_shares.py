@@ -50,7 +50,7 @@ class Process:
     outbox: deque = field(default_factory=deque)
 
     def __post_init__(self) -> None:
-        self.budget = SharedBudget(self.share, MACHINE, self.outbox.append)
+        self.budget = SharedBudget(self.share, MACHINE, SLOT, self.outbox.append)
 
     def dispatch(self) -> None:
         while self.waiting and self.budget.free.fits(self.waiting[0]):
@@ -67,10 +67,19 @@ class Machine:
     def __init__(self, count: int) -> None:
         shares = divide(MACHINE, 8, count)
         self.processes = list(map(Process, shares))
-        self.allocator = Allocator(shares, lambda index, message: self.processes[index].inbox.append(message))
+        self.allocator = Allocator(shares, SLOT, lambda index, message: self.processes[index].inbox.append(message))
         self.messages = 0
         for index in range(count):
             self.allocator.join(index)
+
+    def deliver(self) -> None:
+        """Deliver messages and start tasks, but finish none."""
+        for index, process in list(enumerate(self.processes)) * 10:
+            while process.inbox:
+                process.budget.receive(process.inbox.popleft())
+            process.dispatch()
+            while process.outbox:
+                self.allocator.offered(index, process.outbox.popleft())
 
     def run(self, rng: Random) -> None:
         """Deliver messages and finish tasks in a random order until nothing is left to do."""
@@ -121,17 +130,21 @@ def test_ordinary_tasks_need_no_messages_to_the_parent():
     assert machine.messages == before
 
 
+def test_large_task_uses_the_free_capacity_of_several_processes():
+    machine = Machine(2)
+    for process in machine.processes:
+        process.waiting.append(SLOT)
+    machine.deliver()
+    (first := machine.processes[0]).waiting.append(first.share)
+    machine.deliver()
+    assert first.running == [SLOT, first.share]
+
+
 def test_replacement_gets_its_share_after_its_predecessor_held_the_whole_machine():
     machine = Machine(2)
-    first = machine.processes[0]
-    first.waiting.append(MACHINE)
-    while not first.running:
-        for index, process in enumerate(machine.processes):
-            while process.inbox:
-                process.budget.receive(process.inbox.popleft())
-            process.dispatch()
-            while process.outbox:
-                machine.allocator.offered(index, process.outbox.popleft())
+    (first := machine.processes[0]).waiting.append(MACHINE)
+    machine.deliver()
+    assert first.running == [MACHINE]
     machine.allocator.leave(0)
     machine.processes[0] = Process(first.share)
     machine.allocator.join(0)
