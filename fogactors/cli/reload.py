@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections import deque
@@ -69,6 +70,7 @@ def _changes(roots: Sequence[Path], data: Path | None, config: Path, stop: threa
     """Yield the files that have changed, or an empty list at each tick, until `stop` is set."""
     import watchfiles  # Imported late because only `--reload` needs it.
 
+    logging.getLogger("watchfiles").setLevel(logging.WARNING)
     # Poll the configuration file. It may be outside the watched directories, and a watch on a single file stops working
     # when the file is replaced.
     content = _read(config)

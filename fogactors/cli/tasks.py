@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from fogactors.bus.commands import CommandClient
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
-from fogactors.errors import ConfigError
+from fogactors.errors import ConfigError, StoreError, WireError
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.activity import activity_of
 from fogactors.ops.formats import span
@@ -31,7 +31,7 @@ from fogactors.wire.messages import TaskState
 
 EXIT_NOT_FOUND: Final = 1
 FOLLOW_S: Final = 0.5
-"""How often `logs --follow` asks for new output, in seconds."""
+"""The interval at which `logs --follow` polls for new output, in seconds."""
 STACK_WAIT_S: Final = 3.0
 
 TaskId = Annotated[str, typer.Argument(metavar="ID", help="The ID of a task.")]
@@ -50,9 +50,11 @@ async def tasks(
         str, typer.Option("--name", metavar="PATTERN", help="Search for task names such as 'shop.*'.")
     ] = "",
     since: Annotated[
-        str, typer.Option("--since", metavar="TIME", help="Search from this age or date, such as 2h.")
+        str, typer.Option("--since", metavar="TIME", help="Only tasks since this age or date, such as 2h.")
     ] = "",
-    limit: Annotated[int, typer.Option("--limit", "-n", min=1, max=10_000, help="The most tasks to list.")] = ROWS,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=1, max=10_000, help="The maximum number of tasks to list.")
+    ] = ROWS,
     json: Json = False,
 ) -> None:
     """List the running tasks, or search the history.
@@ -70,7 +72,7 @@ async def tasks(
         return print_json(rows)
     if not rows:
         hint = (
-            "no task in the history matches" if is_search else "no tasks are running; for earlier ones, use --since 1h"
+            "no task in the history matches" if is_search else "no tasks are running; for earlier tasks, use --since 1h"
         )
         return print_stderr(hint)
     table = PlainTable(
@@ -122,7 +124,7 @@ _COLUMNS: Final = ("id", "name", "state", "attempt", "run_s", "worker", "queue",
 
 
 class AttemptOutput(Struct):
-    """The output of one attempt. `written` is the length of the whole output, of which `output` is the end."""
+    """The output of one attempt. `output` is the end of the output, and `written` is its total length."""
 
     generation: int
     attempt: int
@@ -131,6 +133,7 @@ class AttemptOutput(Struct):
     worker: str
     output: str
     written: int
+    error: str = ""
 
 
 @in_loop
@@ -163,6 +166,7 @@ async def logs(
                     each.worker,
                     redactor.scrubbed(each.name, each.args, each.output),
                     each.written,
+                    f"{each.error.type}: {each.error.message}" if each.error else "",
                 )
                 for each in records
                 if each.started and each.state != "running"
@@ -198,7 +202,9 @@ async def logs(
     if not is_known:
         print_stderr(f"task {id} is neither running nor in the history; see `fogactors where {id}`")
     elif not json and not any(shown.values()):
-        print_stderr("the task has printed and logged nothing" if shown else "the task has not started")
+        print_stderr("the task has no output" if shown else "the task has not started")
+    if not json and is_finished and current and (follow or current[-1].error):
+        print_stderr(printable(f"the task has finished: {current[-1].error or current[-1].state}"))
     return 0 if is_known else EXIT_NOT_FOUND
 
 
@@ -212,18 +218,24 @@ def _print_new(attempts: Sequence[AttemptOutput], shown: dict[object, int]) -> N
             sys.stdout.write(
                 CUT * (new > KEPT_CHARS) + printable(each.output[-new:] if shown[key] else each.output, keep="\n\t")
             )
-            sys.stdout.flush()
             shown[key] = each.written
+        if new > 0 and each.state != "running" and not each.output.endswith("\n"):
+            sys.stdout.write("\n")
+        sys.stdout.flush()
 
 
 @in_loop
 async def stack(id: TaskId, json: Json = False) -> int:  # noqa: A002
-    """Show where a running task is, with the innermost call last.
+    """Show the stack of a running task, with the innermost call last.
 
     Exits 1 if no worker reports that it is running the task."""
     async with connect(remote_settings(), "stack") as clients:
         commands, redactor = CommandClient(await clients.open_bus()), Redactor(clients.settings.console.hide)
         found = await activity_of(commands, "stack", id, redactor, STACK_WAIT_S)
+        with suppress(StoreError, WireError):
+            if found is None and (result := await (await clients.open_store()).result(id)):
+                print_stderr(f"task {id} is not running; its state is {result.state}")
+                return EXIT_NOT_FOUND
     if found is None:
         print_stderr(
             f"no worker reports that it is running task {id}; see `fogactors where {id}`, or, if the task is blocking "
