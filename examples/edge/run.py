@@ -51,6 +51,7 @@ class Cable:
 async def up(data: Path, service: str, uplink: str = "") -> AsyncGenerator[str]:
     """Run `fogactors up` as the node `data.name`, and yield its URL."""
     settings = {"NODE__NAME": data.name, "UPLINK__URL": uplink, "CONSOLE__PORT": "0", "RUNTIME_DIR": str(data)}
+    settings["EXECUTOR__PROCESSES"] = "1"  # The center keeps its data in global variables.
     env = os.environ | {f"FOGACTORS_{key}": value for key, value in settings.items()}
     with (log := data.with_suffix(".log")).open("w") as file:
         process = await asyncio.create_subprocess_exec(*FOGACTORS, "up", service, "--data", data, env=env, stderr=file)

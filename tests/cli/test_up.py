@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest.mock import Mock
 
+import psutil
 import pytest
 
 from fogactors.errors import ConfigError
@@ -110,6 +111,11 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+def pids_of(command: subprocess.Popen[str]) -> list[int]:
+    """Return the IDs of a command's worker processes and its other descendants."""
+    return [each.pid for each in psutil.Process(command.pid).children(recursive=True)]
+
+
 @contextmanager
 def running(*words: str, until: str) -> Iterator[subprocess.Popen[str]]:
     """Start a command, wait for a line that contains `until`, and keep it running for the test."""
@@ -154,7 +160,7 @@ def test_commands_run_by_same_user_discover_up_instance():
     assert "jobs.fails failed after 1 attempt: ValueError: no luck" in fog("submit", "jobs.fails", "-i", "jobs")
     [letter] = json.loads(fog("dlq", "list", "--json"))
     assert letter["name"] == "jobs.fails"
-    assert {beat["role"] for beat in json.loads(fog("nodes", "--json"))} == {"up"}
+    assert {beat["role"] for beat in json.loads(fog("nodes", "--json"))} == {"up", "tier-executor"}
 
 
 @pytest.mark.usefixtures("here")
@@ -186,7 +192,7 @@ def test_workers_reconnect_after_up_restarts(up: subprocess.Popen[str], here: Pa
         up.terminate()
         up.communicate(timeout=20)
         with running("up", "--memory", until="up is up"):
-            assert fog("submit", "--service", "shop:shop", "process") == f"{worker.pid}\n"
+            assert int(fog("submit", "--service", "shop:shop", "process")) in pids_of(worker)
 
 
 def test_second_memory_instance_in_one_directory_is_rejected(up: subprocess.Popen[str]):
@@ -198,12 +204,12 @@ def test_second_memory_instance_in_one_directory_is_rejected(up: subprocess.Pope
 
 @pytest.mark.parametrize("task", ["process", "submits", "submits_and_blocks"])
 def test_up_runs_service_tasks(shop: subprocess.Popen[str], task: str):
-    assert fog("submit", "--service", "shop:shop", task) == f"{shop.pid}\n"
+    assert int(fog("submit", "--service", "shop:shop", task)) in pids_of(shop)
 
 
 def test_up_serves_service_calls(shop: subprocess.Popen[str]):
     call = "from shop import called, shop; shop.blocking.connect(); print(shop.blocking.call(called))"
-    assert run("-c", call) == f"{shop.pid}\n"
+    assert int(run("-c", call)) in pids_of(shop)
 
 
 def test_tasks_drain_before_service_resources_close(shop: subprocess.Popen[str], here: Path):

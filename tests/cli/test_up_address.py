@@ -19,7 +19,7 @@ from fogactors.cli.listen import parse_address
 from fogactors.errors import ConfigError
 from fogactors.messaging.session import Session
 from tests.cli.test_cli import wait_line
-from tests.cli.test_up import SHOP, fog, run, running
+from tests.cli.test_up import SHOP, fog, pids_of, run, running
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.support.errors import Mentions, raises
 
@@ -101,7 +101,7 @@ def test_running_task_submits_to_the_broker_specified_by_config_option(monkeypat
         Path("other.toml").write_text(f'[bus]\nurl = "{saved_url()}"\n[store]\nurl = "{saved_url()}"\n')
         monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "other-machine")
         with running("--config", "other.toml", "worker", "shop:shop", until="worker-shop is up") as worker:
-            assert fog("--config", "other.toml", "submit", "--service", "shop:shop", task) == f"{worker.pid}\n"
+            assert int(fog("--config", "other.toml", "submit", "--service", "shop:shop", task)) in pids_of(worker)
             worker.terminate()
             assert "in memory" not in worker.stderr.read()
 

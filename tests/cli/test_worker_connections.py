@@ -57,13 +57,13 @@ def order() -> None:
 
 
 @pytest.mark.asyncio
-async def test_worker_uses_two_broker_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_worker_process_uses_two_broker_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     (tmp_path / "shop.py").write_text(SHOP)
     monkeypatch.chdir(tmp_path)
     async with embedded_servers(Settings()) as (broker, keyspace), serve(broker, keyspace, password="x") as (_, port):
         monkeypatch.setenv("FOGACTORS_URL", f"amqp://up:x@127.0.0.1:{port}")
         monkeypatch.setenv("FOGACTORS_NODE__NAME", "edge")
-        worker = start("worker", "shop:shop")
+        worker = start("worker", "shop:shop", "--processes", "1")
         client = start("submit", "--service", "shop:shop", "order", "--no-wait")
         try:
             await anyio.to_thread.run_sync(wait_line, worker, "worker-shop is up")

@@ -281,7 +281,7 @@ async def test_killed_worker_process_loses_no_tasks(tmp_path):
 
     async def kill_whoever_reads_it() -> None:
         while True:
-            for child in psutil.Process().children():
+            for child in psutil.Process().children(recursive=True):
                 if any(file.path == str(big) for file in child.open_files()):
                     os.kill(child.pid, signal.SIGKILL)
                     big.write_text("x\n")  # Keep the second attempt short.

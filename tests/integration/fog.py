@@ -330,6 +330,21 @@ class Command:
         self.process.kill()
         self.process.wait()
 
+    @property
+    def pids(self) -> set[int]:
+        """The IDs of the process and its descendants, including those that were running when `kill9` was called."""
+        return {self.process.pid, *(each.pid for each in (*self.children(), *self._left))}
+
+    def signal_all(self, number: int) -> None:
+        """Send a signal to the process and its descendants, to imitate a failure of the whole machine."""
+        for each in (*self.children(), self.process):
+            with suppress(psutil.NoSuchProcess):
+                each.send_signal(number)
+
+    def rss(self) -> int:
+        """Return the total resident memory of the process and its descendants, in bytes."""
+        return sum(each.memory_info().rss for each in (psutil.Process(self.process.pid), *self.children()))
+
     def children(self) -> list[psutil.Process]:
         """Return all live descendants of the process."""
         try:

@@ -150,9 +150,9 @@ class Bank:
 
     async def freeze(self) -> None:
         async with self._victim("freeze") as worker:
-            worker.command.process.send_signal(signal.SIGSTOP)
+            worker.command.signal_all(signal.SIGSTOP)
             await anyio.sleep(OUTAGE_S)
-            worker.command.process.send_signal(signal.SIGCONT)
+            worker.command.signal_all(signal.SIGCONT)
 
     async def cut(self) -> None:
         """Drop the replies to a worker's requests for a moment, and then reset its connections."""

@@ -47,7 +47,7 @@ def elapsed_s(what: str, since: float) -> float:
 
 
 def with_pid(workers: list[Command], pid: int) -> Command:
-    return next(worker for worker in workers if worker.process.pid == pid)
+    return next(worker for worker in workers if pid in worker.pids)
 
 
 @pytest.mark.also_up
@@ -58,13 +58,13 @@ async def test_another_worker_takes_over_when_the_lease_expires(app: Deployment,
         await log.ref("held").tell(log.hang_once, "turn")
         await eventually(lambda: app.recorded("turn"), "the first run")
         victim, since = with_pid(workers, app.recorded("turn")[0]), anyio.current_time()
-        victim.process.send_signal(fault)
+        victim.signal_all(fault)
         assert await log.ref("other").ask(log.add, "a") == ["a"]
         elapsed_s(f"another key after {fault.name}", since)
         assert await log.ref("held").ask(log.add, "next") == ["turn", "next"]
         assert elapsed_s(f"failover after {fault.name}", since) < 3 * LEASE_S
         if fault == signal.SIGSTOP:
-            victim.process.send_signal(signal.SIGCONT)
+            victim.signal_all(signal.SIGCONT)
             await victim.line("LeaseLost")
             next(worker for worker in workers if worker is not victim).process.terminate()
             assert await log.ref("held").ask(log.read) == ["turn", "next"]
@@ -75,16 +75,16 @@ async def test_stopping_worker_hands_over_its_backlog_without_repeating_turns(ap
     [old], log, lines = await app.workers(1), app.code.Log, [str(number) for number in range(60)]
     [new] = await app.workers(1)
     async with app.service:
-        new.process.send_signal(signal.SIGSTOP)  # The old worker must be the one that holds the actor.
+        new.signal_all(signal.SIGSTOP)  # The old worker must be the one that holds the actor.
         for line in lines:
             await log.ref("busy").tell(log.add_slowly, line)
         await eventually(lambda: app.recorded("busy"), "the first turn")
         since = anyio.current_time()
         old.process.terminate()
-        new.process.send_signal(signal.SIGCONT)
+        new.signal_all(signal.SIGCONT)
         assert (await old.wait()).code == 0
         await log.ref("busy").tell(log.add_slowly, "last")
-        await eventually(lambda: new.process.pid in app.recorded("busy"), "the takeover")
+        await eventually(lambda: new.pids & set(app.recorded("busy")), "the takeover")
         assert elapsed_s("failover after SIGTERM, including the exit", since) < 3 * LEASE_S
         assert await log.ref("busy").ask(log.read) == [*lines, "last"]
     assert len(app.recorded("busy")) == len(lines) + 1
@@ -102,9 +102,8 @@ async def test_message_that_kills_its_worker_becomes_a_dead_letter(app: Deployme
         await log.ref("poisoned").tell(log.kill_worker)
         await log.ref("poisoned").tell(log.add, "after")
         since = anyio.current_time()
-        for _ in range(MAX_CRASHES):
-            assert (await app.start_worker().wait(60)).code == -signal.SIGKILL
-        [survivor] = await app.workers(1)
+        survivor = app.start_worker(EXECUTOR__PROCESSES="1")  # The parent replaces each process that is killed.
+        await survivor.line("TurnDeadLettered", timeout=90)
         assert await log.ref("poisoned").ask(log.read) == ["before", "after"]
         elapsed_s("dead letter", since)
         assert [await log.ref(key).ask(log.read) for key in keys] == [[key] for key in keys]

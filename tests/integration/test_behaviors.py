@@ -286,7 +286,7 @@ async def test_blocking_task_is_logged_while_heartbeats_continue(fog):
 
 
 async def test_connection_survives_loop_blocked_for_30_seconds(fog):
-    """Use the default settings, in which the alarm threshold and the AMQP heartbeat are both 30 s."""
+    """Use the default settings, in which the AMQP heartbeat is 30 s."""
     times = {"HEARTBEAT__INTERVAL_S": "1", "HEARTBEAT__TTL_S": "3"}
     up = fog.start("up", "--tier", "light", "-i", fog.module, NODE__NAME="long", **times)
     await up.line(" is up ")
@@ -296,7 +296,9 @@ async def test_connection_survives_loop_blocked_for_30_seconds(fog):
         assert blocked_s > 30
         assert await (await submitter.submit(tasks.nap, 0)).result(AGAIN_S) == 0
     assert len(beats) >= 25
-    assert [alarm["task_name"] for alarm in up.logged("LoopBlocked")] == [f"task {tasks.block_loop.name} {handle.id}"]
+    assert [alarm["task_name"] for alarm in up.logged("LoopBlocked")].count(
+        f"task {tasks.block_loop.name} {handle.id}"
+    ) == 1
     assert not up.logged("ActorExited")
 
 
@@ -308,7 +310,7 @@ async def watch_beats(services: Services, node: str, handle) -> tuple[list, floa
 
             async def look() -> None:
                 while True:
-                    [beat] = [each for each in await store.heartbeats() if each.node == node]
+                    [beat] = [each for each in await store.heartbeats() if each.node == node and each.process]
                     beats[beat.at] = beat
                     await anyio.sleep(0.02)
 

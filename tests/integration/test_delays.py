@@ -8,7 +8,6 @@ from collections import Counter
 from pathlib import Path
 
 import anyio
-import psutil
 import pytest
 
 from fogactors.tasks.client.submitter import Handle, Submitter
@@ -93,16 +92,15 @@ def only_long(steps: Counter[int]) -> Counter[int]:
 @pytest.mark.parametrize("count", [10_000, pytest.param(100_000, marks=pytest.mark.slow)])
 async def test_long_delays_do_not_use_executor_memory_or_block_short_ones(own, fog, count, record_property):
     executor = await fog.executor()
-    memory = psutil.Process(executor.process.pid).memory_info
     rng = random.Random(8)
     async with submitting(own.services) as submitter:
         await all_on_time(await submit_short(submitter, 1.0), 1.0)  # warms up imports and connections
-        before = memory().rss
+        before = executor.rss()
         began = time.monotonic()
         steps = await submit_many(submitter, [rng.uniform(1, DAY_S) for _ in range(count)])
         record_property("seconds_to_publish", round(time.monotonic() - began, 1))
         await all_on_time(await submit_short(submitter, 1.0), 1.0)
-        grown = (memory().rss - before) / 2**20
+        grown = (executor.rss() - before) / 2**20
     record_property("grown_mb", round(grown, 1))
     assert grown < GROWTH_MB
     assert await long_steps(own.services) == only_long(steps)

@@ -90,19 +90,20 @@ async def test_concurrency_limit_holds_while_workers_are_killed(fog: Fog, second
     workers = await app.workers(4)
     await app.submit(1000, 0.5)
     await eventually(lambda: len(app.noted("start")) >= 3, "the first starts")
-    end = time.monotonic() + seconds
+    end, victims = time.monotonic() + seconds, 0
     while time.monotonic() < end:
         # Every second victim is the worker that most recently started a task, to ensure that permits are lost.
-        holders = [each for each in workers if each.process.pid == app.noted("start")[-1][1]]
-        victim = rng.choice(workers if len(killed) % 2 else holders or workers)
+        holders = [each for each in workers if app.noted("start")[-1][1] in each.pids]
+        victim = rng.choice(workers if victims % 2 else holders or workers)
         victim.kill9()
-        killed[victim.process.pid] = time.monotonic()
+        killed |= dict.fromkeys(victim.pids, time.monotonic())
+        victims += 1
         workers[workers.index(victim)] = app.start_worker()
         await anyio.sleep(LEASE_S + rng.uniform(1, 2))  # overlapping leases of several victims would add up
     running = app.running(killed)
     full = [(began, ended) for (began, count), (ended, _) in pairwise(running) if count == 3]
     gap_s = max(began - ended for (_, ended), (began, _) in pairwise([*full, (time.monotonic(), 0.0)]))
-    print(f"{len(killed)} kills, {len(app.noted('start'))} starts, fewer than 3 for at most {gap_s:.2f} s")
+    print(f"{victims} kills, {len(app.noted('start'))} starts, fewer than 3 for at most {gap_s:.2f} s")
     assert max(count for _, count in running) == 3
     assert await dead_letters(fog.services) == 0
     await eventually(lambda: app.running(killed)[-1][1] == 3, "all permits in use again")

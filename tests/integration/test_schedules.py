@@ -95,7 +95,7 @@ async def test_each_scheduled_run_is_submitted_once_while_workers_are_killed(fog
             result = await store.result(task_id)
             assert result.state == "succeeded"
             assert result.created > due - timedelta(seconds=2), "a worker went by its own clock"
-    killed, found = {victim.process.pid for victim in victims}, starts(fog)
+    killed, found = {pid for victim in victims for pid in victim.pids}, starts(fog)
     repeated = {each: found[each] for each in expected if len(found[each]) != 1}
     print(f"{len(expected)} due times, {len(repeated)} interrupted by a kill")  # noqa: T201
     # Like any task, a run starts again only if its worker was killed before it had stored the result.

@@ -38,4 +38,5 @@ async def test_task_resumes_after_completed_steps_when_worker_is_killed(fog: Fog
         await eventually((fog.folder / "halfway").exists, "the first step")
         first.kill9()
         second = await app.worker()
-        assert await handle.result(timeout=30) == [first.process.pid, second.process.pid]
+        before, after = await handle.result(timeout=30)
+        assert (before in first.pids, after in second.pids) == (True, True)

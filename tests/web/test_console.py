@@ -90,7 +90,7 @@ class Up:
     async def start(self, **more: str) -> None:
         folder = self.fog.folder
         settings = {"RUNTIME_DIR": str(folder), "CONSOLE__TOKEN": TOKEN, **more}
-        self.process = self.fog.start("up", "app:shop", "--data", "data", "--sync", "normal", **settings)
+        self.process = self.fog.start("up", "app:shop", "--data", "data", "--sync", "normal", "-p", "1", **settings)
         await self.process.line("worker-shop is up")
         self.url = (await self.process.line("the console is at")).split()[-1]
         broker = msgspec.json.decode((folder / "up.json").read_bytes(), type=Instance).url
@@ -150,7 +150,7 @@ async def test_viewer_sees_all_roots_of_up_once(up):
         await viewer.sees("/workers", " up ")
         link = re.findall(r'href="(/trees[^"]*)"', (await viewer.get("/workers")).text)[0]
         page = await viewer.sees(link, "tier-executor-shop running 0")
-        assert (page.count("fogactors running 0"), page.count("web running 0")) == (1, 1)
+        assert (page.count("fogactors running 0"), page.count("web running 0")) == (2, 1)  # The parent and a worker.
         async with viewer.stream("GET", link, headers={"accept": "text/event-stream"}) as stream:
             assert "tier-executor-shop" in await anext(stream.aiter_lines())
 

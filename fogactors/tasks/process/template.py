@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from math import inf
 from typing import Final
 
@@ -87,7 +87,8 @@ class Template:
         env = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
         ours, theirs = socket.socketpair()
         self._pipe = pipe = Pipe(ours)
-        with theirs:
+        with theirs, ExitStack() as on_error:
+            on_error.callback(pipe.close)
             self._process = process = subprocess.Popen(  # noqa: ASYNC220
                 [sys.executable, "-P", "-m", "fogactors.tasks.process.child"],
                 stdin=theirs.fileno(),
@@ -95,6 +96,7 @@ class Template:
                 env={**env, "PYTHONPATH": os.pathsep.join(path)},
                 start_new_session=True,  # The template must survive a signal to the worker's process group.
             )
+            on_error.pop_all()
         problem = f"startup took longer than {self._start_s:g} s"
         try:
             with anyio.move_on_after(self._start_s):
