@@ -1,7 +1,7 @@
-"""Capture what a task prints and logs. The output still goes wherever it would have gone.
+"""Capture what a task prints and logs. The output is still written to its original destination.
 
-A task that writes nothing costs nothing. Output that bypasses `sys.stdout`, `sys.stderr` and `logging`, such as that of
-a subprocess, is not captured.
+Capturing adds no overhead to a task that writes nothing. Output that bypasses `sys.stdout`, `sys.stderr` and `logging`,
+such as that of a subprocess, is not captured.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from types import FrameType
 from typing import Any, Final
 
 KEPT_CHARS: Final = 8192
-"""The length of the end of an attempt's output that is kept."""
+"""The number of characters to keep from the end of an attempt's output."""
 
 Sink = Callable[[str], None]
 
@@ -44,7 +44,7 @@ class Tail:
         """Return the last `KEPT_CHARS` characters, and the value of `written`."""
         with self._lock:
             text, written = "".join(self._parts)[-KEPT_CHARS:], self.written
-        return text.encode(errors="replace").decode(), written  # A lone surrogate could not be stored.
+        return text.encode(errors="replace").decode(), written  # A lone surrogate cannot be stored.
 
 
 def capture_output(find_sink: Callable[[], Sink | None]) -> None:
@@ -67,7 +67,7 @@ def _copying(write: Callable[[str], int], find_sink: Callable[[], Sink | None]) 
 
 
 def _is_logging(caller: FrameType) -> bool:
-    """Return whether the caller is a log handler that writes a record which `_CaptureHandler` receives too."""
+    """Return whether the caller is a log handler that is writing a record that `_CaptureHandler` also receives."""
     if caller.f_globals.get("__name__") != "logging" or (record := caller.f_locals.get("record")) is None:
         return False
     logger = logging.getLogger(record.name)
