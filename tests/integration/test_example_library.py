@@ -256,7 +256,10 @@ async def roll_back(site: Site, new_worker: Command) -> Command:
         await site.switch_web("old")
         old_worker = await site.start_worker("old")
         await site.interrupt(new_worker, "new")
-    await eventually(lambda: len(old_worker.logged("TaskUnknown")) == 2, "both tasks to reach the old worker")
+    await eventually(
+        lambda: len({each["name"] for each in old_worker.logged("TaskUnknown")}) == 2,
+        "both tasks to reach the old worker",
+    )
     assert (await site.finished(await site.upload()))["status"] == "ready"
     await site.check_failures("old")
     # The interrupted tasks have the new argument, so they wait until a new worker is available again.

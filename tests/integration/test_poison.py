@@ -52,18 +52,9 @@ async def test_only_poison_task_is_dead_lettered(fog):
         async def all_have_ended() -> bool:
             return None not in [await store.result(handle.id) for handle in (poison, *innocents)]
 
-        deaths = 0
-        while True:
-            words = ("--tier", "light", "-i", fog.module, "-i", "poison")
-            executor = await fog.role("tier-executor", *words)
-
-            async def died_or_done(process=executor.process) -> bool:
-                return process.poll() is not None or await all_have_ended()
-
-            await eventually(died_or_done, "the executor's death, or the end of all tasks")
-            if executor.process.poll() is None:
-                break
-            deaths += 1
+        executor = await fog.role("tier-executor", "--tier", "light", "-i", fog.module, "-i", "poison")
+        await eventually(all_have_ended, "the end of all tasks", 120)
+        deaths = sum("SIGKILL" in str(each) for each in executor.logged("ActorExited"))
         with pytest.raises(WorkerLost):
             await poison.result(5)
         assert {(await each.outcome(5)).state for each in innocents} == {"succeeded"}

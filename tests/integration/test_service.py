@@ -69,15 +69,14 @@ def times(number: float, by: float = use(factor)) -> float:
 MEETING = """
 
 import anyio
-
-here = 0
+from pathlib import Path
 
 
 @service.task
 async def meet(others: int) -> int:
-    global here
-    here += 1
-    while here < others:
+    with Path("arrivals").open("a") as file:
+        file.write(".")
+    while (here := Path("arrivals").stat().st_size) < others:
         await anyio.sleep(0.01)
     return here
 """

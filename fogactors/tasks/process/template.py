@@ -25,7 +25,7 @@ from fogactors.timings import Timings
 
 EXIT_POLL_S: Final = 0.005
 
-_log: Final = logging.getLogger("fogactors.tasks")
+_log: Final = logging.getLogger("fogactors.processes")
 
 
 class Template:
