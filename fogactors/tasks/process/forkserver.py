@@ -177,6 +177,7 @@ class _Server:
                 child.lifeline.close()
 
     def _exit(self) -> NoReturn:
+        signal.set_wakeup_fd(-1)  # The socket may be closed before the last SIGCHLD arrives.
         for child in self._children.values():
             child.group.kill()
         raise SystemExit
