@@ -60,7 +60,7 @@ def test_cold_start_completes_within_three_minutes(stack: Stack) -> None:
     # A sentinel registers its broker shortly after the broker has joined the cluster.
     wait_for("three members", lambda: len(stack.redis("smembers", "rabbitmq:cluster:members").split()) == 3, timeout=60)
     beats = {f"fog:beat:fog-node-{n}-1:tier-executor-{tier}" for n, tier in enumerate(("light", "medium", "heavy"), 1)}
-    assert beats <= {key.rpartition(":")[0] for key in stack.redis("smembers", "fog:beats").split()}
+    assert beats <= {":".join(key.split(":")[:4]) for key in stack.redis("smembers", "fog:beats").split()}
     assert failover.missed(figures, must) == {}
 
 
