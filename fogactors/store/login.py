@@ -14,8 +14,10 @@ from typing import Any, Final
 
 import redis
 from redis.asyncio import ConnectionPool
+from redis.connection import HiredisRespSerializer
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ResponseError
+from redis.utils import HIREDIS_AVAILABLE
 
 from fogactors.clock import loop_time
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
@@ -42,6 +44,8 @@ class NamedPool(ConnectionPool):
     def make_connection(self) -> Any:
         connection: Any = super().make_connection()
         _prepare_login(connection)
+        if HIREDIS_AVAILABLE:  # redis-py uses the faster serializer only for synchronous connections.
+            connection.pack_command = HiredisRespSerializer().pack
         connection.register_connect_callback(self._set_name)
         connection.transfers = _Transfers(connection, self._round_trip)
         return connection

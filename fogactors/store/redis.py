@@ -121,7 +121,7 @@ class RedisTransport(Transport):
         self._address = self._url.addresses[0]
         self._client = self._client_at(self._address)
         self._script: Callable[[str], Any] = cache(self._client.register_script)
-        self._slots = anyio.Semaphore(CONNECTIONS)
+        self._slots = anyio.Semaphore(CONNECTIONS, fast_acquire=True)
         self._subscriptions: set[_Notifications] = set()
 
     @property
