@@ -45,7 +45,7 @@ class NamedPool(ConnectionPool):
         connection: Any = super().make_connection()
         _prepare_login(connection)
         if HIREDIS_AVAILABLE:  # redis-py uses the faster serializer only for synchronous connections.
-            connection.pack_command = HiredisRespSerializer().pack
+            connection.pack_command = HiredisRespSerializer().pack  # pyright: ignore[reportUnknownMemberType]
         connection.register_connect_callback(self._set_name)
         connection.transfers = _Transfers(connection, self._round_trip)
         return connection
