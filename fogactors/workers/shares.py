@@ -1,9 +1,9 @@
 """Divide one machine's capacity among its worker processes. This module does no I/O.
 
-Each process normally owns an equal share, and starts tasks without consulting the parent. If its next task is large
-and does not fit, the parent *recalls* the capacity: each process releases its unused capacity, and
-requests capacity before it starts a task. The parent applies the executor's scheduling policy to these requests, so
-priorities apply across the processes and a large task cannot starve. The recall ends once no large task is waiting.
+Each process normally owns an equal share, and starts tasks without consulting the parent. If its next task is large and
+does not fit, the parent *recalls* the capacity: each process releases its unused capacity, and requests capacity before
+it starts a task. The parent applies the executor's scheduling policy to these requests, so priorities apply across the
+processes and a large task cannot starve. The recall ends once no large task is waiting.
 
 Capacity moves only in increments, and the sender subtracts an increment before it sends it. The processes therefore
 never own more than the machine's capacity, even if their messages are delayed.

@@ -90,6 +90,18 @@ async def test_as_completed_reports_how_many_tasks_are_unfinished():
         release.set()
 
 
+@pytest.mark.virtual_time
+@pytest.mark.asyncio
+async def test_slow_loop_body_does_not_make_a_finished_task_time_out():
+    async with shop.testing():
+        await (first := await double.submit(1)).result(5)
+        iterator = shop.as_completed([first, second := await slow.submit()], timeout=3)
+        assert await anext(iterator) is first
+        release.set()
+        await asyncio.sleep(4)
+        assert [handle async for handle in iterator] == [second]
+
+
 def test_blocking_as_completed_stops_waiting_when_the_loop_is_left():
     async def count_waits(_) -> int:
         return sum(task.get_coro().__qualname__.startswith("completed.") for task in asyncio.all_tasks())

@@ -67,11 +67,10 @@ async def results(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duratio
 
 async def completed(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> AsyncGenerator[list[int]]:
     """Yield the positions of the handles whose tasks have finished, in batches. See `Service.as_completed`."""
-    deadline, unfinished = loop_time() + (timeout_s := _seconds(timeout)), list[int]()
+    deadline = loop_time() + (timeout_s := _seconds(timeout))
     for start in range(0, len(handles), BATCH):
-        await prefetch(read, batch := handles[start : start + BATCH])
-        unfinished += (at for at, each in enumerate(batch, start) if each.prefetched is None)
-        yield [at for at, each in enumerate(batch, start) if each.prefetched is not None]
+        await prefetch(read, handles[start : start + BATCH])
+    unfinished = [at for at, each in enumerate(handles) if each.prefetched is None]
 
     async def wait(at: int) -> int:
         await handles[at].outcome(max(0.0, deadline - loop_time()))
@@ -82,6 +81,8 @@ async def completed(read: ReadMany, handles: Sequence[Handle[R]], timeout: Durat
     for each in waits:
         each.add_done_callback(done.put_nowait)
     try:
+        # The waits have already started, so that a slow consumer does not make a finished task miss the deadline.
+        yield [at for at, each in enumerate(handles) if each.prefetched is not None]
         for count in range(len(waits), 0, -1):
             if type(error := (first := await done.get()).exception()) is ResultTimeout:
                 text = f"{count} of {len(handles)} tasks did not finish within {timeout_s:g} s"
