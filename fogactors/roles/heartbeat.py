@@ -175,7 +175,8 @@ class _HeartbeatThread:
             if now >= next_beat and silent_s < config.loop_dead_s:
                 written = self._beat(max(0.0, silent_s - TICK_S))
                 next_beat = now + (config.interval_s if written else min(config.interval_s, RETRY_S))
-            if self.stopped.wait(poll_s):
+            due_s = next_beat - time.monotonic()
+            if self.stopped.wait(due_s if 0 < due_s < poll_s else poll_s):
                 return
 
     def _beat(self, lag_s: float) -> bool:
