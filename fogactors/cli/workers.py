@@ -125,7 +125,7 @@ class Application:
 
     Attributes:
         manifest: The description of the application, or `None` if there is none or it cannot be imported.
-        is_broken: Whether it cannot be imported. This is an error unless the command has `--reload`.
+        is_broken: True if the application cannot be imported. This is an error unless the command has `--reload`.
     """
 
     _command: WorkerCommand

@@ -90,7 +90,7 @@ class Budget:
 
     @property
     def is_idle(self) -> bool:
-        """Whether only stuck threads hold capacity."""
+        """True if only stuck threads hold capacity."""
         return self._reservations == len(self.stuck)
 
     @property

@@ -76,7 +76,7 @@ class Examine(Struct, frozen=True):
 
 
 class Activity(Struct, kw_only=True, frozen=True):
-    """What a running task is doing.
+    """The current activity of a running task.
 
     Attributes:
         generation: The number of times that the task has been replayed.

@@ -85,7 +85,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 Mode = Literal["async", "thread", "process"]
-"""Where a task runs: in the event loop, in a thread or in a child process."""
+"""The execution mode of a task: the event loop, a thread or a child process."""
 
 UniqueUntil = Literal["finished", "started"]
 """The point at which a unique task stops preventing duplicates, regardless of its time window."""

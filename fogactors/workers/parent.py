@@ -41,7 +41,7 @@ from fogactors.workers.shares import Allocator
 from fogactors.workers.watch import INTERRUPT, INTERRUPT_S, Pulse, report_stuck
 
 CHECK_S: Final = 1.0
-"""How often the parent checks that Python code can run in a worker process, in seconds."""
+"""The interval at which the parent checks that Python code can run in a worker process, in seconds."""
 RELOAD_S: Final = 3.0
 """The time that a process has to exit during a reload before it is killed, in seconds."""
 EXIT_MARGIN_S: Final = 2.0
@@ -146,7 +146,7 @@ class Workers:
         settings: The parent's settings.
         shares: The capacity of each process.
         local: The largest task that waits only for its own process.
-        reloads: Whether a process that fails to start waits for `reload`, instead of stopping the command.
+        reloads: If true, a process that fails to start waits for `reload` instead of stopping the command.
 
     Attributes:
         instance: The ID that the heartbeats of all the processes share.

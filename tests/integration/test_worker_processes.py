@@ -167,7 +167,7 @@ async def test_task_as_large_as_the_machine_runs_alone(app: App):
     assert peak(await app.client.results(handles, WAIT_S), [0.5] * 8 + [2] * 2 + [0.5] * 8) == 2
 
 
-async def test_task_uses_capacity_that_is_free_in_different_processes(app: App):
+async def test_processes_pool_free_capacity_for_a_large_task(app: App):
     await app.worker("--processes", "2", "--cpu", "2")
     await app.pids(2)
     for _ in range(6):

@@ -136,7 +136,7 @@ def test_results_of_discarded_handles_are_not_read(reads):
 
 
 @pytest.mark.asyncio
-async def test_submitter_unsubscribes_while_nobody_waits_and_misses_no_result():
+async def test_idle_submitter_unsubscribes_and_resubscribes_for_a_waiter():
     async with shop.testing(timings=fast(result_poll_s=3600.0)) as fog:
         while True:
             handle = await double.submit(1)

@@ -666,8 +666,8 @@ class Submitter:
     async def _listen(self, channel: str) -> None:
         """Wake the waiters whose results are announced on a channel.
 
-        The submitter unsubscribes from its own channel while nobody waits, because a notification costs almost as much
-        CPU time as a submission.
+        The submitter unsubscribes from its own channel while there are no waiters, because a notification costs almost
+        as much CPU time as a submission.
         """
         if channel == CUSTOM_CHANNEL:  # All submitters share this channel, so subscribe only if necessary.
             await self._has_custom_ids.wait()

@@ -21,7 +21,7 @@ from fogactors.tasks.process.frames import HEADER
 from fogactors.util.stacks import dumped_stacks
 
 REAP_S: Final = 5.0
-"""How long to wait for a killed process to exit, in seconds. It can be stuck in the kernel."""
+"""The timeout for a killed process to exit, in seconds. The process can be stuck in the kernel."""
 DUMP_S: Final = 1.0
 DUMP_GAP_S: Final = 0.05
 """The timeouts for the first part of a stack dump and for each later part, in seconds. A dump has no end marker."""
@@ -185,7 +185,7 @@ class ForkedProcess:
         return dumped_stacks(dump.decode(errors="replace"))
 
     def describe_exit(self) -> str:
-        """Return how the process exited, as the predicate of a sentence."""
+        """Describe the process's exit, as the predicate of a sentence."""
         code = self.returncode
         if code is None:
             return "closed its pipe"

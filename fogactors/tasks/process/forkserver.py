@@ -40,13 +40,13 @@ NUMBER: Final = struct.Struct("d")
 DUMP_SIGNAL: Final = getattr(signal, "SIGVTALRM", 0)
 """A signal that applications do not use, unlike SIGUSR1 and SIGUSR2."""
 POLL_S: Final = 1.0
-"""How often to check whether the client has exited, in case a process that it forked keeps its sockets open."""
+"""The interval between checks for the client's exit, in case a process that it forked keeps its sockets open."""
 
 _PR_SET_PDEATHSIG: Final = 1
 
 
 class ProcessGroup:
-    """A child process and everything that it has started."""
+    """A child process and all its descendants."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid

@@ -446,7 +446,7 @@ async def test_application_is_imported_once_for_all_children(tmp_path: Path, mon
     ],
     ids=["thread", "socket", "database"],
 )
-async def test_application_that_is_unsafe_to_fork_is_imported_by_each_child(
+async def test_each_child_imports_a_fork_unsafe_application(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setup: str
 ) -> None:
     write_module(tmp_path, "unsafe", f"{setup}\nowner = os.getpid()\nprobe = lambda: owner == os.getpid()")
