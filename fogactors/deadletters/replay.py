@@ -18,7 +18,7 @@ from fogactors.tasks.client.hooks import ResultHooks
 from fogactors.tasks.deadletter import try_decode_task
 from fogactors.tasks.retry import step_for
 from fogactors.wire.codec import amend
-from fogactors.wire.messages import DeadLetter
+from fogactors.wire.messages import DeadLetter, TaskMessage
 from fogactors.wire.topology import RETRY_STEPS_S, TASKS, due_queue, retry_exchange
 from fogactors.wire.work import work_delay_queue
 
@@ -85,9 +85,14 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
     )
     if task is not None and not_before is None and origin.startswith(_TASK_QUEUES):
         return Replay(TASKS, origin.removeprefix(_TASK_QUEUES), message)
+    return delayed(message, task, origin, rest_s)
+
+
+def delayed(message: Message, task: TaskMessage | None, queue: str, delay_s: float) -> Replay:
+    """Address a message to the delay queue that forwards it to `queue` after at most about `delay_s` seconds."""
     # Only tasks in user-defined queues have a priority level, and each of those queues has a dedicated delay queue.
-    key = work_delay_queue(origin) if task is not None and task.level is not None else due_queue(origin)
-    return Replay(retry_exchange(step_for(rest_s, RETRY_STEPS_S)), key, message)
+    key = work_delay_queue(queue) if task is not None and task.level is not None else due_queue(queue)
+    return Replay(retry_exchange(step_for(delay_s, RETRY_STEPS_S)), key, message)
 
 
 class Replays(ResultHooks):

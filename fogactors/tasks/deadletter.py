@@ -14,7 +14,7 @@ from fogactors.errors import MessageTooLarge, WireError
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState
-from fogactors.wire.topology import DLQ, TASK_DELIVERY_LIMIT
+from fogactors.wire.topology import DLQ
 
 DEAD_LETTER_TYPE: Final = "dead_letter"
 """The AMQP `type` of a `DeadLetter` message. Messages dead-lettered by the broker keep their original type."""
@@ -104,9 +104,8 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
             reason, error = "expired", ErrorInfo(type="TaskExpired", message=OVERDUE)
         case detail:
             reason, error = "rejected", ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
-    # Infer the number of attempts from the dead-letter reason, because the broker's delivery count is unreliable. Only
-    # some broker versions include the count, and it keeps increasing in `dlq` each time a reaper crashes.
-    runs = {"delivery_limit": TASK_DELIVERY_LIMIT + 1, "rejected": 1}.get(death.reason if death else "", 0)
+    # The broker's delivery count is not a number of attempts, because it includes lost connections.
+    runs = int(death is not None and death.reason in ("delivery_limit", "rejected"))
     dead_letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
     dead_letter.origin = death.queue if death else task.origin
     dead_letter.worker = worker

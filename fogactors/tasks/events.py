@@ -260,6 +260,19 @@ class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
     level = "debug"
 
 
+class DeliveryLimitReached(WorkerEvent, frozen=True, kw_only=True):
+    """A task reached the broker's delivery limit and was requeued. Workers are probably losing their connections.
+
+    `crashes` is the task's new crash count. The task fails permanently after four.
+    """
+
+    task_id: str
+    name: str
+    crashes: int
+
+    level = "warning"
+
+
 class DeadLetterReplayed(WorkerEvent, frozen=True, kw_only=True):
     """A dead-lettered task was replayed automatically, and will start in `delay_s` seconds.
 

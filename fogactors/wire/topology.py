@@ -68,7 +68,7 @@ RETRY_STEPS_S: Final = (1, 4, 16, 64, 256, 1024, 4096, 16384, 65536)
 """The delay of each `retry.<step>` queue, in seconds. For longer delays, a message passes through several queues."""
 
 TASK_DELIVERY_LIMIT: Final = 20
-"""The number of redeliveries after which the broker dead-letters a task.
+"""The number of redeliveries after which the broker passes a task to the reaper.
 
 The broker's count includes redeliveries caused by lost connections, which can be frequent while the broker is unstable.
 This limit is only a fallback, because executors keep an exact count of crashes.

@@ -87,7 +87,7 @@ async def in_stream(bus: Bus) -> list[DeadLetter | DeadLetterUpdate]:
 
 async def lost_task(bus: Bus, id_: str) -> None:
     """Publish a task and make the broker dead-letter it."""
-    task = f'{{"schema":"task/1","id":"{id_}","name":"t","created":"2030-01-01T00:00:00Z"}}'
+    task = f'{{"schema":"task/1","id":"{id_}","name":"t","created":"2030-01-01T00:00:00Z","crashes":3}}'
     await bus.publish("tasks.direct", "low_priority", Message(task.encode(), "task", correlation_id="order-7"))
     got = []
     consumer = await bus.consume("tasks.low_priority", got.append, prefetch=1)
@@ -150,14 +150,14 @@ async def test_dead_letter_is_not_lost_when_the_reaper_is_killed_25_times(fog):
         letters = [record for record in records if isinstance(record, DeadLetter)]
         assert 1 < len(letters) <= KILLS - KILLS // 2 + 1
         assert {(each.reason, each.attempts, each.origin) for each in letters} == {
-            ("worker_lost", TASK_DELIVERY_LIMIT + 1, "tasks.low_priority")
+            ("worker_lost", 4, "tasks.low_priority")
         }
         assert {(each.generation, each.state) for each in records if isinstance(each, DeadLetterUpdate)} == {
             (0, "replayed")
         }
         assert len([entry async for batch in DeadLetterIndex(store).scan() for entry in batch if entry.id == id_]) == 1
         result = await store.result(id_)
-        assert (result.state, result.attempts) == ("worker_lost", TASK_DELIVERY_LIMIT + 1)
+        assert (result.state, result.attempts) == ("worker_lost", 4)
 
         async def back() -> bool:
             return (await bus.inspect("tasks.low_priority")).ready == 1

@@ -12,17 +12,12 @@ from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, from_delivery, publish_
 from fogactors.wire import decode, encode
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.messages import DeadLetter, ErrorInfo, TaskMessage
-from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, tzinfo=UTC)
 TASK = TaskMessage(
     id="a-1", name="t", created=datetime(2030, 1, 1, tzinfo=UTC), attempt=2, generation=1, correlation_id="c"
 )
-
-
-RUNS = TASK_DELIVERY_LIMIT + 1
-"""The number of times a task runs before the broker dead-letters it."""
 
 
 def delivery(body=None, **fields):
@@ -49,22 +44,22 @@ def test_exceeding_delivery_limit_is_reported_as_worker_lost():
         "a-1",
         1,
     )
-    assert (letter.first, letter.last, letter.attempts) == (TASK.created, NOW, 2 - 1 + RUNS)
+    assert (letter.first, letter.last, letter.attempts) == (TASK.created, NOW, 2)
     result = result_of(letter)
     assert (result.state, result.attempts, result.generation, result.correlation_id) == (
         "worker_lost",
-        1 + RUNS,
+        2,
         1,
         "c",
     )
 
 
 def test_attempt_count_of_lost_task_includes_deliveries_that_crashed():
-    """Two attempts failed. The third crashed its worker once before the last republish, and at each later delivery."""
+    """Two attempts failed. The third crashed its worker once before the last republish, and once afterward."""
     body = encode(replace(TASK, attempt=3, crashes=1))
     # In `dlq`, the delivery count also increases with each reaper crash. Those deliveries are not task runs.
     letter = from_delivery(delivery(body, death=Death("tasks.normal", "delivery_limit"), delivery_count=25), NOW)
-    assert letter.attempts == 2 + 1 + RUNS
+    assert letter.attempts == 2 + 1 + 1
 
 
 @pytest.mark.parametrize(("reason", "runs"), [("rejected", 2), ("expired", 1), ("maxlen", 1)])

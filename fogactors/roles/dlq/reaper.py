@@ -1,8 +1,12 @@
 """The `dlq-reaper` role stores dead letters and records their task results, so that no caller waits forever.
 
-A task that was dead-lettered by the broker normally has no result, so the reaper records a `worker_lost` result unless
-one already exists. If the store is unavailable, the reaper queues the result in `results.pending`, as executors do. A
-store outage therefore does not delay dead letters.
+A task that reaches the broker's delivery limit may be healthy, because lost connections count as deliveries. The reaper
+counts that as one crash, or as the number of crashes in the store if that is higher. It requeues the task unless the
+task has crashed too often.
+
+Any other task that the broker dead-letters normally has no result, so the reaper records one unless it already
+exists. If the store is unavailable, the reaper queues the result in `results.pending`, as executors do. A store outage
+therefore does not delay dead letters.
 
 When an executor dead-letters a task, the executor records the result before acknowledging the message. The reaper must
 not record that result too, or the executor would treat its own result as a duplicate and never announce it.
@@ -12,6 +16,7 @@ acknowledges the message.
 
 | Step | Effect of a crash after this step |
 |---|---|
+| Requeue the task, and skip to the last step | There are two copies of the attempt. Its result is recorded once. |
 | Record the result | The existing record is kept. |
 | Or publish it to `results.pending` | It is published twice. One copy is recorded, and the other is a duplicate. |
 | Publish the dead letter to the stream | It is stored twice with the same ID, so it counts as one. |
@@ -40,7 +45,7 @@ from msgspec import Struct
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
-from fogactors.deadletters.replay import Replay, replay_of
+from fogactors.deadletters.replay import Replay, delayed, replay_of
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.deadletters.stream import publish_update
 from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
@@ -60,11 +65,12 @@ from fogactors.tasks.deadletter import (
     unhandled,
     unreadable,
 )
-from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DuplicateResult
+from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DeliveryLimitReached, DuplicateResult
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, RECYCLE_DELAY_S, start_of
 from fogactors.tasks.executor.settle import announce, dead_lettered
 from fogactors.tasks.history import HistoryConfig, HistoryWriter
-from fogactors.wire.codec import decode, encode
-from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskResult
+from fogactors.wire.codec import amend, decode, encode
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING
 
 PREFETCH: Final = 32
@@ -190,6 +196,12 @@ class DLQReaper(ConsumerActor):
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
         if dead_lettered_by_broker and not held.finished:
             task = try_decode_task(delivery)
+            if task is not None and delivery.death is not None and delivery.death.reason == "delivery_limit":
+                crashes = await self._count_crashes(task)
+                if crashes <= CRASHES_ALLOWED:
+                    await self._requeue(delivery, task, delivery.death.queue, crashes)
+                    return await delivery.ack()
+                dead_letter.attempts = task.attempt - 1 + crashes
             result = result_of(dead_letter, task)
             if result is not None and task is not None:
                 await self._finish(result, task.reply_to)
@@ -204,7 +216,21 @@ class DLQReaper(ConsumerActor):
                 self.ctx.emit(dead_lettered(dead_letter, self._worker))
         if self._dlq.policy(dead_letter.reason).replays(dead_letter):
             await self._replay(held, dead_letter)
-        await delivery.ack()
+        return await delivery.ack()
+
+    async def _count_crashes(self, task: TaskMessage) -> int:
+        # Count at least one, or a message that crashes workers before they can register it would circulate forever.
+        starts = await self._breaker.try_call(self._store.count_starts, start_of(task))
+        return task.crashes + max(1, 0 if starts is None else starts.unreleased)
+
+    async def _requeue(self, delivery: Delivery, task: TaskMessage, queue: str, crashes: int) -> None:
+        body = amend(delivery.body, {"crashes": crashes, "hops": task.hops + 1}, delivery.content_type)
+        message = Message(body, type="task", content_type=delivery.content_type, correlation_id=task.correlation_id)
+        copy = delayed(message, task, queue, RECYCLE_DELAY_S)
+        await self._open_bus().publish(copy.exchange, copy.key, message, mandatory=True, timeout=self._publish_s)
+        self.ctx.emit(
+            DeliveryLimitReached(at=self._now(), worker=self._worker, task_id=task.id, name=task.name, crashes=crashes)
+        )
 
     def _read(self, delivery: Delivery) -> DeadLetter:
         now = self._now()

@@ -36,7 +36,8 @@ RECYCLE_AFTER: Final = TASK_DELIVERY_LIMIT // 2
 RECYCLE_DELAY_S: Final = 16.0
 """The delay for the copy that replaces a message after `RECYCLE_AFTER` deliveries, in seconds.
 
-The delay applies only if the store cannot confirm whether the task has crashed its workers.
+The delay applies if the store cannot confirm whether the task has crashed its workers, or if the reaper publishes the
+copy because no worker stayed connected for long enough.
 """
 RECHECK_S: Final = 1.0
 """The time in seconds for a disconnected worker to release its registration before a crash count becomes final."""
@@ -50,6 +51,13 @@ Thousands of tasks can be due at once. Without a limit, their requests would tim
 def is_always_registered(task: TaskMessage) -> bool:
     """Return whether every start of this task is registered in the store, even on the first delivery."""
     return task.attempt > 1 or task.hops > 0 or bool(task.not_before or task.wait_s or task.deadline)
+
+
+def start_of(task: TaskMessage, name: str = "") -> AttemptStart:
+    """Return the store's record for a start of this copy of a task. `name` identifies the delivery."""
+    # `not_before` distinguishes two publishes of the same retry. Republishing a message does not change it.
+    mark = task.not_before.isoformat() if task.not_before is not None else ""
+    return AttemptStart(task.id, task.generation, task.attempt, mark, task.hops, name)
 
 
 def is_suspect(held: HeldTask) -> bool:
@@ -234,7 +242,4 @@ class CrashCounter:
         await self._remove_released()
 
     def _start_of(self, held: HeldTask) -> AttemptStart:
-        # `not_before` distinguishes two publishes of the same retry. Republishing a message does not change it.
-        task = held.task
-        mark = task.not_before.isoformat() if task.not_before is not None else ""
-        return AttemptStart(task.id, task.generation, task.attempt, mark, task.hops, f"{self._worker}:{random_hex(6)}")
+        return start_of(held.task, f"{self._worker}:{random_hex(6)}")

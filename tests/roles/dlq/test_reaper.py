@@ -16,16 +16,18 @@ from fogactors.deadletters.stream import UPDATE_TYPE
 from fogactors.errors import TaskFailed, WorkerLost
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
-from fogactors.store import Store, local_store
+from fogactors.store import AttemptStart, Store, local_store
 from fogactors.tasks.deadletter import publish_dead_letter
-from fogactors.tasks.events import DeadLetterReplayed, DuplicateResult, TaskDeadLettered
+from fogactors.tasks.events import DeadLetterReplayed, DeliveryLimitReached, DuplicateResult, TaskDeadLettered
+from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
+from fogactors.tasks.requests import Pause, Resume
 from fogactors.testing.kit import eventually
 from fogactors.wire import decode, encode
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, TASK_DELIVERY_LIMIT
 from tests.support.timings import FAST, fast
 from tests.tasks import fog_tasks as tasks
-from tests.tasks.harness import Hanging, fog, hang, nothing_in_hand
+from tests.tasks.harness import Hanging, fog, hang, message, nothing_in_hand, publish
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
 
@@ -37,16 +39,21 @@ def reaper_alone(**options):
     return fog(roles=("dlq-reaper",), **options)
 
 
-async def lost_task(system):
-    """Submit a task and requeue it until the broker dead-letters it."""
-    handle = await system.submit(tasks.add, 1, 2)
+async def exhaust_delivery_limit(system):
+    """Requeue the next task until the broker dead-letters it."""
     got = []
     consumer = await system.bus.consume("tasks.normal", got.append, prefetch=1)
     for n in range(TASK_DELIVERY_LIMIT + 1):
         await eventually(lambda n=n: len(got) == n + 1, "a delivery")
         await got[-1].requeue()
     await consumer.close()
-    return handle
+
+
+async def lost_task(system):
+    """Publish a task that has crashed as often as is allowed, and make the broker dead-letter it."""
+    await publish(system, message(tasks.add, crashes=CRASHES_ALLOWED))
+    await exhaust_delivery_limit(system)
+    return system.submitter.handle("foreign-1")
 
 
 async def all_done(system):
@@ -67,16 +74,42 @@ async def test_task_whose_workers_crashed_is_stored_as_worker_lost():
         await all_done(system)
 
 
-async def test_existing_result_is_kept():
+async def test_task_at_delivery_limit_is_requeued_and_succeeds():
+    async with fog() as system:
+        await system.executor().ask(Pause())
+        await eventually(lambda: not system.broker.depths()["tasks.normal"].consumers, "the pause")
+        handle = await system.submit(tasks.add, 1, 2)
+        await exhaust_delivery_limit(system)
+        await system.recorder.wait_for(DeliveryLimitReached, task_id=handle.id, crashes=1)
+        await system.executor().ask(Resume())
+        assert await handle.result(60) == 3
+        assert not list(system.dead_letters)
+
+
+async def test_task_that_always_reaches_delivery_limit_fails_permanently():
     async with reaper_alone() as system:
         handle = await system.submit(tasks.add, 1, 2)
-        done = TaskResult(task_id=handle.id, name="t", state="succeeded", finished=NOW)
+        for _ in range(CRASHES_ALLOWED + 1):
+            await exhaust_delivery_limit(system)
+        result = await handle.outcome(5)
+        assert (result.state, result.attempts) == ("worker_lost", CRASHES_ALLOWED + 1)
+
+
+async def test_crashes_in_store_count_when_task_reaches_delivery_limit():
+    async with reaper_alone() as system:
+        handle = await system.submit(tasks.add, 1, 2)
+        for number in range(CRASHES_ALLOWED + 1):
+            start = AttemptStart(handle.id, 0, 1, "", 0, f"crashed:{number}")
+            await local_store(system.store).start_attempt(start, ttl_s=600)
+        await exhaust_delivery_limit(system)
+        assert (await handle.outcome(5)).state == "worker_lost"
+
+
+async def test_existing_result_is_kept():
+    async with reaper_alone() as system:
+        done = TaskResult(task_id="foreign-1", name="t", state="succeeded", finished=NOW)
         await local_store(system.store).record(done)
-        got = []
-        consumer = await system.bus.consume("tasks.normal", got.append, prefetch=1)
-        for n in range(TASK_DELIVERY_LIMIT + 1):
-            await got[n].requeue()
-        await consumer.close()
+        handle = await lost_task(system)
         await system.recorder.wait_for(TaskDeadLettered)
         assert (await handle.outcome(1)).state == "succeeded"
         assert system.ready("results.failed") == 0
