@@ -179,7 +179,8 @@ def is_denied(error: Exception) -> bool:
 
 
 def _is_cluster_error(reply: object) -> bool:
-    return isinstance(reply, ClusterCrossSlotError | ClusterDownError | MovedError)
+    is_untyped = isinstance(reply, ResponseError) and str(reply).startswith(("CROSSSLOT", "CLUSTERDOWN", "MOVED"))
+    return is_untyped or isinstance(reply, ClusterCrossSlotError | ClusterDownError | MovedError)  # Since redis-py 6.
 
 
 def _is_unknown_command(reply: object) -> bool:

@@ -388,6 +388,7 @@ def _options(retry: type[AsyncRetry | Retry], timings: Timings) -> dict[str, Any
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": REPLY_TIMEOUT_S,
         "retry": retry(ExponentialBackoff(cap=0.1, base=0.05), RETRIES, supported_errors=RETRY_AFTER),
+        "retry_on_error": list(RETRY_AFTER),  # redis-py 5 retries only the errors in this list.
         **keepalive_options(timings),
     }
 

@@ -349,6 +349,7 @@ def _client(url: str, timings: Timings) -> Any:
         socket_connect_timeout=TIMEOUT_S,
         socket_timeout=TIMEOUT_S,
         retry=Retry(NoBackoff(), 1, supported_errors=(redis.ConnectionError,)),
+        retry_on_error=[redis.ConnectionError],  # redis-py 5 retries only the errors in this list.
         **NO_CLIENT_INFO,
         **keepalive_options(timings),
     )

@@ -79,7 +79,9 @@ class RedisServer(Server):
 
     async def probe(self) -> str | None:
         # The caller retries, so the client must not.
-        client = redis.asyncio.from_url(self.url, retry=Retry(NoBackoff(), 0), socket_timeout=_PROBE_S)
+        client = redis.asyncio.from_url(
+            self.url, username="default", retry=Retry(NoBackoff(), 0), socket_timeout=_PROBE_S
+        )
         try:
             await client.ping()  # Unlike INFO, this fails while Redis is loading its data.
             info = await client.info("server")

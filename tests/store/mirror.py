@@ -25,6 +25,7 @@ from fogactors.store.groups import _EXPIRE_MEMBERS
 from fogactors.store.nodes import _READ_NODES
 from fogactors.store.scripts import SHEBANG, find_script
 from fogactors.store.transport import BlockingTransport, Transport
+from tests.store.restricted import connection_from
 
 PREAMBLE = """
 local function on_virtual_clock(call, now, info)
@@ -98,7 +99,7 @@ class Mirror(Transport):
         self.succeeded: set[bytes] = set()
         self._now: float = self.START_S
         self._pool = redis.ConnectionPool.from_url(url, protocol=2, socket_timeout=30)
-        self._connection, self._subscription = self._pool.get_connection(), self._pool.get_connection()
+        self._connection, self._subscription = connection_from(self._pool), connection_from(self._pool)
         self._subscription.send_command("PSUBSCRIBE", "*")
         self._subscription.read_response()
 

@@ -69,3 +69,8 @@ class SentinelPort(RedisServer):
 
     def program(self) -> list[str]:
         return ["redis-server", f"{HOME}/redis.conf", "--sentinel"]
+
+
+def connection_from(pool):
+    """Take a connection from a redis-py pool. Before version 5.3, this requires the name of a command."""
+    return pool.get_connection(*(["PING"] if redis.VERSION < (5, 3) else []))

@@ -11,6 +11,7 @@ import redis
 from redis.exceptions import NoPermissionError, ResponseError
 
 from fogactors.wire.access import ACCESS_ROLES
+from tests.store.restricted import connection_from
 
 pytestmark = pytest.mark.services
 
@@ -162,7 +163,7 @@ ALLOWED_EVERYWHERE = {
 def arities(server) -> dict[str, int]:
     """Return the minimum number of words of each command and subcommand that requires a login."""
     with closing(redis.ConnectionPool.from_url(server.url, decode_responses=True)) as pool:
-        connection = pool.get_connection()
+        connection = connection_from(pool)
         connection.send_command("COMMAND")
         commands = [each for command in connection.read_response() for each in (command, *command[9])]
     return {name: abs(arity) for name, arity, flags, *rest in commands if "no_auth" not in flags and not rest[-1]}
@@ -184,7 +185,7 @@ def is_permitted(connection) -> bool:
 def test_role_may_run_only_the_allowlisted_commands(walled, arities, role):
     permitted = set()
     with closing(redis.ConnectionPool.from_url(walled.url_of(role), protocol=2)) as pool:
-        connection = pool.get_connection()
+        connection = connection_from(pool)
         for command, arity in arities.items():
             requests = [(command.split("|") + [key] * arity)[:arity] for key in ALLOWED]
             connection.send_packed_command(connection.pack_commands(requests))

@@ -24,6 +24,7 @@ from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from tests.services import RedisServer
 from tests.store.far import client, far, lose_the_answer
 from tests.store.heartbeats import write_beat, write_broker_beat
+from tests.store.restricted import connection_from
 from tests.support.errors import Mentions
 from tests.support.notifications import ready
 
@@ -371,7 +372,7 @@ async def test_every_method_finds_new_master_after_failover(server: RedisServer)
 async def test_request_on_reset_connection_raises_connection_error(server):
     """On Python 3.12 and 3.13, writing to a closed transport raises `AttributeError`, which redis-py does not retry."""
     pool = NamedPool.from_url(server.url, name="test", round_trip=RoundTrip())
-    connection = await pool.get_connection()
+    connection = await connection_from(pool)
     try:
         connection._writer.transport.abort()
         await anyio.wait_all_tasks_blocked()
