@@ -114,8 +114,10 @@ simulate: $(DEV) ## Simulate the whole system under faults, e.g. make simulate A
 test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
 	@$(call on-python,$(VERSION)) $(ARGS)
 
+test-lowest: WORKERS = 5
 test-lowest: $(DEV) ## Run the tests with the oldest dependencies that pyproject.toml allows
-	@$(PY) -m tests.services run -- $(PY) -m tests.pythons lowest -m "not slow and not swarm and not alone" $(ARGS)
+	@$(PY) -m tests.pythons lowest $(BY_FILE) -m "not slow and not swarm and not alone" \
+		--tx '$(WORKERS)*popen//python=$(PY) -m tests.services run -- .venv/python-lowest/bin/python' $(ARGS)
 
 test-compatibility: $(DEV) ## Test the servers in docs/compatibility.md, e.g. make test-compatibility STORES=valkey-9.1
 	@$(call on-stores,$(STORES),$(PY) -m tests.services run -- $(PY) -m pytest $(STORE_TESTS) $(STORE_SYSTEM_TESTS) \
