@@ -47,18 +47,43 @@ class Tail:
         return text.encode(errors="replace").decode(), written  # A lone surrogate cannot be stored.
 
 
+class _Writing(threading.local):
+    is_active = False
+
+
+_writing: Final = _Writing()
+_handlers: Final[list[_CaptureHandler]] = []
+
+
 def capture_output(find_sink: Callable[[], Sink | None]) -> None:
     """Copy this process's output to the sink that `find_sink` returns, if any. Call this after configuring logging."""
-    for stream in (sys.stdout, sys.stderr):
-        # Replacing the method instead of the stream also covers code that already has a reference to the stream.
-        with suppress(AttributeError):
-            stream.write = _copying(stream.write, find_sink)
-    logging.root.addHandler(_CaptureHandler(find_sink))
+    _handlers[:] = [_CaptureHandler(find_sink)]
+    renew_capture()
+
+
+def renew_capture() -> None:
+    """Resume capturing if a task has replaced a standard stream or the root logger's handlers."""
+    for handler in _handlers:
+        if (streams := (sys.stdout, sys.stderr)) != handler.streams:
+            handler.streams = streams
+            for stream in streams:
+                # Replacing the method instead of the stream also covers code that has a reference to the stream.
+                with suppress(AttributeError):
+                    if getattr(stream.write, "__module__", "") != __name__:
+                        stream.write = _copying(stream.write, handler.find_sink)
+        if handler not in logging.root.handlers:
+            logging.root.addHandler(handler)
 
 
 def _copying(write: Callable[[str], int], find_sink: Callable[[], Sink | None]) -> Any:
     def write_and_copy(text: str) -> int:
-        written = write(text)
+        if _writing.is_active:  # Another captured stream is forwarding its text to this one.
+            return write(text)
+        try:
+            _writing.is_active = True
+            written = write(text)
+        finally:
+            _writing.is_active = False
         if (sink := find_sink()) is not None and not _is_logging(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage]
             sink(text)
         return written
@@ -79,13 +104,14 @@ def _is_logging(caller: FrameType) -> bool:
 class _CaptureHandler(logging.Handler):
     def __init__(self, find_sink: Callable[[], Sink | None]) -> None:
         super().__init__()
-        self._find_sink = find_sink
+        self.find_sink = find_sink
+        self.streams: tuple[object, ...] = ()
         formatter = logging.Formatter("%(asctime)sZ %(levelname)s %(name)s: %(message)s", "%H:%M:%S")
         formatter.converter = time.gmtime
         self.setFormatter(formatter)
 
     def emit(self, record: logging.LogRecord) -> None:
-        if (sink := self._find_sink()) is not None and not _is_telemetry(record):
+        if (sink := self.find_sink()) is not None and not _is_telemetry(record):
             with suppress(Exception):  # The other handlers report a malformed record.
                 sink(f"{self.format(record)}\n")
 

@@ -16,7 +16,7 @@ from weakref import ref
 import anyio
 
 from fogactors.errors import TaskError
-from fogactors.tasks.output import Sink, Tail
+from fogactors.tasks.output import Sink, Tail, renew_capture
 from fogactors.tasks.process import is_child_process
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import at_fork
@@ -66,6 +66,7 @@ class TaskSlot:
         self._loop = loop
         self._waits = 0
         self.is_over = False
+        renew_capture()
 
     async def released_during(self, wait: Callable[[], Awaitable[T]]) -> T:
         """Release the slot while `wait` runs, and return the result of `wait`. Several waits may run concurrently.

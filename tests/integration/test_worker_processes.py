@@ -29,6 +29,8 @@ APP = """
 import asyncio
 import logging
 import os
+import random
+import sys
 import time
 from pathlib import Path
 
@@ -86,6 +88,25 @@ async def in_loop(token: str, ctx: Context = Context()) -> None:
     while not Path("release").exists():
         await asyncio.sleep(0.05)
     print("goodbye")
+
+
+@app.task
+def reconfigure() -> None:
+    logging.basicConfig(force=True)
+    sys.stdout = open(1, "w", closefd=False)
+
+
+@app.task(process=True)
+def reconfigure_child() -> None:
+    reconfigure()
+
+
+if os.path.exists("with-generator"):
+    generator = random.Random()
+
+    @app.task(process=True)
+    def draw() -> float:
+        return generator.random()
 
 
 if os.path.exists("with-job"):
@@ -291,3 +312,20 @@ async def test_commands_show_a_running_task_and_keep_its_output(app: App, name: 
     found = json.loads((await app.fog.run("tasks", handle.id, "--json")).out)
     assert [(row["id"], row["state"]) for row in found] == [(handle.id, "succeeded")]
     assert (await app.fog.run("stack", handle.id)).code == 1
+
+
+@pytest.mark.parametrize(("first", "second"), [("reconfigure", "in_thread"), ("reconfigure_child", "in_child")])
+async def test_output_is_captured_after_an_earlier_task_replaced_the_streams(app: App, first: str, second: str):
+    await app.fog.role("dlq-reaper")
+    await app.worker("--processes", "1")
+    await (await app.submit(first)).result(WAIT_S)
+    app.release()
+    handle = await app.submit(second, {"token": "hunter2"})
+    lines = (await app.fog.run("logs", handle.id, "--follow")).out.splitlines()
+    assert lines == ["printed (hidden)", Mentions("WARNING app: logged 1"), "goodbye"]
+
+
+async def test_global_generator_does_not_repeat_its_numbers_in_each_child(app: App):
+    (app.fog.folder / "with-generator").touch()
+    await app.worker("--processes", "1", TASKS__RECYCLE_AFTER="1")
+    assert len({await (await app.submit("draw")).result(WAIT_S) for _ in range(3)}) == 3

@@ -1,13 +1,16 @@
 """Resources, progress, steps and submissions in tasks with `process=True`."""
 
 import asyncio
+import logging
 import os
+import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
 import anyio
+import psutil
 import pytest
 
 from fogactors import Context, Event, Service, SoftTimeLimitExceeded, TaskFailed, chain, gather, use
@@ -256,6 +259,24 @@ def export(cleans_up: bool) -> str:
     return "cleaned up"
 
 
+class SlowStream:
+    def write(self, text: str) -> None:
+        time.sleep(0.3)
+
+
+@lab.task(process=True, soft_time_limit=0.1, time_limit=30)
+def log_slowly() -> None:
+    (logger := logging.getLogger("slow")).addHandler(logging.StreamHandler(SlowStream()))
+    logger.warning("the handler would suppress the error")
+    query_database()
+
+
+@lab.task(process=True, soft_time_limit=1, time_limit=30)
+def run_program() -> None:
+    record(str(subprocess.Popen(["sleep", "600"]).pid))
+    query_database()
+
+
 @lab.task(process=True, time_limit=1)
 def hang() -> None:
     query_database()
@@ -275,6 +296,18 @@ async def test_child_process_runs_flows(is_async: bool):
 async def test_task_can_catch_its_soft_time_limit():
     async with lab.testing():
         assert await (await export.submit(cleans_up=True)).result(timeout=30) == "cleaned up"
+
+
+async def test_log_handler_does_not_suppress_the_soft_time_limit():
+    async with lab.testing():
+        assert (await (await log_slowly.submit()).outcome(timeout=60)).error.type == "SoftTimeLimitExceeded"
+
+
+async def test_uncaught_soft_time_limit_stops_the_programs_of_the_task(folder: Path):
+    async with lab.testing():
+        await (await run_program.submit()).outcome(timeout=60)
+        pid = int((folder / "log").read_text())
+        await eventually(lambda: not psutil.pid_exists(pid), "the exit of the program", timeout=30)
 
 
 @pytest.mark.parametrize(

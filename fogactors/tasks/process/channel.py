@@ -59,11 +59,15 @@ class Channel:
         self._pid = os.getpid()
 
     def receive(self) -> Initialize | Command | Response | None:
-        """Return the next frame, or `None` if the worker has closed the pipe."""
+        """Wait for the next frame and return it, or return `None` if the worker has closed the pipe."""
         with suppress(ConnectionError):
-            if len(header := self._in.read(HEADER.size)) == HEADER.size:
-                return decode_command(self._in.read(HEADER.unpack(header)[0]))
+            return self.read_frame() if self._in.peek(1) else None
         return None
+
+    def read_frame(self) -> Initialize | Command | Response | None:
+        """Read a frame that has begun to arrive. Unlike the wait before it, this must not be interrupted."""
+        header = self._in.read(HEADER.size)
+        return decode_command(self._in.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
 
     def send(self, frame: bytes) -> None:
         """Send an encoded frame."""

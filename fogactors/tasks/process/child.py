@@ -16,13 +16,14 @@ import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from traceback import walk_stack
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import psutil
 
@@ -31,9 +32,9 @@ from fogactors.errors import SoftTimeLimitExceeded, StartFailed, TaskArgumentErr
 from fogactors.logs.records import configure_logging
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.middleware import Execution, installed
-from fogactors.tasks.output import capture_output
+from fogactors.tasks.output import capture_output, renew_capture
 from fogactors.tasks.process import forkserver
-from fogactors.tasks.process.channel import channel
+from fogactors.tasks.process.channel import Channel, channel
 from fogactors.tasks.process.frames import (
     ChildReady,
     Command,
@@ -59,6 +60,8 @@ from fogactors.wire.calls import error_info, release_locals
 if TYPE_CHECKING:
     import io
     from types import FrameType
+
+_GENERATORS: Final = {"random.Random", "numpy.random._generator.Generator", "numpy.random.mtrand.RandomState"}
 
 
 def main() -> None:
@@ -119,9 +122,18 @@ def _initialize(setup: Initialize) -> ChildReady | Failed:
     for module in setup.modules:
         if isinstance(_load(module), Failed):
             return _failed(StartFailed(f"importing {module} failed"), RetryPolicy())
-    if setup.modules and (unshareable := _find_unshareable()):
+    if setup.modules and (unshareable := _find_generator(setup.modules) or _find_unshareable()):
         return _failed(StartFailed(f"importing it {unshareable}, which is unsafe to fork"), RetryPolicy())
     return ChildReady()
+
+
+def _find_generator(modules: Iterable[str]) -> str:
+    """Describe a global random number generator, which would produce the same numbers in every fork."""
+    for module in modules:
+        for name, value in vars(sys.modules[module]).items():
+            if f"{type(value).__module__}.{type(value).__qualname__}" in _GENERATORS:
+                return f"creates the random number generator {module}.{name}"
+    return ""
 
 
 def _find_unshareable() -> str:
@@ -168,6 +180,10 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
 
 # -- Running tasks
 
+_UNINTERRUPTIBLE: Final = {each.__code__ for each in (logging.Handler.handle, Channel.send, Channel.read_frame)}
+"""The functions that postpone a soft time limit, because they would suppress its error or leave half a frame."""
+SOFT_LIMIT_RETRY_S: Final = 0.0005
+
 
 def _handle(command: Command, resources: ProcessResources) -> Reply:
     match command:
@@ -210,6 +226,7 @@ def _capture_output() -> None:
 
 def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
     _capture_output()
+    renew_capture()
     policy, interceptor = RetryPolicy(), None
     try:
         definition = _find(job.module, job.name)
@@ -257,7 +274,10 @@ def _soft_time_limit(seconds: float | None) -> Generator[None]:
         yield
         return
 
-    def interrupt(_signal: int, _frame: FrameType | None) -> None:
+    def interrupt(_signal: int, frame: FrameType | None) -> None:
+        if any(each.f_code in _UNINTERRUPTIBLE for each, _ in walk_stack(frame)):
+            signal.setitimer(signal.ITIMER_REAL, SOFT_LIMIT_RETRY_S)
+            return
         raise SoftTimeLimitExceeded(f"the task exceeded its soft time limit of {seconds:g} s")
 
     previous = signal.signal(signal.SIGALRM, interrupt)

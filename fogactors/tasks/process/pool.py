@@ -18,7 +18,14 @@ from anyio import CancelScope
 
 from fogactors.bus.amqp.connection import start_timeout
 from fogactors.clock import loop_time
-from fogactors.errors import ChildCrashed, MemoryLimitExceeded, StartFailed, TaskError, TimeLimitExceeded
+from fogactors.errors import (
+    ChildCrashed,
+    MemoryLimitExceeded,
+    SoftTimeLimitExceeded,
+    StartFailed,
+    TaskError,
+    TimeLimitExceeded,
+)
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_child_process
@@ -281,6 +288,8 @@ class ProcessPool:
                 await self._destroy(child)
                 raise
             child.jobs, child.task_id = child.jobs + 1, ""
+            if isinstance(outcome, Failed) and outcome.error.type == SoftTimeLimitExceeded.__name__:
+                child.is_reusable = False  # The interrupted task may have left programs running.
             if self._closed or not child.is_reusable or child.jobs >= self._recycle_after:
                 await self._retire(child)
             else:
