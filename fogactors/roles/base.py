@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -54,7 +55,7 @@ class WorkerPart:
     instance: str = ""
     number: int = 0
     budget: Budget | None = None
-    pauses: dict[str, PauseState] = field(default_factory=dict[str, PauseState])
+    pauses: defaultdict[str, PauseState] = field(default_factory=lambda: defaultdict(PauseState))
     records_node: bool = True
 
 

@@ -9,7 +9,6 @@ from fogactors.core import SupervisorSpec
 from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.roles.base import RoleContext, with_link
 from fogactors.tasks.executor.inspection import Signature, signature_of
-from fogactors.tasks.requests import PauseState
 from fogactors.tasks.worker import build_worker
 from fogactors.wire.messages import Control
 
@@ -44,7 +43,7 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
         create_pool=context.create_pool,
         budget=context.budget,
         commands={"drain": context.on_drain, "describe": describe},
-        pause_state=context.part.pauses.setdefault(name, PauseState()),
+        pause_state=context.part.pauses[name],
     )
     return SupervisorSpec(
         id=name,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -110,3 +111,5 @@ class PauseState:
 
     paused: bool = False
     queues: frozenset[str] = frozenset()
+    on_change: Callable[[], None] = lambda: None
+    """Called after `paused` has been set, and before the command is acknowledged."""

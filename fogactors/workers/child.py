@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
+from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -57,7 +58,9 @@ class ParentLink:
         except (OSError, ValueError, EOFError):
             raise SystemExit from None  # The parent has exited, or has no work for this process.
         self._budget = given.share and SharedBudget(given.share, given.capacity, given.local, self.send)
-        pauses = {name: PauseState(paused=True) for name in given.paused}
+        pauses = defaultdict[str, PauseState](lambda: PauseState(on_change=self._send_status))
+        for name in given.paused:
+            pauses[name].paused = True
         self.part = WorkerPart(given.instance, given.number, self._budget, pauses)
         self.problems: dict[str, str] = {}
         self._status = WorkerStatus()

@@ -282,7 +282,6 @@ async def test_replacement_of_a_paused_process_stays_paused(app: App):
     worker = await app.worker("--processes", "1", NODE__NAME=(node := app.client.name))
     [pid] = await app.pids(1)
     assert (await app.fog.run("pause", "--node", node)).code == 0
-    await anyio.sleep(2)  # The process reports its state to the parent twice a second.
     [handle] = await app.naps(1, 0)
     os.kill(pid, signal.SIGKILL)
     await worker.line("SIGKILL")

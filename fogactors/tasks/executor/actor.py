@@ -306,6 +306,7 @@ class TierExecutor(Actor[Any]):
                 self._placements.add(placement)
             case Pause() | Resume():
                 self._pause_state.paused = isinstance(message, Pause)
+                self._pause_state.on_change()
                 (self._state.block if self._pause_state.paused else self._state.unblock)(PAUSED)
                 self._step()
             case Exception():  # One of the executor's jobs failed, which indicates a bug in fogactors.
