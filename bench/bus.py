@@ -45,8 +45,10 @@ from fogactors.core import ActorSystem, ChildSpec
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.runtime.boot import GC_AFTER
-from fogactors.store import Keyspace, Store, local_store
+from fogactors.store import Store
 from fogactors.store.connect import create_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig

@@ -22,7 +22,7 @@ import pytest
 from fastapi import FastAPI
 
 from fogactors import Context, PermanentError, Retry, RPCServer, TaskQueue
-from fogactors.store.connect import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.testing import Fog
 from tests.test_api_reference import DJANGO, MODULES, ROOT, documented, exported
 

@@ -1,4 +1,4 @@
-"""Broker access: the `Bus` protocol and its in-process implementation."""
+"""Broker access: the `Bus` protocol, which the packages `amqp` and `embedded` implement."""
 
 from fogactors.bus.base import (
     MAX_BODY,
@@ -12,8 +12,6 @@ from fogactors.bus.base import (
     Message,
     QueueInfo,
 )
-from fogactors.bus.embedded import Faults, MemoryBroker, QueueDepth
-from fogactors.bus.embedded.client import MemoryBus
 
 __all__ = [
     "MAX_BODY",
@@ -23,11 +21,7 @@ __all__ = [
     "Death",
     "Delivery",
     "DeliveryHandler",
-    "Faults",
     "LostHandler",
-    "MemoryBroker",
-    "MemoryBus",
     "Message",
-    "QueueDepth",
     "QueueInfo",
 ]

@@ -218,6 +218,11 @@ class Bus(Protocol):
         ...
 
     @property
+    def is_in_process(self) -> bool:
+        """Whether the broker runs in this process."""
+        ...
+
+    @property
     def is_open(self) -> bool: ...
     @property
     def is_blocked(self) -> bool:

@@ -10,8 +10,6 @@ import anyio
 from anyio.lowlevel import RunVar
 
 from fogactors.bus.base import Bus
-from fogactors.bus.embedded.client import MemoryBus
-from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.errors import ConfigError
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import MEMORY
@@ -61,11 +59,14 @@ def create_bus(url: str, name: str, max_payload: int, timings: Timings = DEFAULT
         ConfigError: The URL is invalid.
     """
     max_body = 2 * max_payload + ENVELOPE_BYTES
-    if url.startswith(MEMORY):
+    if url.startswith(MEMORY):  # Each client is imported on demand, so that processes start faster.
+        from fogactors.bus.embedded.client import MemoryBus
+        from fogactors.bus.embedded.registry import embedded_broker
+
         return MemoryBus(embedded_broker(url), name=name, max_body=max_body, max_payload=max_payload)
     if not url.startswith(_AMQP):
         raise ConfigError("the broker URL must start with amqp://, amqps:// or memory://")
-    from fogactors.bus.amqp import AmqpBus  # This import is slow, and `memory://` does not need it.
+    from fogactors.bus.amqp import AmqpBus
 
     return AmqpBus(
         url,

@@ -13,14 +13,14 @@ from urllib.parse import quote, urlsplit
 
 import typer
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, print_result, print_stderr
 from fogactors.errors import ConfigError
 from fogactors.runtime import discovery
 from fogactors.runtime.instance import Instance, is_under_pytest, publishing, read_instance
 from fogactors.service.service import Service
-from fogactors.store import Keyspace
+from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.wire.url import join_address
 
 DESCRIPTORS: Final = 10_240

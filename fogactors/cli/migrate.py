@@ -19,8 +19,8 @@ from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.journal import NAME, Journal
 from fogactors.messaging.rpc_client import RPCClient
 from fogactors.ops.migrate import MIGRATION, MigrationProgress, MigrationStep, run_step
-from fogactors.runtime.connect import embedded_servers
 from fogactors.runtime.discovery import data_directory, find_for_command, use
+from fogactors.runtime.embedded import embedded_servers
 from fogactors.runtime.instance import running_instance
 from fogactors.wire.url import MEMORY, is_redis_url
 

@@ -50,7 +50,7 @@ from fogactors.runtime.program import Program
 from fogactors.runtime.recovery import describe
 from fogactors.runtime.workers import stop_with
 from fogactors.schedules.store import service_of
-from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.registry import embedded_store
 from fogactors.tasks.tiers import MAX_PROCESSES, MAX_SLOTS
 from fogactors.workers.parent import Workers
 

@@ -43,7 +43,8 @@ from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.messaging.session import Connected, Session
 from fogactors.store import RESULT_TTL_S, Store
-from fogactors.store.connect import NO_STORE, Storeless, close_store, create_store
+from fogactors.store.connect import close_store, create_store
+from fogactors.store.storeless import NO_STORE, Storeless
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.client.submitter import Submitter

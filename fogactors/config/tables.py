@@ -16,7 +16,7 @@ from fogactors.cluster.config import ClusterConfig, host_name
 from fogactors.deadletters.policy import DlqConfig
 from fogactors.errors import ConfigError
 from fogactors.schedules.store import Missed, Overlap, Timing
-from fogactors.store.embedded.keyspace import MEMORY_MB
+from fogactors.store.budget import MEMORY_MB
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig

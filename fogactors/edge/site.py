@@ -37,9 +37,9 @@ from fogactors.journal import Journal
 from fogactors.roles import ROOT, heartbeat
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.program import START_S, Program, role_context
-from fogactors.store.connect import embedded_store
 from fogactors.store.damage import REPORTS
 from fogactors.store.embedded.protocol import UPLINK
+from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.outage import monitor_of
 from fogactors.wire.messages import UplinkReport
 

@@ -5,17 +5,19 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from fogactors.clock import utc_now
 from fogactors.flows.events import FlowLost
 from fogactors.flows.store import FlowStore
-from fogactors.journal import Loss
 from fogactors.store import Store
-from fogactors.store.embedded.data import Database
 from fogactors.store.results import result_key
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import ErrorInfo, TaskResult
+
+if TYPE_CHECKING:
+    from fogactors.journal import Loss
+    from fogactors.store.embedded.data import Database
 
 LOST: Final = ErrorInfo(
     type="FlowLost",

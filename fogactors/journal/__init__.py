@@ -8,9 +8,9 @@
 | `salvage` | Reading the intact records of a damaged database |
 """
 
-from fogactors.journal.files import NAME, copy, lock, replace_durably
+from fogactors.journal.files import NAME, copy
 from fogactors.journal.journal import DEFAULT_PRIORITY, Journal, SavedMessage
 from fogactors.journal.records import VERSION
 from fogactors.journal.salvage import Loss
 
-__all__ = ["DEFAULT_PRIORITY", "NAME", "VERSION", "Journal", "Loss", "SavedMessage", "copy", "lock", "replace_durably"]
+__all__ = ["DEFAULT_PRIORITY", "NAME", "VERSION", "Journal", "Loss", "SavedMessage", "copy"]

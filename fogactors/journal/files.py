@@ -13,18 +13,14 @@ from collections import deque
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from fogactors.errors import ConfigError
 from fogactors.journal.records import ENTRIES, PAGE_BYTES, TABLES, VERSION, DamageError, is_damage
 from fogactors.journal.salvage import WriteAheadLog, salvage
-
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None
+from fogactors.util.files import lock, replace_durably
 
 NAME: Final = "fogactors.db"
 LOSS: Final = "loss"
@@ -149,17 +145,6 @@ def _finish_replacement(path: Path) -> None:
         replace_durably(replacement, path)
 
 
-def replace_durably(draft: Path, path: Path) -> None:
-    """Rename `draft` to `path` so that the change survives a power failure."""
-    draft.replace(path)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        with suppress(OSError):  # Some network file systems cannot sync a directory.
-            os.fsync(directory)
-    finally:
-        os.close(directory)
-
-
 def copy(folder: Path, target: Path) -> int:
     """Copy the journal to another directory, verify the copy, and return its size in bytes. The journal may be in use.
 
@@ -184,21 +169,6 @@ def copy(folder: Path, target: Path) -> int:
         problem = "the source is damaged; restart `fogactors up` to salvage its data" if is_damage(error) else error
         raise ConfigError(f"cannot copy {folder} to {target}: {problem}") from error
     return copied.stat().st_size
-
-
-def lock(file: IO[Any], *, shared: bool = False) -> bool:
-    """Acquire a file lock that is held until the file is closed. Return `False` if the file is already locked.
-
-    Raises:
-        ConfigError: The platform does not support file locks.
-    """
-    if fcntl is None:
-        raise ConfigError("file locking is required but not supported on this platform; use Linux or macOS")
-    try:
-        fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def lock_directory(folder: Path) -> Any:

@@ -7,17 +7,19 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import starmap
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from fogactors.limits.unique_store import UniqueStore
 from fogactors.store import Claim
 from fogactors.tasks.client.idempotency import IdempotencyKeys, scoped_key
-from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorHooks
 from fogactors.tasks.executor.outcomes import Outcome, Postponed, RetryLater, Returned
 from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.messages import TaskMessage
+
+if TYPE_CHECKING:
+    from fogactors.tasks.executor.held import HeldTask
 
 QUEUED_S: Final = 86_400.0
 """The time in seconds, in addition to `unique_s`, after which a queued unique task is presumed lost."""

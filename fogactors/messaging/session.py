@@ -25,7 +25,6 @@ import anyio
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.bus.connect import create_bus
-from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.link import RECONNECT, link_spec
 from fogactors.clock import loop_time
 from fogactors.core import (
@@ -136,6 +135,8 @@ class Session:
             return
         async with AsyncExitStack() as stack:
             if broker.startswith(MEMORY):
+                from fogactors.bus.embedded.registry import embedded_broker  # Most clients do not need this package.
+
                 await stack.enter_async_context(embedded_broker(broker).running())
             bus = create_bus(broker, name, max_body, timings)
             await _connect(bus, timeout)

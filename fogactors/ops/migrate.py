@@ -23,8 +23,8 @@ from fogactors.errors import FogError, QueueFull, TopologyMismatch
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.ops.export import copy_plan
-from fogactors.store import Keyspace
 from fogactors.store.connect import close_store, create_store
+from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 
 if TYPE_CHECKING:

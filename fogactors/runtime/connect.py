@@ -3,14 +3,14 @@
     async with connect(settings, "dlq") as clients:
         store = await clients.open_store()
 
-The same code works with RabbitMQ and Redis, `fogactors up`, and the servers that `embedded_servers` runs in process.
+The same code works with RabbitMQ and Redis, `fogactors up`, and the servers in `runtime.embedded`.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import count
@@ -18,13 +18,11 @@ from typing import TYPE_CHECKING, Final
 
 import anyio
 
-from fogactors.bus import Bus, MemoryBroker
+from fogactors.bus import Bus
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.bus.connect import close_bus, create_bus
-from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
-from fogactors.config.topology import topology_of
 from fogactors.core import Backoff
 from fogactors.core.scopes import move_on_when
 from fogactors.entropy import new_rng
@@ -39,17 +37,14 @@ from fogactors.errors import (
     TopologyMismatch,
 )
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.journal import Journal
-from fogactors.runtime.timekeeping import following_clock
-from fogactors.store import Keyspace, Store
-from fogactors.store.connect import close_store, create_store, embedded_store
+from fogactors.store import Store
+from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
-from fogactors.timeline import Timeline
 from fogactors.timings import Timings
 from fogactors.util.latency import TIMEOUT_ROUND_TRIPS
-from fogactors.wire.topology import TIER_MAX_LENGTH, WORK_MAX_LENGTH, Topology
+from fogactors.wire.topology import Topology
 from fogactors.wire.url import is_redis_url, parse_redis_url
 
 if TYPE_CHECKING:
@@ -192,36 +187,6 @@ def create_submitter(
         now=now,
         timings=timings or settings.timings,
     )
-
-
-@asynccontextmanager
-async def embedded_servers(
-    settings: Settings, journal: Journal | None = None, *, is_shared: bool = False
-) -> AsyncGenerator[tuple[MemoryBroker, Keyspace]]:
-    """Run an embedded broker and store for the configured `memory://` URLs.
-
-    With a journal, their data persists. Pass `is_shared=True` if other processes use them.
-    """
-    if settings.uplink.url:  # A site's backlog has a separate budget and overflow policy, which must apply first.
-        size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb)
-        settings = replace(settings, tasks=replace(settings.tasks, max_queued_mb=size_mb))
-    topology = topology_of(settings, tier_max_length=TIER_MAX_LENGTH if journal is None else WORK_MAX_LENGTH)
-    broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
-    # Declare the topology explicitly, because the broker may have been created earlier without it.
-    broker.declare(topology)
-    keyspace.max_memory = settings.store.memory_mb << 20
-    if journal is not None:
-        keyspace.keep(journal)
-        broker.keep(journal)
-        if journal.losses:
-            from fogactors.runtime.recovery import recover  # Clients do not need this module.
-
-            await recover(keyspace, journal)
-    elif is_shared:
-        keyspace.follow(timeline := Timeline())
-        broker.follow(timeline)
-    async with broker.running(), following_clock(broker, keyspace) if journal or is_shared else nullcontext():
-        yield broker, keyspace
 
 
 async def wait_for_servers(

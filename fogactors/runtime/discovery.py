@@ -33,7 +33,6 @@ import anyio
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
 from fogactors.errors import BusUnavailable, ConfigError
-from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.runtime.instance import (
     INSTANCE_FILE,
     Instance,
@@ -325,7 +324,9 @@ def _project_of(link: Path) -> str:
 
 
 def _is_durable(link: Path) -> bool:
-    return _exists(_target(link).with_name(JOURNAL_FILE))
+    from fogactors.journal import NAME  # Most clients do not need this package.
+
+    return _exists(_target(link).with_name(NAME))
 
 
 def _is_running(link: Path) -> bool:

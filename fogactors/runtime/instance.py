@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from fogactors.errors import ConfigError
-from fogactors.journal import lock, replace_durably
+from fogactors.util.files import lock, replace_durably
 
 INSTANCE_FILE: Final = "up.json"
 

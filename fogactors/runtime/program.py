@@ -24,15 +24,8 @@ from fogactors.roles.base import WorkerPart, with_link
 from fogactors.roles.health import OK, store_watch
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.roles.tier_executor import tree as executor_tree
-from fogactors.runtime.connect import (
-    Clients,
-    connect,
-    create_submitter,
-    embedded_servers,
-    routes_of,
-    tiers_of,
-    wait_for_servers,
-)
+from fogactors.runtime.connect import Clients, connect, create_submitter, routes_of, tiers_of, wait_for_servers
+from fogactors.runtime.embedded import embedded_servers
 from fogactors.schedules.manage import ScheduleClient
 from fogactors.schedules.scheduler import Scheduler, SchedulerActor
 from fogactors.schedules.store import Definition

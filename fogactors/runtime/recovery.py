@@ -12,9 +12,10 @@ from fogactors.clock import utc_now
 from fogactors.features.client import REPAIRS
 from fogactors.journal import Journal, Loss
 from fogactors.journal.salvage import FIRST_KEY, LAST_KEY, Key
-from fogactors.store import Keyspace, local_store
 from fogactors.store.damage import DamageReport
 from fogactors.store.embedded.data import Collection, Database
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 
 _CONTENTS: Final = {
     "messages": "queued messages",

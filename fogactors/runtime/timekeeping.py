@@ -8,10 +8,10 @@ from typing import Final, cast
 
 import anyio
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.clock import loop_time
 from fogactors.core.scopes import background
-from fogactors.store import Keyspace
+from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.timeline import STEP_S, Timeline
 
 CHECK_S: Final = 1.0

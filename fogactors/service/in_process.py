@@ -16,7 +16,7 @@ from fogactors.messaging.event import group_queue
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.runtime.discovery import find
 from fogactors.store import placements_key
-from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.registry import embedded_store
 from fogactors.util.tracing import causation_id
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage

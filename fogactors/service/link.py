@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import anyio
 
-from fogactors.actors.sender import Sender
+from fogactors import messaging
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
@@ -27,14 +27,10 @@ from fogactors.errors import (
     TopologyMismatch,
 )
 from fogactors.logs.events import Log
-from fogactors.messaging.events import EventBus
-from fogactors.messaging.rpc_client import RPCClient
 from fogactors.messaging.session import Connected, Session
 from fogactors.runtime.connect import connect, create_submitter, open_session, routes_of
 from fogactors.runtime.discovery import attach, find, remember, with_instance
-from fogactors.schedules.manage import ScheduleClient
 from fogactors.service.connection import current_host, remote_hosts
-from fogactors.service.in_process import Fallback, report_unfinished
 from fogactors.service.isolation import check_instance, check_isolation, is_isolated
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.store import Store, placements_key
@@ -44,8 +40,10 @@ from fogactors.tasks.resources import opened
 from fogactors.tasks.routes import TaskRoutes
 
 if TYPE_CHECKING:
+    from fogactors.actors.sender import Sender
     from fogactors.flows.submit import FlowSubmitter
     from fogactors.messaging.event import Event
+    from fogactors.schedules.manage import ScheduleClient
     from fogactors.service.service import Service
     from fogactors.testing import Fog
     from fogactors.wire.messages import ActorMessage, ActorReply
@@ -60,6 +58,7 @@ class Link:
     """The clients that a connected service uses to communicate with the broker and the store.
 
     Attributes:
+        store: The store that holds the results and schedules.
         stack: The exit stack for the clients that are opened on first use.
         nodes: A function that lists the nodes that run the service's tasks and have the given label, if any.
         drain: A function that waits for the work running in this process, or `None` if the link has no workers.
@@ -70,7 +69,7 @@ class Link:
 
     submitter: Submitter
     session: Session
-    schedules: ScheduleClient
+    store: Store
     stack: AsyncExitStack
     nodes: Callable[[str | None], Awaitable[list[Node]]]
     drain: Callable[[], Awaitable[None]] | None = None
@@ -87,19 +86,29 @@ class Link:
 
         return FlowSubmitter(self.submitter)
 
+    @cached_property
+    def schedules(self) -> ScheduleClient:
+        """The client for schedules."""
+        from fogactors.schedules.manage import ScheduleClient
+
+        return ScheduleClient(self.store)
+
     async def publish(self, source: str, event_type: str, data: Any, event_id: str | None = None) -> Event[Any]:
         """Publish an event. See `EventBus.publish`."""
-        return await (await self._client(EventBus, source=source)).publish(event_type, data, event_id=event_id)
+        return await (await self._client(messaging.EventBus, source=source)).publish(
+            event_type, data, event_id=event_id
+        )
 
     async def call(self, function: str, request: Any, timeout: float, returns: Any) -> Any:
         """Call a remote function. See `RPCClient.call`."""
-        client: RPCClient | None = self._clients.get(RPCClient) if self.site_store is None else None
+        kind = messaging.RPCClient
+        client: messaging.RPCClient | None = self._clients.get(kind) if self.site_store is None else None
         if client is not None:
             return await client.call(function, request, timeout=timeout, returns=returns)
         with anyio.move_on_after(timeout):  # Opening the client counts toward the timeout.
             if self.site_store is not None:
                 await ask_relay(self.site_store, RelayCalls(function))
-            client = await self._client(RPCClient)
+            client = await self._client(kind)
             return await client.call(function, request, timeout=timeout, returns=returns)
         if client is None:
             raise BusUnavailable(f"call to {function}: the request could not be sent within {timeout:g} s")
@@ -169,6 +178,7 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
 async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> AsyncGenerator[Link]:
     """Connect a service to a test system, and run its event handlers, remote functions and actors there."""
     # A client does not need these modules.
+    from fogactors.actors.sender import Sender
     from fogactors.service.actors import serve_actors
     from fogactors.service.worker import serve_messages
     from fogactors.testing.kit import NODE
@@ -198,8 +208,10 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
             await fog.stop()
             await worker.aclose()
 
+        link = Link(fog.submitter, session, store, stack, _only(Node(NODE)), drain, actors=sender)
+        link.schedules = fog.scheduler.client
         with service.connection.pinned():
-            yield Link(fog.submitter, session, fog.scheduler.client, stack, _only(Node(NODE)), drain, actors=sender)
+            yield link
 
 
 @asynccontextmanager
@@ -215,9 +227,11 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
         factory, store = (SiteSubmitter, CentralStore(clients.store)) if is_central else (Submitter, clients.store)
         submitter = create_submitter(settings, session.bus, clients.store, name, factory=factory)
         await stack.enter_async_context(submitter)
-        link = Link(submitter, session, ScheduleClient(store), stack, partial(live_nodes, store, name))
+        link = Link(submitter, session, store, stack, partial(live_nodes, store, name))
         link.site_store = clients.store if is_central else None
         if service.actor_types:
+            from fogactors.actors.sender import Sender
+
             # An edge site does not forward the fallback queue, so messages for the center require the uplink.
             bus, location = None if is_central else session.bus, (settings.store.url, is_central)
             link.actors = await stack.enter_async_context(Sender.open(name, store, bus, location, settings.timings))
@@ -240,6 +254,7 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
     # A client does not need these modules.
     from fogactors.roles import WORK
     from fogactors.runtime.program import Program
+    from fogactors.service.in_process import Fallback, report_unfinished
     from fogactors.service.worker import serve
 
     Log().attach(events := Events())

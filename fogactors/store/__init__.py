@@ -8,8 +8,6 @@ To add an operation, add a script (see `scripts`) and a method that runs it. The
 from fogactors.store.attempts import UNCOUNTED, AttemptStart
 from fogactors.store.client import Store
 from fogactors.store.clock import Clock
-from fogactors.store.connect import local_store
-from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.groups import (
     CLUSTER_MASTER,
     CLUSTER_MEMBERS,
@@ -31,7 +29,6 @@ __all__ = [
     "CLUSTER_STOPPING",
     "Claim",
     "Clock",
-    "Keyspace",
     "Lease",
     "PAUSED_QUEUES",
     "RESULT_TTL_S",
@@ -39,6 +36,5 @@ __all__ = [
     "Store",
     "UNCOUNTED",
     "done_channel",
-    "local_store",
     "placements_key",
 ]

@@ -67,6 +67,8 @@ MAX_OVERCOUNT: Final = 3
 """The factor by which the counted bytes, which are estimates, may exceed the memory that is in use."""
 DISK_RATIO: Final = 10
 """The embedded store's size limit for values that are stored only on disk, as a multiple of its memory limit."""
+MEMORY_MB: Final = 160
+"""The default memory limit of the embedded store, in MiB."""
 ASSUMED_LIMIT: Final = 512 << 20
 """The memory limit in bytes that is assumed if the server denies the `INFO` command."""
 

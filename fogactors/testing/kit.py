@@ -38,7 +38,9 @@ from typing import Any, Final, ParamSpec, TypeVar
 import anyio
 import anyio.lowlevel
 
-from fogactors.bus import Bus, Delivery, MemoryBroker, MemoryBus
+from fogactors.bus import Bus, Delivery
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.idle import stays_idle
 from fogactors.bus.embedded.registry import register_broker
 from fogactors.config.settings import Settings, load
@@ -57,7 +59,7 @@ from fogactors.schedules.rules import RunSubmitted
 from fogactors.schedules.scheduler import Scheduler
 from fogactors.schedules.store import Definition, ScheduleStore
 from fogactors.store import Store
-from fogactors.store.connect import register_keyspace
+from fogactors.store.embedded.registry import register_keyspace
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig

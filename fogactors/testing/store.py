@@ -11,7 +11,7 @@ from msgspec import json
 
 from fogactors.actors import store as actors
 from fogactors.clock import monotonic
-from fogactors.store import Keyspace
+from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.idempotency import claim_key
 from fogactors.store.leases import fence_key

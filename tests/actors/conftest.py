@@ -20,11 +20,12 @@ from fogactors.core import Events
 from fogactors.deadletters.replay import replay_of
 from fogactors.journal import Journal
 from fogactors.messaging import Session
-from fogactors.runtime.connect import embedded_servers
+from fogactors.runtime.embedded import embedded_servers
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
 from fogactors.store import Store
-from fogactors.store.connect import close_store, create_store, embedded_store
+from fogactors.store.connect import close_store, create_store
+from fogactors.store.embedded.registry import embedded_store
 from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.resources import opened
 from fogactors.testing import EventRecorder

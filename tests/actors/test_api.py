@@ -48,7 +48,7 @@ from fogactors.errors import (
     TaskArgumentError,
     WireError,
 )
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import StoreDataLost
 from fogactors.testing import eventually
 from fogactors.wire.codec import encode

@@ -24,7 +24,7 @@ from fogactors.deadletters.replay import replay_of
 from fogactors.messaging.session import Session
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
-from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.registry import embedded_store
 from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import Registry

@@ -11,8 +11,10 @@ from urllib.parse import urlsplit
 import anyio
 import pytest
 
-from fogactors.bus import MAX_BODY, Bus, MemoryBroker, MemoryBus
+from fogactors.bus import MAX_BODY, Bus
 from fogactors.bus.amqp import AmqpBus
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.server import serve
 from fogactors.bus.management import Management
 from fogactors.wire import Topology

@@ -15,8 +15,9 @@ import anyio
 import pytest
 from pamqp import commands
 
-from fogactors.bus import MemoryBroker, Message
+from fogactors.bus import Message
 from fogactors.bus.admin import BrokerAdmin
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.server import serve
 from fogactors.bus.embedded.server.messages import read_message
 from fogactors.errors import AccessRefused, BusUnavailable, MessageTooLarge, QueueMissing, TopologyMismatch

@@ -5,8 +5,10 @@ from datetime import UTC, datetime
 import anyio
 import pytest
 
-from fogactors.bus import MemoryBroker, MemoryBus, Message
+from fogactors.bus import Message
 from fogactors.bus.commands import CommandClient
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.errors import BusUnavailable
 from fogactors.testing import eventually
 from fogactors.wire import decode, encode, fog_topology

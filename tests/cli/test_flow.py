@@ -14,7 +14,7 @@ from fogactors.config.settings import Settings
 from fogactors.errors import TaskResultError
 from fogactors.flows.model import PAGE
 from fogactors.runtime.connect import connect
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from tests.flows.shop import guarded, note, seen, shop, times
 from tests.flows.test_resume import failed
 from tests.support.errors import Mentions, raises

@@ -11,7 +11,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.registry import register_broker
 from fogactors.cluster.config import ClusterConfig
 from fogactors.config.settings import Settings

@@ -8,7 +8,7 @@ import anyio.to_thread
 import pytest
 
 from fogactors.config.settings import Settings
-from fogactors.runtime.connect import embedded_servers
+from fogactors.runtime.embedded import embedded_servers
 from fogactors.store.embedded.server import serve
 from tests.cli.test_cli import start, wait_line
 from tests.support.polling import eventually

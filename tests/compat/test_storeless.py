@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.store.connect import Storeless
+from fogactors.store.storeless import Storeless
 from fogactors.wire.messages import TaskResult
 
 

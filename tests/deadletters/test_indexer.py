@@ -12,7 +12,8 @@ from fogactors.deadletters.policy import DlqConfig, DlqPolicy
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.deadletters.stream import entry_of, publish_update
 from fogactors.steps.store import StepStore
-from fogactors.store import RESULT_TTL_S, local_store
+from fogactors.store import RESULT_TTL_S
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, publish_dead_letter
 from fogactors.testing.kit import eventually

@@ -23,7 +23,7 @@ from fogactors.journal import Journal
 from fogactors.runtime.connect import routes_of
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
-from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.embedded.server import serve as listen
 from fogactors.testing import EventRecorder
 from fogactors.wire.codec import decode

@@ -17,7 +17,7 @@ from fogactors.edge.site import UplinkProblem
 from fogactors.errors import QueueFull, TaskExpired, TaskFailed
 from fogactors.journal import Journal
 from fogactors.runtime.connect import create_submitter, routes_of
-from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.results import result_key
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, TaskMessage

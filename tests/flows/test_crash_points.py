@@ -10,12 +10,12 @@ import anyio
 import pytest
 
 from fogactors import Flow, FlowFailure, Outcome, Submitter, chain, gather, task
-from fogactors.bus import MemoryBus
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import FogError
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.flows.submit import FlowSubmitter
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.testing import run_virtual
 from fogactors.timings import Timings
 from tests.support.crash import Mortal

@@ -16,7 +16,7 @@ from fogactors.flows.events import FlowDelayed
 from fogactors.flows.model import PAGE
 from fogactors.flows.store import FlowStore
 from fogactors.ops.dlq import edited
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import TaskFinished, TaskRequeued
 from fogactors.tasks.requests import Refresh
 from fogactors.tasks.tiers import DEFAULT_TIERS

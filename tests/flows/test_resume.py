@@ -9,7 +9,7 @@ from fogactors.deadletters.replay import replay_of
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import FlowNotResumable
 from fogactors.ops.dlq import Operator, Selection, edited
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import TaskRetried
 from fogactors.testing import eventually
 from fogactors.timings import Timings

@@ -10,7 +10,9 @@ from fogactors.errors import StoreError
 from fogactors.flows.model import END, PAGE, START, FlowHead, FlowNode, FlowState, FlowWork, ReadyStep, ResultPage
 from fogactors.flows.store import FlowStore
 from fogactors.journal import Journal
-from fogactors.store import Keyspace, Store, local_store
+from fogactors.store import Store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.wire.messages import TaskResult
 
 pytestmark = pytest.mark.asyncio

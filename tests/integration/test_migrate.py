@@ -19,7 +19,9 @@ import pytest
 from msgspec import Raw
 from pamqp import commands
 
-from fogactors.bus import MemoryBroker, MemoryBus, Message
+from fogactors.bus import Message
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.routing import headers_key
 from fogactors.bus.embedded.server.messages import read_message
 from fogactors.config.settings import Settings
@@ -30,7 +32,8 @@ from fogactors.journal import Journal
 from fogactors.ops.migrate import BATCH_SIZE, MigrationProgress, MigrationStep, run_step
 from fogactors.schedules.store import ScheduleStore
 from fogactors.steps.store import StepStore
-from fogactors.store import Keyspace, local_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.wire import fog_topology
 from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Binding, Exchange, Queue, Topology, due_queue

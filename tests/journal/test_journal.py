@@ -10,12 +10,15 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors.bus import MemoryBroker, MemoryBus, Message
+from fogactors.bus import Message
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.errors import BusError, ConfigError
 from fogactors.journal import NAME, VERSION, Journal, copy
 from fogactors.limits.store import LimitStore, Permit
 from fogactors.steps.store import StepStore
-from fogactors.store import Keyspace, local_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 from fogactors.wire.topology import QueueFamily
 from tests.bus.support import Inbox

@@ -21,8 +21,8 @@ from fogactors.errors import FogError, StoreUnavailable
 from fogactors.flows.store import FlowStore
 from fogactors.journal import NAME, Journal, SavedMessage, files
 from fogactors.journal.records import PAGE_BYTES, TABLES, Row
-from fogactors.runtime.connect import embedded_servers
-from fogactors.store import local_store
+from fogactors.runtime.embedded import embedded_servers
+from fogactors.store.embedded.registry import local_store
 from tests.support.errors import Mentions, raises
 from tests.support.up import embedded_settings, running_up
 

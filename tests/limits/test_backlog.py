@@ -6,7 +6,7 @@ import pytest
 from fogactors import Service, gather
 from fogactors.limits.store import LimitStore, Permit, limit_backlogs
 from fogactors.roles.dlq.budget_keeper import LimitsMeasured
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import TaskStarted
 from tests.limits.test_limits import Order, Shop
 from tests.support.polling import eventually

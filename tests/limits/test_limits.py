@@ -15,7 +15,7 @@ from fogactors.limits import limiter
 from fogactors.limits.limiter import PermitLost
 from fogactors.limits.store import LimitStore, Permit, PermitWait
 from fogactors.ops.queues import set_paused
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import DuplicateResult, TaskIsolated, TaskRequeued, TaskStarted, ThreadAbandoned
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.tasks.requests import Pause

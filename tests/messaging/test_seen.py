@@ -7,7 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from fogactors.messaging.subscriber import Deduplicator
-from fogactors.store import Keyspace, local_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.testing import FakeClock
 
 pytestmark = pytest.mark.asyncio

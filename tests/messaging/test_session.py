@@ -12,7 +12,8 @@ import pytest
 from anyio.abc import TaskStatus
 
 from fogactors import TaskQueue
-from fogactors.bus import Bus, Delivery, MemoryBus, Message
+from fogactors.bus import Bus, Delivery, Message
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import Actor, ActorExited, ActorStarted, ChildSpec, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import (
     ActorError,

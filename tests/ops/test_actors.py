@@ -18,8 +18,9 @@ from fogactors.errors import ActorError, ConfigError
 from fogactors.features.access import redis_rules
 from fogactors.ops import actors
 from fogactors.ops.queues import QueueState, merged
-from fogactors.store import Keyspace, local_store
 from fogactors.store.connect import create_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.wire.access import User
 from fogactors.wire.messages import ActorCounts
 from tests.ops import test_doctor, test_problems

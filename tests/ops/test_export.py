@@ -15,8 +15,10 @@ from fogactors.features.access import redis_rules
 from fogactors.ops.export import copy_plan
 from fogactors.schedules.store import ScheduleStore
 from fogactors.steps.store import StepStore
-from fogactors.store import Claim, Keyspace, Store, local_store
+from fogactors.store import Claim, Store
 from fogactors.store.connect import create_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.wire.access import User
 from fogactors.wire.messages import TaskResult
 from tests.schedules.test_store import stored

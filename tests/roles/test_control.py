@@ -11,8 +11,9 @@ import msgspec
 import pytest
 
 from fogactors import task
-from fogactors.bus import MemoryBus, Message
+from fogactors.bus import Message
 from fogactors.bus.commands import CommandClient
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events

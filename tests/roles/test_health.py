@@ -33,7 +33,7 @@ def facts(health):
 async def test_readiness_check_fails_while_the_store_is_unavailable_or_full():
     health = Health()
     async with any_fog(roles=()) as system:
-        from fogactors.store import local_store
+        from fogactors.store.embedded.registry import local_store
 
         await system.actors.start(store_watch(local_store(system.store), health, interval_s=0.01))
         await eventually(lambda: facts(health)["redis"] == "ok", "the store is there")

@@ -20,8 +20,9 @@ from fogactors.core import ActorExited
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.deadletters.stream import UPDATE_TYPE
 from fogactors.errors import QueueFull, WireError
-from fogactors.store import Store, local_store
+from fogactors.store import Store
 from fogactors.store.connect import create_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.testing.kit import Fog, fog
 from fogactors.util.role_config import MetricsConfig

@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 import pytest_asyncio
 
-from fogactors.bus import MemoryBroker, MemoryBus
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.link import link_spec
 from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, ActorSystem, Backoff

@@ -15,7 +15,7 @@ from fogactors import Actor, ActorSystem, ChildSpec, Event, Service, SupervisorS
 from fogactors.core import ActorExited, SupervisorPaused
 from fogactors.errors import ConfigError
 from fogactors.roles.background import CoroutineActor
-from fogactors.store.connect import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.testing import eventually
 from tests.ops.test_problems import told
 from tests.support.errors import Mentions

@@ -8,14 +8,16 @@ from contextlib import asynccontextmanager
 import pytest
 
 from fogactors import Context, Retry, Service, SupervisorSpec, chain
-from fogactors.bus import MemoryBus
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.deadletters.replay import replay_of
 from fogactors.errors import NoTierFits, StoreUnavailable, TaskDefinitionError
 from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.ops.export import copy_plan
 from fogactors.service.nodes import Node, live_nodes
-from fogactors.store import PAUSED_QUEUES, Keyspace, local_store, placements_key
+from fogactors.store import PAUSED_QUEUES, placements_key
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig

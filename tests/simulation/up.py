@@ -13,7 +13,7 @@ import anyio
 from fogactors.config.settings import load
 from fogactors.journal import NAME, Journal
 from fogactors.journal.files import open_database
-from fogactors.runtime.connect import embedded_servers
+from fogactors.runtime.embedded import embedded_servers
 from tests.simulation.world import Process
 
 if TYPE_CHECKING:

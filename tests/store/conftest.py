@@ -15,8 +15,9 @@ from anyio.from_thread import start_blocking_portal
 
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.features.access import redis_rules
-from fogactors.store import Store, local_store
+from fogactors.store import Store
 from fogactors.store.connect import create_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.embedded.server import serve
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.access import ACCESS_ROLES, User

@@ -19,7 +19,8 @@ from typing import Any
 import redis
 
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
-from fogactors.store import Clock, Keyspace
+from fogactors.store import Clock
+from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.protocol import to_bytes
 from fogactors.store.groups import _EXPIRE_MEMBERS
 from fogactors.store.nodes import _READ_NODES

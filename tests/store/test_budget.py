@@ -15,8 +15,10 @@ from fogactors.journal import Journal
 from fogactors.limits.store import FRONT, KEY_SHARE, TICKET_SHARE, LimitStore, Permit, limit_backlogs
 from fogactors.schedules.store import ScheduleStore
 from fogactors.steps.store import StepStore
-from fogactors.store import AttemptStart, Keyspace, Store, local_store
+from fogactors.store import AttemptStart, Store
 from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure, FlowBackpressure
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.history import MIN_SHARE
 from fogactors.store.statuses import WAITING_SHARE, StatusUpdate
 from fogactors.testing.store import KitKeyspace

@@ -24,8 +24,10 @@ from fogactors.flows.store import FlowStore
 from fogactors.limits.store import LimitStore, Permit, limit_backlogs
 from fogactors.schedules.store import ScheduleStore
 from fogactors.steps.store import StepStore
-from fogactors.store import Keyspace, Store, local_store
+from fogactors.store import Store
 from fogactors.store.budget import Backpressure
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.wire.messages import TaskResult
 from tests.schedules.test_store import stored
 from tests.store.test_equivalence import AT, FEATURES, add_features, call, item, name, one, search

@@ -9,7 +9,8 @@ import pytest
 
 from fogactors.actors import export  # noqa: F401 - this defines a script
 from fogactors.features import access  # noqa: F401 - this imports the store operations of every feature
-from fogactors.store import Keyspace, local_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.scripts import LuaScript, all_scripts, read_files
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.archive import ensure_tools

@@ -6,10 +6,11 @@ import anyio
 import pytest
 import pytest_asyncio
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.errors import StoreUnavailable
-from fogactors.store import Keyspace, Store
+from fogactors.store import Store
 from fogactors.store.breaker import within
+from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.server import serve
 from tests.services import service_url
 from tests.store.far import client

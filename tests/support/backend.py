@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.management import Management
 from fogactors.messaging import embedded_broker
 from fogactors.wire import Queue, Topology

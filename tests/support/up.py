@@ -15,7 +15,7 @@ from fogactors.journal import Journal
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
 from fogactors.store import Store
-from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.registry import embedded_store
 
 
 def embedded_settings() -> Settings:

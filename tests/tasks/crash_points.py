@@ -18,13 +18,16 @@ from typing import Any
 
 import anyio
 
-from fogactors.bus import Delivery, MemoryBroker, MemoryBus, Message
+from fogactors.bus import Delivery, Message
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorSystem, Events
 from fogactors.deadletters.policy import DlqConfig
 from fogactors.deadletters.stream import UPDATE_TYPE
 from fogactors.errors import StoreUnavailable
 from fogactors.roles import ROLES, RoleContext
-from fogactors.store import Store, local_store
+from fogactors.store import Store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig

@@ -20,7 +20,7 @@ from fogactors.bus import Message
 from fogactors.deadletters.policy import DlqConfig, DlqPolicy
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import QueueFull
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.task import TaskDef
 from fogactors.testing import run_virtual
 from fogactors.timings import Timings

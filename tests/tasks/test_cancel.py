@@ -8,12 +8,13 @@ import msgspec
 import psutil
 import pytest
 
-from fogactors.bus import MemoryBroker, MemoryBus
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorStarted
 from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import BusUnavailable, StoreRejected, StoreUnavailable, TaskCancelled
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import THREAD, Cancellation, TaskStatus, Tracker
 from fogactors.tasks.events import TaskFinished, TaskStarted

@@ -17,8 +17,8 @@ from fogactors.schedules import scheduler
 from fogactors.schedules.manage import ScheduleClient
 from fogactors.schedules.rules import RunSubmitted
 from fogactors.schedules.store import ScheduleStore
-from fogactors.store import local_store
 from fogactors.store.connect import create_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import StoreDataLost, TaskFinished

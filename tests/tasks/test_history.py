@@ -11,8 +11,8 @@ from fogactors.errors import ChildCrashed, StoreUnavailable
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.journal import Journal
 from fogactors.runtime.program import Program
-from fogactors.store import Keyspace, local_store
-from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import embedded_store, local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, HistoryConfig, HistoryWriter, records_of
 from fogactors.wire.messages import TaskMessage

@@ -8,8 +8,8 @@ from fogactors import Context, Retry, Service, chain, gather
 from fogactors.bus.base import Message
 from fogactors.errors import ResultExpired, ResultTimeout, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
 from fogactors.roles.dlq.budget_keeper import HeldResultsAtLimit
-from fogactors.store import local_store
 from fogactors.store.budget import LIVE_SHARE
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import ResultsDelayed, ResultsNotHeld, TaskFinished, TaskRetried, TaskStarted
 from fogactors.testing import eventually
 from fogactors.timings import Timings

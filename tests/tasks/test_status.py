@@ -10,7 +10,7 @@ from fogactors import Context, task
 from fogactors.clock import utc_now
 from fogactors.errors import StoreUnavailable
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Tracker

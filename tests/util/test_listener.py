@@ -10,7 +10,7 @@ from functools import partial
 import anyio
 import pytest
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.server import serve
 from fogactors.observe.metrics import serve_metrics
 from fogactors.observe.probe import ProbeServer

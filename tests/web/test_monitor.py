@@ -7,7 +7,8 @@ import pytest
 
 from fogactors.config.settings import Settings
 from fogactors.core.scopes import background
-from fogactors.runtime.connect import connect, embedded_servers
+from fogactors.runtime.connect import connect
+from fogactors.runtime.embedded import embedded_servers
 from fogactors.web.monitor import Monitor
 from tests.support.polling import eventually
 

@@ -57,6 +57,8 @@ class AmqpBus:
     If `connector` is given, the bus uses that connector's connections, including their name and heartbeat interval.
     """
 
+    is_in_process = False
+
     def __init__(
         self,
         url: str,

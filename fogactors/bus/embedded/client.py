@@ -52,6 +52,7 @@ class MemoryBus:
     version = (4, 3)
     user = "guest"
     is_blocked = False
+    is_in_process = True
     round_trip_s = 0.0
 
     def __init__(

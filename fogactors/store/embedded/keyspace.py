@@ -10,7 +10,7 @@ from msgspec import json
 
 from fogactors.clock import monotonic, unix_time
 from fogactors.errors import StoreError, StoreFull, StoreRejected, StoreUnavailable
-from fogactors.store.budget import DISK_RATIO
+from fogactors.store.budget import DISK_RATIO, MEMORY_MB
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.embedded.data import Database, ReplyError
 from fogactors.store.embedded.lua import LuaSandbox
@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from fogactors.journal import Journal
     from fogactors.timeline import Timeline
 
-MEMORY_MB: Final = 160
-"""The default memory limit in MiB."""
 RECENT_STEPS_S: Final = 30 * 86_400
 
 Subscriber = Callable[[str, str], None]

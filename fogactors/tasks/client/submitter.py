@@ -17,7 +17,6 @@ from typing import Any, Final, ParamSpec, TypeVar, overload
 import anyio
 from msgspec import Raw
 
-from fogactors.bus import MemoryBus
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message, Publishes
 from fogactors.clock import loop_time
 from fogactors.core.owner import OwnedTaskGroup
@@ -351,7 +350,7 @@ class Submitter:
         )
 
     def _check_name(self, name: str) -> None:
-        if name.startswith("__main__.") and not isinstance(self._bus, MemoryBus):
+        if name.startswith("__main__.") and not self._bus.is_in_process:
             raise TaskDefinitionError(
                 f"task {name}: executors cannot import a task defined in an interactive session or a piped "
                 "script; move the task into a module, or use @task(name=...) to match its name on the executors"

@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fogactors.bus.base import Bus
 from fogactors.store import Store
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.jobs import Jobs
-from fogactors.tasks.executor.state import Verdict
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.tiers import Tiers
 from fogactors.wire.messages import TaskMessage
@@ -18,6 +16,8 @@ from fogactors.wire.messages import TaskMessage
 if TYPE_CHECKING:
     from fogactors.tasks.executor.crashes import CrashCounter
     from fogactors.tasks.executor.held import HeldTask
+    from fogactors.tasks.executor.jobs import Jobs
+    from fogactors.tasks.executor.state import Verdict
     from fogactors.tasks.executor.store import GuardedStore
 
 from fogactors.tasks.executor.outcomes import AttemptOutcome, Outcome

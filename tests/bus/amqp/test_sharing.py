@@ -8,9 +8,10 @@ from contextlib import asynccontextmanager
 import anyio
 import pytest
 
-from fogactors.bus import MemoryBroker, Message
+from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.amqp.connector import Connector
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.server import serve
 from fogactors.errors import BusUnavailable, QueueMissing
 from tests.bus.amqp.support import failing, quiet

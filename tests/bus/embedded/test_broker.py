@@ -7,7 +7,9 @@ from dataclasses import replace
 import anyio
 import pytest
 
-from fogactors.bus import Death, MemoryBroker, MemoryBus, Message
+from fogactors.bus import Death, Message
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.routing import topic_matches
 from fogactors.errors import (
     AccessRefused,

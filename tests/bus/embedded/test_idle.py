@@ -10,7 +10,9 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from fogactors.bus import MemoryBroker, MemoryBus, Message
+from fogactors.bus import Message
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.embedded.idle import IDLE_S
 from fogactors.testing.clock import SkewedClock
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology

@@ -19,9 +19,10 @@ import pytest
 from pamqp import commands, frame
 from pika.exceptions import ChannelClosedByBroker, NackError, ProbableAuthenticationError, UnroutableError
 
-from fogactors.bus import MemoryBroker, Message
+from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.amqp.frames import METHOD, PROTOCOL_HEADER, frame_of
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.server import serve
 from fogactors.errors import QueueMissing
 from fogactors.journal import Journal

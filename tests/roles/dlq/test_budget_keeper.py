@@ -4,7 +4,7 @@ import pytest
 
 from fogactors.roles.dlq.budget_keeper import NodesMeasured
 from fogactors.roles.metrics.totals import Totals
-from fogactors.store import local_store
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.nodes import MAX_LOST
 from fogactors.testing.kit import fog
 from fogactors.timings import Timings

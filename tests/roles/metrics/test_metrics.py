@@ -12,7 +12,8 @@ import psutil
 import pytest
 
 from fogactors import task
-from fogactors.bus import MemoryBus, Message
+from fogactors.bus import Message
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorExited, ActorStarted, StopChild
 from fogactors.errors import StartFailed
 from fogactors.roles.metrics.reporter import MetricsLost, MetricsRecovered

@@ -12,7 +12,7 @@ from typing import Any
 import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.registry import register_broker
 from fogactors.cluster.config import ClusterConfig
 from fogactors.config.settings import Settings
@@ -21,7 +21,7 @@ from fogactors.core import ActorSystem, Backoff
 from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
-from fogactors.store.connect import embedded_store
+from fogactors.store.embedded.registry import embedded_store
 from fogactors.testing import EventRecorder
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import fog_topology

@@ -14,8 +14,8 @@ from fogactors.cluster.ctl import CtlFailed
 from fogactors.core import ActorSystem, ChildSpec, SupervisorSpec
 from fogactors.roles.sentinel.state import ShutdownStep
 from fogactors.roles.sentinel.stopping import Stopper
-from fogactors.store.connect import local_store
 from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.testing import EventRecorder, run_virtual
 from fogactors.timings import DEFAULT_TIMINGS
 

@@ -12,7 +12,9 @@ from fogactors.errors import StoreUnavailable
 from fogactors.journal import NAME, Journal
 from fogactors.limits.store import LimitStore, Permit
 from fogactors.steps.store import StepStore
-from fogactors.store import Keyspace, done_channel, local_store
+from fogactors.store import done_channel
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.wire.messages import Heartbeat, TaskResult
 from tests.support.notifications import ready
 

@@ -11,8 +11,10 @@ import pytest
 from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import StoreUnavailable
 from fogactors.limits.store import LimitStore, Permit
-from fogactors.store import Claim, Keyspace, Lease, Store, done_channel, local_store
+from fogactors.store import Claim, Lease, Store, done_channel
 from fogactors.store.embedded.inbox import MAX_UNREAD
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 

@@ -4,8 +4,9 @@ import pytest
 
 from fogactors.errors import StoreRejected, StoreUnavailable
 from fogactors.features.access import redis_selectors
-from fogactors.store import Keyspace, local_store
 from fogactors.store.embedded.commands import COMMANDS
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.transport import Operations
 from fogactors.wire.access import GRANTS
 from tests.support.lua import InlineScript

@@ -5,11 +5,11 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 import anyio
 import pytest
 
-from fogactors.bus import MemoryBroker
+from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.server import serve as serve_broker
 from fogactors.errors import MessageTooLarge, StoreRejected, StoreUnavailable
-from fogactors.store import Keyspace
 from fogactors.store.connect import create_store
+from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.protocol import HEADER, MAX_REQUEST_BYTES, StoreRequest, frame
 from fogactors.store.embedded.server import MAX_UNREAD_BYTES, serve
 

@@ -3,10 +3,13 @@
 import anyio
 import pytest
 
-from fogactors.bus import MemoryBroker, MemoryBus
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.store import Keyspace, done_channel, local_store
+from fogactors.store import done_channel
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.retry import RetryPolicy

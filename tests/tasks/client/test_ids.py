@@ -7,7 +7,8 @@ import pytest
 
 from fogactors import Context, Service, chain
 from fogactors.errors import FlowDefinitionError, ResultTimeout, TaskDefinitionError, TaskFailed
-from fogactors.store import done_channel, local_store
+from fogactors.store import done_channel
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.finished import chunks_of
 from fogactors.timings import Timings
 from fogactors.wire.ids import TaskIds

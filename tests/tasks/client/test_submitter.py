@@ -7,8 +7,10 @@ import msgspec
 import pytest
 
 from fogactors import task
-from fogactors.bus import MemoryBroker, MemoryBus, Message
+from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.errors import (
     BusUnavailable,
     NoTierFits,
@@ -23,7 +25,9 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.store import Clock, Keyspace, done_channel, local_store
+from fogactors.store import Clock, done_channel
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from fogactors.store import Store, local_store
+from fogactors.store import Store
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client import submitter
 from fogactors.timings import Timings
 from fogactors.wire.ids import TaskIds

@@ -5,11 +5,13 @@ from datetime import UTC, datetime
 import anyio
 import pytest
 
-from fogactors.bus import MemoryBroker, MemoryBus
 from fogactors.bus.commands import CommandClient
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorStarted
 from fogactors.errors import StoreUnavailable
-from fogactors.store import Keyspace, local_store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import CancellationsUnknown, DuplicateResult, TaskFinished
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations

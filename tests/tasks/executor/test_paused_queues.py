@@ -5,7 +5,9 @@ import pytest
 from fogactors.bus.commands import CommandClient
 from fogactors.journal import Journal
 from fogactors.ops.queues import set_paused
-from fogactors.store import PAUSED_QUEUES, Keyspace, local_store
+from fogactors.store import PAUSED_QUEUES
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.testing.kit import eventually
 from tests.tasks.fog_tasks import add
 from tests.tasks.harness import fog

@@ -6,7 +6,8 @@ import anyio
 import pytest
 
 from fogactors.errors import WorkerLost
-from fogactors.store import AttemptStart, Store, local_store
+from fogactors.store import AttemptStart, Store
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.outage import StoreOutageEnded
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import DuplicateResult, TaskIsolated, TaskRequeued, TaskStarted

@@ -8,9 +8,12 @@ import psutil
 import pytest
 
 from fogactors import Service, gather
-from fogactors.bus import MemoryBroker, MemoryBus
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import Intensity
-from fogactors.store import Keyspace, Store, local_store
+from fogactors.store import Store
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.outage import StoreOutageStarted
 from fogactors.tasks.events import DuplicateResult, TaskFinished, TaskIsolated, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.cancellations import POLL_BACKOFF, Cancellations

@@ -7,7 +7,9 @@ import pytest
 
 from fogactors.core import ActorExited
 from fogactors.errors import TaskFailed
-from fogactors.store import AttemptStart, Keyspace, local_store
+from fogactors.store import AttemptStart
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import local_store
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import DuplicateResult, TaskDeadLettered, TaskFinished
 from fogactors.tasks.executor.config import ExecutorConfig

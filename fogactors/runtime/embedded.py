@@ -1,0 +1,49 @@
+"""Run the embedded broker and store in this process."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
+
+from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.config.settings import Settings
+from fogactors.config.topology import topology_of
+from fogactors.journal import Journal
+from fogactors.runtime.timekeeping import following_clock
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.registry import embedded_store
+from fogactors.timeline import Timeline
+from fogactors.wire.topology import TIER_MAX_LENGTH, WORK_MAX_LENGTH
+
+
+@asynccontextmanager
+async def embedded_servers(
+    settings: Settings, journal: Journal | None = None, *, is_shared: bool = False
+) -> AsyncGenerator[tuple[MemoryBroker, Keyspace]]:
+    """Run an embedded broker and store for the configured `memory://` URLs.
+
+    With a journal, their data persists. Pass `is_shared=True` if other processes use them.
+    """
+    if settings.uplink.url:  # A site's backlog has a separate budget and overflow policy, which must apply first.
+        size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb)
+        settings = replace(settings, tasks=replace(settings.tasks, max_queued_mb=size_mb))
+    topology = topology_of(settings, tier_max_length=TIER_MAX_LENGTH if journal is None else WORK_MAX_LENGTH)
+    broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
+    # Declare the topology explicitly, because the broker may have been created earlier without it.
+    broker.declare(topology)
+    keyspace.max_memory = settings.store.memory_mb << 20
+    if journal is not None:
+        keyspace.keep(journal)
+        broker.keep(journal)
+        if journal.losses:
+            from fogactors.runtime.recovery import recover  # Clients do not need this module.
+
+            await recover(keyspace, journal)
+    elif is_shared:
+        keyspace.follow(timeline := Timeline())
+        broker.follow(timeline)
+    async with broker.running(), following_clock(broker, keyspace) if journal or is_shared else nullcontext():
+        yield broker, keyspace

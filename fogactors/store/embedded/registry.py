@@ -1,0 +1,29 @@
+"""The registry of embedded stores, which holds one keyspace per `memory://` URL and event loop."""
+
+from __future__ import annotations
+
+from anyio.lowlevel import RunVar
+
+from fogactors.bus.embedded.registry import per_loop
+from fogactors.store.client import Store
+from fogactors.store.clock import Clock
+from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.embedded.local import LocalTransport
+from fogactors.wire.url import MEMORY
+
+_keyspaces: RunVar[dict[str, Keyspace]] = RunVar("fogactors embedded stores")
+
+
+def embedded_store(url: str = MEMORY) -> Keyspace:
+    """Return the keyspace for a `memory://` URL in the running event loop."""
+    return per_loop(_keyspaces).setdefault(url, Keyspace())
+
+
+def register_keyspace(url: str, keyspace: Keyspace) -> None:
+    """Register an existing keyspace under a `memory://` URL for the running event loop."""
+    per_loop(_keyspaces)[url] = keyspace
+
+
+def local_store(keyspace: Keyspace, clock: Clock | None = None) -> Store:
+    """Return a client for an in-process keyspace. The client uses the system clock by default."""
+    return Store(LocalTransport(keyspace, clock or Clock(is_shared=True, timeline=lambda: keyspace.timeline)))
