@@ -2,7 +2,7 @@
 
 A task that reaches the broker's delivery limit may be healthy, because lost connections count as deliveries. The reaper
 counts that as one crash, or as the number of crashes in the store if that is higher. It requeues the task unless the
-task has crashed too often.
+message already carries the maximum number of crashes. That decision ignores the store, so a redelivery repeats it.
 
 Any other task that the broker dead-letters normally has no result, so the reaper records one unless it already
 exists. If the store is unavailable, the reaper queues the result in `results.pending`, as executors do. A store outage
@@ -196,12 +196,9 @@ class DLQReaper(ConsumerActor):
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
         if dead_lettered_by_broker and not held.finished:
             task = try_decode_task(delivery)
-            if task is not None and delivery.death is not None and delivery.death.reason == "delivery_limit":
-                crashes = await self._count_crashes(task)
-                if crashes <= CRASHES_ALLOWED:
-                    await self._requeue(delivery, task, delivery.death.queue, crashes)
-                    return await delivery.ack()
-                dead_letter.attempts = task.attempt - 1 + crashes
+            death = delivery.death
+            if task is not None and death and death.reason == "delivery_limit" and task.crashes < CRASHES_ALLOWED:
+                return await self._requeue(delivery, task, death.queue)
             result = result_of(dead_letter, task)
             if result is not None and task is not None:
                 await self._finish(result, task.reply_to)
@@ -218,12 +215,10 @@ class DLQReaper(ConsumerActor):
             await self._replay(held, dead_letter)
         return await delivery.ack()
 
-    async def _count_crashes(self, task: TaskMessage) -> int:
-        # Count at least one, or a message that crashes workers before they can register it would circulate forever.
+    async def _requeue(self, delivery: Delivery, task: TaskMessage, queue: str) -> None:
         starts = await self._breaker.try_call(self._store.count_starts, start_of(task))
-        return task.crashes + max(1, 0 if starts is None else starts.unreleased)
-
-    async def _requeue(self, delivery: Delivery, task: TaskMessage, queue: str, crashes: int) -> None:
+        # Count at least one, or a message that crashes workers before they can register it would circulate forever.
+        crashes = task.crashes + max(1, 0 if starts is None else starts.unreleased)
         body = amend(delivery.body, {"crashes": crashes, "hops": task.hops + 1}, delivery.content_type)
         message = Message(body, type="task", content_type=delivery.content_type, correlation_id=task.correlation_id)
         copy = delayed(message, task, queue, RECYCLE_DELAY_S)
@@ -231,6 +226,7 @@ class DLQReaper(ConsumerActor):
         self.ctx.emit(
             DeliveryLimitReached(at=self._now(), worker=self._worker, task_id=task.id, name=task.name, crashes=crashes)
         )
+        await delivery.ack()
 
     def _read(self, delivery: Delivery) -> DeadLetter:
         now = self._now()

@@ -104,7 +104,7 @@ async def test_crashes_in_store_count_when_task_reaches_delivery_limit():
             start = AttemptStart(handle.id, 0, 1, "", 0, f"crashed:{number}")
             await local_store(system.store).start_attempt(start, ttl_s=600)
         await exhaust_delivery_limit(system)
-        assert (await handle.outcome(5)).state == "worker_lost"
+        await system.recorder.wait_for(DeliveryLimitReached, crashes=CRASHES_ALLOWED + 1)
 
 
 async def test_existing_result_is_kept():
