@@ -114,9 +114,10 @@ simulate: $(DEV) ## Simulate the whole system under faults, e.g. make simulate A
 test-python: $(DEV) ## Run the tests that need no services on another Python, e.g. make test-python VERSION=3.12
 	@$(call on-python,$(VERSION)) $(ARGS)
 
+# The images pin their own dependencies.
 test-lowest: WORKERS = 5
 test-lowest: $(DEV) ## Run the tests with the oldest dependencies that pyproject.toml allows
-	@$(PY) -m tests.pythons lowest $(BY_FILE) -m "not slow and not swarm and not alone" \
+	@$(PY) -m tests.pythons lowest $(BY_FILE) --ignore tests/images -m "not slow and not swarm and not alone" \
 		--tx '$(WORKERS)*popen//python=$(PY) -m tests.services run -- .venv/python-lowest/bin/python' $(ARGS)
 
 test-compatibility: $(DEV) ## Test the servers in docs/compatibility.md, e.g. make test-compatibility STORES=valkey-9.1
@@ -158,10 +159,10 @@ fmt: $(DEV) ## Format the code and apply automatic lint fixes
 	@$(PY) -m ruff format .
 
 # The libraries that we benchmark against get a separate environment, which keeps their dependencies out of .venv.
-$(THEIRS): $(PY) bench/requirements.txt
+$(THEIRS): $(PY) bench/requirements.txt pyproject.toml
 	@echo "Installing Celery, Dask, Dramatiq, Taskiq, FastStream, Repid and Ray into .venv-bench"
 	@$(PY) -m venv --clear .venv-bench
-	@.venv-bench/bin/python -m pip --disable-pip-version-check --quiet install -r bench/requirements.txt
+	@.venv-bench/bin/python -m pip --disable-pip-version-check --quiet install -r bench/requirements.txt -e .
 	@touch $@
 
 bench: $(DEV) $(THEIRS) ## Compare with Celery, Dramatiq and others on a real RabbitMQ, e.g. make bench BENCH=everyday

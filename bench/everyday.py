@@ -2,7 +2,8 @@
 
     make bench BENCH=everyday [ARGS="--rounds 5 --write"]
 
-Every worker has its default options. `bench/rivals/everyday_app.py` defines the tasks and the measurements.
+Every worker has its default options. `bench/rivals/everyday_app.py` defines the tasks and the measurements. All
+libraries run in one environment, because the installed packages affect the speed and import time of redis-py.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import sys
 import time
 
 import report
-from compare import DEADLINE_S, HERE, Rival, apply_topology, environment, worker
+from compare import DEADLINE_S, HERE, THEIR_PYTHON, Rival, apply_topology, environment, worker
 
 WORKER_START_S = 4.0
 CELERY = ("-m", "celery", "-A", "everyday_app", "worker", "-l", "ERROR", "--without-mingle", "--without-gossip")
@@ -37,10 +38,11 @@ ROWS = {
 
 
 def measure(library: str) -> dict[str, float]:
-    rival, variables = Rival(library, "", LIBRARIES[library][1], "", 0), environment() | {"BENCH_LIBRARY": library}
+    rival = Rival(library, "", LIBRARIES[library][1], "", 0, program=str(THEIR_PYTHON))
+    variables = environment() | {"BENCH_LIBRARY": library}
     with worker(rival, variables) as process:
         time.sleep(WORKER_START_S)
-        client = [rival.python, "everyday_app.py"]
+        client = [THEIR_PYTHON, "everyday_app.py"]
         figures = json.loads(subprocess.check_output(client, cwd=HERE / "rivals", env=variables, timeout=DEADLINE_S))
         memory = [each.memory_full_info() for each in (process, *process.children(recursive=True))]
     figures["worker_mib"] = sum(getattr(each, "pss", each.uss) for each in memory) / 2**20

@@ -134,11 +134,6 @@ def primary(members):
     return members.wait_healthy()
 
 
-def group_field(sentinel, name: str) -> int:
-    reply = sentinel.execute_command("SENTINEL", "MASTER", GROUP)
-    return int(reply[name] if isinstance(reply, dict) else reply[reply.index(name) + 1])
-
-
 def values(members: Members) -> list[str | None]:
     members.wait_healthy()
     return [members.read(name, "key") for name in members.names]
@@ -160,7 +155,7 @@ def test_primary_that_restarts_empty_does_not_overwrite_replicas(members, primar
     assert values(members) == ["old"] * 3
     for name in members.names:  # The restarted Redis Sentinel is not counted as an additional voter.
         with members.client(name, SENTINEL_PORT) as client:
-            assert group_field(client, "num-other-sentinels") == 2
+            assert client.sentinel_master(GROUP, return_responses=True)["num-other-sentinels"] == 2
 
 
 @pytest.mark.services
@@ -262,7 +257,7 @@ def test_member_that_reaches_no_other_member_exits(members):
 def test_epoch_increases_across_cold_start(members, primary):
     def epoch() -> int:
         with members.client(members.wait_healthy(), SENTINEL_PORT) as client:
-            return group_field(client, "config-epoch")
+            return client.sentinel_master(GROUP, return_responses=True)["config-epoch"]
 
     before = epoch()
     wait_next_position(members, primary)
