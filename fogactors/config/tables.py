@@ -4,8 +4,7 @@ Each class is a table, each field is a key, and the field's type specifies the v
 directly to a lower layer are defined in that layer. `docs/settings.toml` documents each key.
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here, because the loader would have to compile each one.
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal
 

@@ -169,6 +169,8 @@ def _binding(text: str, queue: str) -> Binding:
 
 def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
     """Yield a `Conflict` for each setting that the broker would reject or would not apply as configured."""
+    if not (settings.exchanges or settings.queues or settings.policies):
+        return
     problems = [*_reserved_names(settings), *_invalid_limits(settings), *_unknown_users(settings)]
     yield from problems or _cycles(settings)  # Cycle detection requires a valid topology.
 

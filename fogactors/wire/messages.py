@@ -12,8 +12,7 @@ The golden tests enforce these rules:
   outside the range of its type (`Text`, `Count`, `AttemptCount`, `Number`, `Seconds` or `UTC`).
 """
 
-from __future__ import annotations
-
+# Annotations are not postponed here, because msgspec would compile each one again whenever a type is first used.
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args
 
