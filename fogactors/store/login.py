@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -16,7 +16,7 @@ import redis
 from redis.asyncio import ConnectionPool
 from redis.connection import HiredisRespSerializer
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import ResponseError
+from redis.exceptions import MasterDownError, ReadOnlyError, ResponseError
 from redis.utils import HIREDIS_AVAILABLE
 
 from fogactors.clock import loop_time
@@ -28,6 +28,13 @@ NO_CLIENT_INFO: Final[dict[str, Any]] = dict.fromkeys(
     ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]
 )
 """The options that skip `CLIENT SETINFO`. Redis 7.0 lacks this command, and rejects an ACL that lists it."""
+RETRY_AFTER: Final = (RedisConnectionError, ReadOnlyError, MasterDownError)
+"""The errors that make redis-py reconnect and retry.
+
+Reconnecting is necessary after a failover: the old master becomes a replica that rejects writes, and the host name
+resolves to the new master. Timeouts are not retried, because retrying would make an unavailable store appear merely
+slow.
+"""
 
 
 class NamedPool(ConnectionPool):
@@ -40,6 +47,30 @@ class NamedPool(ConnectionPool):
         super().__init__(**options)  # pyright: ignore[reportUnknownMemberType]
         self._name = name
         self._round_trip = round_trip
+        self._idle: list[Any] = []
+
+    async def execute(self, client: Any, command: Sequence[Any]) -> Any:
+        """Send a command, and return the reply as `client` parses it.
+
+        This is equivalent to `execute_command`, whose connection checks and metrics cost more than a local request.
+        The connections stay checked out, so that only `disconnect` applies to them.
+        """
+        connection = self._idle.pop() if self._idle else self.get_available_connection()
+
+        async def exchange() -> Any:
+            await connection.send_command(*command)
+            return await client.parse_response(connection, command[0])
+
+        try:
+            if connection.is_connected:
+                try:
+                    return await exchange()
+                except RETRY_AFTER:  # The server may have closed the connection while it was idle.
+                    await connection.disconnect()
+            await connection.connect()
+            return await connection.retry.call_with_retry(exchange, lambda *_: connection.disconnect())
+        finally:
+            self._idle.append(connection)
 
     def make_connection(self) -> Any:
         connection: Any = super().make_connection()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, cast
 
 import anyio
@@ -17,11 +18,9 @@ from redis.backoff import ExponentialBackoff
 from redis.exceptions import (
     AuthenticationError,
     ConnectionError,  # noqa: A004
-    MasterDownError,
     NoPermissionError,
     NoScriptError,
     OutOfMemoryError,
-    ReadOnlyError,
     RedisError,
     ResponseError,
 )
@@ -44,7 +43,7 @@ from fogactors.store.capabilities import (
 )
 from fogactors.store.clock import clock_of
 from fogactors.store.dns import isolate_lookups
-from fogactors.store.login import NO_CLIENT_INFO, NamedPool, blocking_login, keepalive_options
+from fogactors.store.login import NO_CLIENT_INFO, RETRY_AFTER, NamedPool, blocking_login, keepalive_options
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
 from fogactors.store.replication import Replication
@@ -68,13 +67,6 @@ would happen to every request under overload, and the client would do nothing bu
 
 RETRIES: Final = 1
 """The number of times redis-py retries a request. A retry is needed when the server has closed a pooled connection."""
-RETRY_AFTER: Final = (ConnectionError, ReadOnlyError, MasterDownError)
-"""The errors that make redis-py reconnect and retry.
-
-Reconnecting is necessary after a failover: the old master becomes a replica that rejects writes, and the host name
-resolves to the new master. Timeouts are not retried, because retrying would make an unavailable store appear merely
-slow.
-"""
 CONNECTIONS: Final = 16
 """The maximum number of concurrent requests.
 
@@ -88,6 +80,8 @@ REPLICA_TIMEOUT_S: Final = 0.8
 SERVED_WHILE_LOADING: Final = frozenset(("CONFIG", "INFO", "PUBLISH", "SUBSCRIBE", "TIME"))
 """The commands that Redis accepts while it loads its data after a restart. Their replies do not end an outage."""
 
+IDLE_S: Final = 0.0005
+"""The time in seconds that a subscriber must wait for a message to conclude that it has no backlog."""
 POLL_S: Final = 1.0
 """How often an idle subscriber checks whether its subscription has been closed, in seconds."""
 SILENCE_S: Final = 3.0
@@ -120,7 +114,6 @@ class RedisTransport(Transport):
         # With Redis Sentinel, the first request replaces this client before it has connected.
         self._address = self._url.addresses[0]
         self._client = self._client_at(self._address)
-        self._script: Callable[[str], Any] = cache(self._client.register_script)
         self._slots = anyio.Semaphore(CONNECTIONS, fast_acquire=True)
         self._subscriptions: set[_Notifications] = set()
 
@@ -137,22 +130,23 @@ class RedisTransport(Transport):
 
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
         async with self._request(operation, command[0]):
-            if durable and self.min_replicas:
-                return await self._replicated(operation, command)
-            return await self._client.execute_command(*command)
+            return await self._execute(operation, command, durable)
 
     async def run(
         self, operation: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
     ) -> Any:
+        command = ("EVALSHA", script.sha, len(keys), *keys, *args)
         async with self._request(operation, "EVALSHA"):
-            if not (durable and self.min_replicas):
-                return await self._script(script.source)(keys=keys, args=args, client=self._client)
-            command = ("EVALSHA", script.sha, len(keys), *keys, *args)
             try:
-                return await self._replicated(operation, command)
+                return await self._execute(operation, command, durable)
             except NoScriptError:
                 await self._client.script_load(script.source)
-                return await self._replicated(operation, command)
+                return await self._execute(operation, command, durable)
+
+    def _execute(self, operation: str, command: Sequence[Argument], durable: bool) -> Awaitable[Any]:
+        if durable and self.min_replicas:
+            return self._replicated(operation, command)
+        return self._client.connection_pool.execute(self._client, command)
 
     @asynccontextmanager
     async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
@@ -342,13 +336,16 @@ class _Notifications:
         """How long the subscription may be silent before it starts sending pings."""
         self._check_primary = check_primary
         self._pubsub = pubsub
+        self._was_idle = False
         self._received_at = loop_time()
 
     def __aiter__(self) -> _Notifications:
         return self
 
     async def __anext__(self) -> str:
-        self._received_at = loop_time()  # Only time spent waiting here counts toward the timeout.
+        if self._was_idle:  # Let the receiver act on the previous message before this task sets up its timeouts.
+            await asyncio.sleep(0)
+        self._received_at = began = loop_time()  # Only time spent waiting here counts toward the timeout.
         while not self.closed:
             with _request_timeout("listen"), _translated("listen"):
                 await self._check_primary()
@@ -357,6 +354,7 @@ class _Notifications:
                     await self._ping()
             if message is not None:
                 self._received_at = loop_time()
+                self._was_idle = self._received_at - began > IDLE_S
                 if message["type"] == "message":
                     return cast("bytes", message["data"]).decode(errors="replace")
         raise StopAsyncIteration

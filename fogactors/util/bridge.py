@@ -10,7 +10,7 @@ import asyncio
 import queue
 import threading
 from collections.abc import Awaitable, Callable, Generator
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError, Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
@@ -97,8 +97,8 @@ class LoopCall(Generic[T]):
             call `result` without a `timeout`.
 
     Attributes:
-        future: The future that holds the call's result. While the loop is running, call `LoopCall.cancel` to cancel the
-            call. Cancelling the future directly would interrupt shielded blocks.
+        future: The future that holds the call's result. Cancelling it releases the caller, but only `LoopCall.cancel`
+            interrupts the call.
 
     Raises:
         BusUnavailable: The loop is closed.
@@ -115,22 +115,36 @@ class LoopCall(Generic[T]):
         started: Future[anyio.CancelScope] = Future()
         self._started = started
         self._loop = loop
+        self._task: asyncio.Task[None] | None = None
+        self.future: Future[T] = Future()
 
-        async def run() -> T:
-            if started.set_running_or_notify_cancel():  # Skip the call if the caller has stopped waiting.
+        # Unlike `run_coroutine_threadsafe`, this wakes the caller without another iteration of the event loop.
+        async def run() -> None:
+            if not self.future.done() and started.set_running_or_notify_cancel():  # The caller is still waiting.
                 if thread is not None:
                     _calling_thread.set(thread)
                 with anyio.CancelScope() as scope:
                     started.set_result(scope)
-                    return await function(*args)
-            raise asyncio.CancelledError
+                    value = await function(*args)
+                    with suppress(InvalidStateError):  # The loop is stopping, and has cancelled the future.
+                        self.future.set_result(value)
 
-        coroutine = run()
+        def begin() -> None:
+            self._task = loop.create_task(run())  # The event loop keeps only a weak reference.
+            self._task.add_done_callback(self._finish)
+
         try:
-            self.future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+            loop.call_soon_threadsafe(begin)
         except RuntimeError as error:
-            coroutine.close()
             raise BusUnavailable(LOOP_STOPPED) from error
+
+    def _finish(self, task: asyncio.Task[None]) -> None:
+        self._task = None
+        if not task.cancelled() and (error := task.exception()) is not None:
+            with suppress(InvalidStateError):
+                self.future.set_exception(error)
+        elif self.future.cancel():  # This fails if the call has returned a value.
+            self.future.set_running_or_notify_cancel()
 
     def result(self, timeout: float | None = None, *, start_timeout: float | None = None) -> T:
         """Block until the call finishes and return its result. An interruption, such as Ctrl-C, cancels the call.

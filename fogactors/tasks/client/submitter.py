@@ -57,7 +57,7 @@ from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.ids import CUSTOM_CHANNEL, FLOW, TaskIds, is_custom, is_generated
+from fogactors.wire.ids import CUSTOM_CHANNEL, FLOW, TaskIds, is_custom, is_generated, notification_of
 from fogactors.wire.messages import Priority, TaskMessage, TaskResult
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 
@@ -78,6 +78,8 @@ MAX_READS: Final = 100
 """The maximum number of concurrent result lookups. More could exceed the store client's limit on pending requests."""
 MAX_UNAWAITED: Final = 50
 """The number of consecutive notifications without a waiter after which the submitter unsubscribes."""
+FIRST_READ_S: Final = 0.01
+"""How long to wait for the notification of the latest submission before the first lookup, in seconds."""
 POLL_SIZE: Final = 1000
 """The number of awaited results that one poll looks for."""
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
@@ -170,6 +172,8 @@ class Submitter:
         self._reads = asyncio.Semaphore(MAX_READS)
         self._has_custom_ids, self._has_waited = asyncio.Event(), asyncio.Event()
         self._unawaited = 0
+        self._unfinished = ""
+        """The notification token of the latest submission, until that notification arrives."""
         self._is_store_full = False
         self._has_flow_backpressure = False
         self._store_error = ""
@@ -289,6 +293,7 @@ class Submitter:
 
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
         task, message = call.task, _correlate(self._message(call))
+        self._unfinished = notification_of(message.id)[1]
         task_id = await self._send(message, task.settings.deadline_s)
         if task.settings.id is not None:  # The application may have saved the ID that it chose.
             await self._redirect(message, task_id)
@@ -541,6 +546,8 @@ class Submitter:
         (self._has_waited if is_generated(task_id) else self._has_custom_ids).set()
         scope, unreadable, is_woken = anyio.move_on_after(0 if self._is_closed else timeout), "", False
         with self._waiters.add(task_id, scope) as waiter, scope:
+            if self._unfinished == notification_of(task_id)[1] and timeout >= self._timings.result_poll_s:
+                await self._waiters.sleep(waiter, FIRST_READ_S)  # Reading now would most likely find nothing.
             while True:
                 self._require_supported()
                 try:
@@ -673,6 +680,8 @@ class Submitter:
 
         def receive(ready: ResultsReady) -> None:
             self._waiters.notify(ready.tokens)
+            if self._unfinished in ready.tokens:
+                self._unfinished = ""
             if not self._waiters and channel != CUSTOM_CHANNEL:
                 self._unawaited += 1
                 if self._unawaited == MAX_UNAWAITED:
@@ -684,7 +693,7 @@ class Submitter:
             self._waiters.wake(self._waiters if was_paused else ())
             was_paused = False
 
-        was_paused, retry_s = False, self._timings.retry_s
+        was_paused, retry_s = True, self._timings.retry_s
         while True:
             with anyio.CancelScope() as scope:
                 await self._outcomes.subscribe(

@@ -59,11 +59,16 @@ class Waiters:
             if not waiters:
                 del self._by_token[token]
 
-    async def sleep(self, waiter: Waiter) -> None:
+    async def sleep(self, waiter: Waiter, at_most_s: float | None = None) -> None:
         """Wait until a waiter should read its result again."""
         if not waiter.woken.is_set():
             self._asleep[waiter] = None
-            await waiter.woken.wait()
+            timer = at_most_s and asyncio.get_running_loop().call_later(at_most_s, self.wake, [waiter])
+            try:
+                await waiter.woken.wait()
+            finally:
+                if timer:
+                    timer.cancel()
         waiter.woken.clear()
 
     def wake(self, waiters: Iterable[Waiter]) -> None:
