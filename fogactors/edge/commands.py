@@ -7,6 +7,7 @@ uplink                     one_for_one
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -28,6 +29,7 @@ from fogactors.runtime.program import START_S, Program, executor_configs, role_c
 from fogactors.store.outage import monitor_of
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.placement import Placement, place
+from fogactors.tasks.requests import PauseState
 from fogactors.tasks.task import Registry
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.wire.topology import Topology
@@ -66,7 +68,7 @@ class CentralTasks:
                 context = replace(
                     role_context(clients, request_stop=_reject_drain, tier=program.tier),
                     budget=own.budget,
-                    part=replace(own.part, pauses={}),
+                    part=replace(own.part, pauses=defaultdict(PauseState)),
                     executors=tuple(f"{path}/{name}/{EXECUTOR}" for path in (ROOT, f"{ROOT}/{TREE}") for name in names),
                     process=SITE,
                     instance=own.part.instance,
