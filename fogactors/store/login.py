@@ -61,6 +61,9 @@ class NamedPool(ConnectionPool):
             await connection.send_command(*command)
             return await client.parse_response(connection, command[0])
 
+        def disconnect(*_: object) -> Any:
+            return connection.disconnect()
+
         try:
             if connection.is_connected:
                 try:
@@ -68,7 +71,7 @@ class NamedPool(ConnectionPool):
                 except RETRY_AFTER:  # The server may have closed the connection while it was idle.
                     await connection.disconnect()
             await connection.connect()
-            return await connection.retry.call_with_retry(exchange, lambda *_: connection.disconnect())
+            return await connection.retry.call_with_retry(exchange, disconnect)
         finally:
             self._idle.append(connection)
 

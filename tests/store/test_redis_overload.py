@@ -17,8 +17,9 @@ class SlowRedis:
 
     def __init__(self):
         self.requests = self.replies = 0
+        self.connection_pool = self
 
-    async def execute_command(self, *_):
+    async def execute(self, *_):
         self.requests += 1
         await anyio.sleep(REPLY_S)
         self.replies += 1

@@ -690,7 +690,7 @@ class Submitter:
 
         def catch_up() -> None:
             nonlocal was_paused
-            self._waiters.wake(self._waiters if was_paused else ())
+            self._waiters.wake(each for each in self._waiters if was_paused and each.task_id.startswith(channel))
             was_paused = False
 
         was_paused, retry_s = True, self._timings.retry_s

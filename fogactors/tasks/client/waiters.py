@@ -63,7 +63,7 @@ class Waiters:
         """Wait until a waiter should read its result again."""
         if not waiter.woken.is_set():
             self._asleep[waiter] = None
-            timer = at_most_s and asyncio.get_running_loop().call_later(at_most_s, self.wake, [waiter])
+            timer = asyncio.get_running_loop().call_later(at_most_s, self.wake, [waiter]) if at_most_s else None
             try:
                 await waiter.woken.wait()
             finally:
