@@ -7,14 +7,14 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
+from msgspec.structs import fields
 from sphinx.application import Sphinx
 from sphinx.util import logging
 
-from fogactors.config.load import env_name
+from fogactors.config.load import env_name, is_table
 from fogactors.config.tables import Tables
 
 TYPE_NAMES = {bool: "boolean", int: "integer", float: "number", str: "string"}
@@ -89,10 +89,10 @@ def render_table(table: str, cls: type, comments: Comments, defaults: tuple[Any,
     if defaults:
         yield "The default tables are " + ", ".join(f"`{row.name}`" for row in defaults) + "."
     for field in fields(cls):
-        if is_dataclass(hints[field.name]) or (field.name == "name" and table.endswith("<name>")):
+        if is_table(hints[field.name]) or (field.name == "name" and table.endswith("<name>")):
             continue
-        default = "none" if field.default in (MISSING, None) else f"`{json.dumps(field.default)}`"
-        if field.default is MISSING:
+        default = "none" if field.required or field.default is None else f"`{json.dumps(field.default)}`"
+        if field.required:
             default = "required" if defaults else "none (required)"
         if values := [row for row in defaults if getattr(row, field.name) != field.default]:
             listed = ", ".join(f"`{json.dumps(getattr(row, field.name))}` for {row.name}" for row in values)
@@ -102,7 +102,7 @@ def render_table(table: str, cls: type, comments: Comments, defaults: tuple[Any,
         yield f"- **Type:** {type_name(hints[field.name])}\n- **Default:** {default}\n" + (
             f"- **Environment variable:** `{env_name(f'{table}.{field.name}')}`"
         )
-    if subtables := [name for name, hint in hints.items() if is_dataclass(hint)]:
+    if subtables := [name for name, hint in hints.items() if is_table(hint)]:
         heading, *keys = render_table(f"{table}.<name>", hints[subtables[0]], comments)
         yield from (heading, "The name is one of " + ", ".join(f"`{name}`" for name in subtables) + ".", *keys)
 

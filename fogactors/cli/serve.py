@@ -8,7 +8,6 @@ import shutil
 import sys
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import replace
 from difflib import get_close_matches
 from functools import partial
 from importlib.util import find_spec
@@ -17,6 +16,7 @@ from typing import Annotated, Any, Final, Literal, NoReturn
 
 import anyio
 import typer
+from msgspec.structs import replace
 
 from fogactors.bus.connect import sharing_connections
 from fogactors.bus.embedded.registry import embedded_broker

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import socket
-from dataclasses import dataclass
 from typing import Annotated, Final
 
-from msgspec import Meta
+from msgspec import Meta, Struct
+from msgspec.structs import force_setattr
 
 from fogactors.util.ranges import Seconds
 
@@ -31,8 +31,7 @@ def host_of(node: str) -> str:
     return node.partition("@")[2]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClusterConfig:
+class ClusterConfig(Struct, frozen=True, kw_only=True):
     """The `[cluster]` settings. Host names are expanded to node names, and all durations are in seconds.
 
     Attributes:
@@ -59,8 +58,8 @@ class ClusterConfig:
     stop_timeout_s: Seconds = 60.0
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "node", node_name(self.node or host_name()))
-        object.__setattr__(self, "nodes", tuple(map(node_name, self.nodes)))
+        force_setattr(self, "node", node_name(self.node or host_name()))
+        force_setattr(self, "nodes", tuple(map(node_name, self.nodes)))
 
     @property
     def total_stop_wait_s(self) -> float:

@@ -1,7 +1,7 @@
-"""Read frozen dataclasses from a TOML file, the environment and secret files.
+"""Read frozen structs from a TOML file, the environment and secret files.
 
-Each field of the root class is a table. A dataclass maps to `[table]`, and a nested dataclass to `[table.<field>]`. A
-tuple of dataclasses maps to any number of ordered `[table.<name>]` tables, called rows, and the type of their `name`
+Each field of the root class is a table. A struct maps to `[table]`, and a nested struct to `[table.<field>]`. A
+tuple of structs maps to any number of ordered `[table.<name>]` tables, called rows, and the type of their `name`
 field determines which names are valid. Names that contain a dot are quoted, as in `[table."a.b"]`.
 
 msgspec validates types and ranges, but this module writes the error messages. Users need the table, the key and the
@@ -15,11 +15,11 @@ import json
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import MISSING, dataclass, field, fields, is_dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, cast, get_args, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -103,15 +103,22 @@ def _parse(path: Path) -> dict[str, Any]:
         raise ConfigError(f"line {line}: malformed TOML: {what}", source=str(path)) from None
 
 
-@cache  # The result is cached, because resolving type hints is slow and a file may define hundreds of queues.
+_fields: Final = cache(msgspec.structs.fields)  # Resolving type hints is slow, and a file may have hundreds of queues.
+
+
 def _hints(kind: Any) -> dict[str, Any]:
-    return get_type_hints(kind, include_extras=True)
+    return {each.name: each.type for each in _fields(kind)}
+
+
+def is_table(hint: Any) -> bool:
+    """Return whether a type describes a table."""
+    return isinstance(hint, type) and issubclass(hint, msgspec.Struct)
 
 
 def _row_type(hint: Any) -> Any:
-    """Return the item type if `hint` is a tuple of dataclasses, or `None` otherwise."""
+    """Return the item type if `hint` is a tuple of structs, or `None` otherwise."""
     kind = get_args(hint)[0] if get_origin(hint) is tuple else None
-    return kind if is_dataclass(kind) else None
+    return kind if is_table(kind) else None
 
 
 def _keys(kind: Any, table: str) -> Iterator[tuple[str, str]]:
@@ -120,7 +127,7 @@ def _keys(kind: Any, table: str) -> Iterator[tuple[str, str]]:
     User-defined parts of table names, such as `light` in `tiers.light`, are omitted.
     """
     for key, hint in _hints(kind).items():
-        if is_dataclass(hint):
+        if is_table(hint):
             yield from _keys(hint, dotted(table, key))
         elif row := _row_type(hint):
             yield from ((key, each) for each in _hints(row) if each != "name")
@@ -139,7 +146,7 @@ class _Reader:
     variables: dict[str, None] = field(default_factory=dict[str, None])
 
     def tables(self, default: object, document: Mapping[str, object]) -> dict[str, Any]:
-        hints = {key: hint for key, hint in _hints(self.root).items() if is_dataclass(hint) or _row_type(hint)}
+        hints = {key: hint for key, hint in _hints(self.root).items() if is_table(hint) or _row_type(hint)}
         for name, content in document.items():
             if name not in hints:
                 raise self._unknown("", name, content)
@@ -168,33 +175,33 @@ class _Reader:
             yield self._table(kind, dotted(name, row), None, table, row)
 
     def _table(self, kind: Any, name: str, default: object, content: object, row: str = "") -> Any:
-        """Build the dataclass instance for one configuration table.
+        """Build the struct for one configuration table.
 
         Args:
-            default: An instance with the default values. If `None`, the dataclass's defaults apply, and some keys may
+            default: An instance with the default values. If `None`, the struct's defaults apply, and some keys may
                 be required.
             row: The row name, if the table is a row.
         """
         table, hints, arguments = self._content(name, content), _hints(kind), dict[str, Any]()
-        keys = [each for each in fields(kind) if not (row and each.name == "name")]
+        keys = [each for each in _fields(kind) if not (row and each.name == "name")]
         if row:
             arguments["name"] = row
         for key, value in table.items():
             if key not in {each.name for each in keys}:
-                here = [each.name for each in keys if not is_dataclass(hints[each.name])]
+                here = [each.name for each in keys if not is_table(hints[each.name])]
                 raise self._unknown(name, key, value, here)
         for each in keys:
             key, full, hint = each.name, f"{name}.{each.name}", hints[each.name]
-            if is_dataclass(hint):
+            if is_table(hint):
                 arguments[key] = self._table(hint, full, getattr(default, key), table.get(key, {}))
             elif given := self._given(full, hint, table, key):
                 arguments[key], self.provenance[full] = given
             elif default is not None:
                 arguments[key], self.provenance[full] = getattr(default, key), "default"
-            elif each.default is not MISSING:
+            elif not each.required:
                 self.provenance[full] = "default"
             else:
-                needed = ", ".join(each.name for each in keys if each.default is MISSING)
+                needed = ", ".join(each.name for each in keys if each.required)
                 raise setting_error(
                     self.file, full, f"missing; each table of [{name.partition('.')[0]}] requires {needed}"
                 )

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields, is_dataclass, replace
 from ipaddress import IPv4Network
 from operator import attrgetter
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode, urlsplit
+
+from msgspec import Struct, field
+from msgspec.structs import asdict, replace
 
 from fogactors.bus.hosts import parse_hosts
 from fogactors.config.load import dotted, load_tables, override, setting_error
@@ -32,8 +34,7 @@ METERED_METRICS_S: Final = 600.0
 METERED_WATCHDOG_S: Final = 600.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Settings(Tables):
+class Settings(Tables, frozen=True, kw_only=True):
     """All configuration tables, and the source of each value. `Settings()` contains the default values.
 
     Attributes:
@@ -41,16 +42,25 @@ class Settings(Tables):
             environment variable. This field is ignored when settings are compared.
     """
 
-    provenance: Mapping[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
+    provenance: Mapping[str, str] = field(default_factory=dict[str, str])
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Settings) and list(self.items()) == list(other.items())
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(tuple(self.items()))
 
     def items(self) -> Iterator[tuple[str, object]]:
         """Yield `(key, value)` pairs in file order. Keys are dotted, as in `executor.drain_s` or `tiers.light.cpu`."""
-        for table in fields(Tables):
-            if isinstance(rows := getattr(self, table.name), tuple):
+        for table in Tables.__struct_fields__:
+            if isinstance(rows := getattr(self, table), tuple):
                 for row in cast("tuple[Any, ...]", rows):
-                    yield from _items(dotted(table.name, row.name), row, without="name")
+                    yield from _items(dotted(table, row.name), row, without="name")
             else:
-                yield from _items(table.name, getattr(self, table.name))
+                yield from _items(table, rows)
 
     @property
     def is_unconfigured(self) -> bool:
@@ -81,12 +91,11 @@ def updated(settings: Settings, values: Mapping[str, object]) -> Settings:
 
 
 def _items(prefix: str, table: Any, without: str = "") -> Iterator[tuple[str, object]]:
-    for key in fields(table):
-        value = getattr(table, key.name)
-        if is_dataclass(value):
-            yield from _items(f"{prefix}.{key.name}", value)
-        elif key.name != without:
-            yield f"{prefix}.{key.name}", value
+    for key, value in asdict(table).items():
+        if isinstance(value, Struct):
+            yield from _items(f"{prefix}.{key}", value)
+        elif key != without:
+            yield f"{prefix}.{key}", value
 
 
 # -- load

@@ -5,10 +5,10 @@ directly to a lower layer are defined in that layer. `docs/settings.toml` docume
 """
 
 # Annotations are not postponed here, because the loader would have to compile each one.
-from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta
+from msgspec import Meta, Struct, field
+from msgspec.structs import force_setattr
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.cluster.config import ClusterConfig, host_name
@@ -36,6 +36,7 @@ from fogactors.wire.topology import (
 from fogactors.wire.url import MEMORY
 
 CONSOLE_PORT: Final = 8460
+_HIDDEN: Final = ("url", "token", "password", "password_sha256", "provenance")
 
 Name = Annotated[
     str, Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9_-]{0,62})?\Z", description="at most 63 letters, digits, - and _")
@@ -66,8 +67,17 @@ _EXECUTOR: Final = ExecutorConfig(node="")
 """The default executor settings."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeSettings:
+class Table(Struct, frozen=True):
+    """The base class for a table whose representation omits its secrets."""
+
+    def __rich_repr__(self) -> list[tuple[str, Any]]:
+        return [(key, getattr(self, key)) for key in self.__struct_fields__ if not key.endswith(_HIDDEN)]
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({', '.join(f'{key}={value!r}' for key, value in self.__rich_repr__())})"
+
+
+class NodeSettings(Table, frozen=True, kw_only=True):
     name: Name = ""
     user: str = ""
     cpu: Annotated[float, Meta(ge=0, le=65_536)] = 0.0
@@ -77,13 +87,12 @@ class NodeSettings:
 
     def __post_init__(self) -> None:
         if not self.name:
-            object.__setattr__(self, "name", host_name())
+            force_setattr(self, "name", host_name())
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BusSettings:
-    url: str = field(default=MEMORY, repr=False)  # The URL may contain a password.
-    management_url: str = field(default="", repr=False)
+class BusSettings(Table, frozen=True, kw_only=True):
+    url: str = MEMORY
+    management_url: str = ""
     boot_wait_s: Delay = CONNECT_TIMEOUT_S
     setup_wait_s: Delay = 0.0
     publish_timeout_s: Seconds = PUBLISH_TIMEOUT_S
@@ -101,9 +110,8 @@ class BusSettings:
         return self.url.startswith("memory:")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoreSettings:
-    url: str = field(default=MEMORY, repr=False)  # The URL may contain a password.
+class StoreSettings(Table, frozen=True, kw_only=True):
+    url: str = MEMORY
     result_ttl_s: Seconds = _EXECUTOR.result_ttl_s
     result_inline_bytes: Count = _EXECUTOR.result_inline_bytes
     idempotency_ttl_s: Seconds = IDEMPOTENCY_TTL_S
@@ -111,16 +119,14 @@ class StoreSettings:
     memory_mb: Annotated[int, Meta(ge=4, le=1 << 20)] = MEMORY_MB
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TlsSettings:
+class TlsSettings(Table, frozen=True, kw_only=True):
     enabled: bool = False
     ca_file: str = ""
     cert_file: str = ""
     key_file: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExecutorSettings:
+class ExecutorSettings(Table, frozen=True, kw_only=True):
     concurrency: Annotated[int, Meta(ge=0, le=MAX_SLOTS)] = 0
     processes: Annotated[int, Meta(ge=0, le=MAX_PROCESSES)] = 0
     drain_s: Seconds = _EXECUTOR.drain_s
@@ -128,8 +134,7 @@ class ExecutorSettings:
     feed: Literal["each", "off"] = "each"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TasksSettings:
+class TasksSettings(Table, frozen=True, kw_only=True):
     modules: tuple[str, ...] = ()
     service: str = ""
     time_limit_s: Seconds = _EXECUTOR.time_limit_s
@@ -141,39 +146,34 @@ class TasksSettings:
     limit_lease_s: Annotated[float, Meta(ge=1, le=3600)] = _EXECUTOR.limit_lease_s
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeSettings:
+class ProbeSettings(Table, frozen=True, kw_only=True):
     host: str = "127.0.0.1"
     port: Port = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConsoleSettings:
+class ConsoleSettings(Table, frozen=True, kw_only=True):
     host: str = "127.0.0.1"
     port: Port = CONSOLE_PORT
     url: PublicUrl = ""
-    token: Secret = field(default="", repr=False)
+    token: Secret = ""
     hide: tuple[str, ...] = ("*password*", "*secret*", "*token*")
     cert_file: str = ""
     key_file: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConsoleUserSettings:
+class ConsoleUserSettings(Table, frozen=True, kw_only=True):
     """A console user. A user without a password cannot sign in."""
 
     name: str
     role: Literal["viewer", "operator"] = "viewer"
-    password: Secret = field(default="", repr=False)
+    password: Secret = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventsSettings:
+class EventsSettings(Table, frozen=True, kw_only=True):
     max_length: Count = EVENTS_MAX_LENGTH
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExchangeSettings:
+class ExchangeSettings(Table, frozen=True, kw_only=True):
     """The settings for an exchange.
 
     The users in `publishers` may publish to the exchange, and the users in `subscribers` may bind queues to it.
@@ -185,8 +185,7 @@ class ExchangeSettings:
     subscribers: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PolicySettings:
+class PolicySettings(Table, frozen=True, kw_only=True):
     """Limits for all queues whose names start with `name`. A value of 0, "" or -1 keeps the broker's default."""
 
     name: Entity
@@ -200,8 +199,7 @@ class PolicySettings:
     delivery_limit: Annotated[int, Meta(ge=-1)] = -1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueSettings(PolicySettings):
+class QueueSettings(PolicySettings, frozen=True, kw_only=True):
     """The settings for a queue. Unset limits are inherited from the policy with the longest matching name prefix.
 
     Each entry in `bindings` is `<exchange> <key>` or the name of a fanout exchange.
@@ -220,8 +218,7 @@ class QueueSettings(PolicySettings):
     readers: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScheduleSettings:
+class ScheduleSettings(Table, frozen=True, kw_only=True):
     """A schedule for a service. See `Service.every` for the meaning of each key."""
 
     name: ScheduleId
@@ -245,8 +242,7 @@ class ScheduleSettings:
         return create_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UserSettings:
+class UserSettings(Table, frozen=True, kw_only=True):
     """A user account for the broker and Redis. `fogactors.wire.access` derives its permissions from its roles.
 
     `login` defaults to the name of the table. A user without a password is not created, although `password_sha256` is
@@ -258,8 +254,8 @@ class UserSettings:
     tiers: tuple[str, ...] = ()
     services: tuple[ServiceName, ...] = ()
     login: Name = ""
-    password: str = field(default="", repr=False)
-    password_sha256: Sha256 = field(default="", repr=False)
+    password: str = ""
+    password_sha256: Sha256 = ""
 
     @property
     def login_name(self) -> str:
@@ -280,34 +276,29 @@ DEFAULT_USERS: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UpSettings:
-    password: Secret = field(default="", repr=False)
+class UpSettings(Table, frozen=True, kw_only=True):
+    password: Secret = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UplinkSettings:
-    url: str = field(default="", repr=False)  # The URLs may contain a password.
-    store_url: str = field(default="", repr=False)
+class UplinkSettings(Table, frozen=True, kw_only=True):
+    url: str = ""
+    store_url: str = ""
     events: tuple[str, ...] = ()
     local: tuple[ServiceName, ...] = ()
     budget_mb: Annotated[float, Meta(gt=0, le=1 << 30)] = 1024.0
     overflow: Literal["reject", "drop-oldest"] = "reject"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShutdownSettings:
+class ShutdownSettings(Table, frozen=True, kw_only=True):
     timeout_s: Seconds = 30.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogSettings:
+class LogSettings(Table, frozen=True, kw_only=True):
     level: Literal["debug", "info", "warning", "error"] = "info"
     format: Literal["auto", "text", "json"] = "auto"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Tables:
+class Tables(Table, frozen=True, kw_only=True):
     """All configuration tables, in the order in which they appear in the sample file."""
 
     node: NodeSettings = field(default_factory=NodeSettings)

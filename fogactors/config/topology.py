@@ -10,8 +10,9 @@ import difflib
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import MISSING, fields, replace
 from typing import Any, Final
+
+from msgspec.structs import fields, replace
 
 from fogactors.config.load import dotted, env_name
 from fogactors.config.tables import PolicySettings, QueueSettings, Tables
@@ -49,9 +50,7 @@ MAX_NESTED: Final = 3
 """The maximum nesting depth of policy prefixes. Each level requires a separate RabbitMQ policy priority."""
 
 
-_DEFAULTS: Final[dict[str, Any]] = {
-    each.name: each.default for each in fields(PolicySettings) if each.default is not MISSING
-}
+_DEFAULTS: Final[dict[str, Any]] = {each.name: each.default for each in fields(PolicySettings) if not each.required}
 
 
 def topology_of(settings: Tables, *, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:

@@ -1,4 +1,4 @@
-"""Actors, mailboxes and supervisors. This package depends only on anyio and the standard library."""
+"""Actors, mailboxes and supervisors. This package depends only on anyio, msgspec and the standard library."""
 
 from fogactors.core.actor import Actor, ActorContext, Stop, StopRequested
 from fogactors.core.events import (

@@ -7,14 +7,14 @@ Each event's `level` attribute is its log level.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Literal
+
+from msgspec import Struct
 
 from fogactors.core.failure import failure_of
 
 
-@dataclass(frozen=True, slots=True)
-class Exit:
+class Exit(Struct, frozen=True):
     """The reason why an actor exited.
 
     Attributes:
@@ -35,8 +35,7 @@ class Exit:
         return f"failed: {type(self.error).__name__}: {self.error}" if self.error is not None else self.kind
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ActorEvent:
+class ActorEvent(Struct, frozen=True, kw_only=True):
     """The base class for events about an actor.
 
     Attributes:
@@ -48,8 +47,7 @@ class ActorEvent:
     at: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ActorStarted(ActorEvent):
+class ActorStarted(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when an actor has started.
 
     Attributes:
@@ -63,8 +61,7 @@ class ActorStarted(ActorEvent):
     level = "debug"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ActorExited(ActorEvent):
+class ActorExited(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when a running actor exits.
 
     Attributes:
@@ -78,8 +75,7 @@ class ActorExited(ActorEvent):
     level = "debug"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RestartFailed(ActorEvent):
+class RestartFailed(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when a restart fails. The supervisor retries, subject to its restart limit.
 
     Attributes:
@@ -95,8 +91,7 @@ class RestartFailed(ActorEvent):
     level = "warning"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SupervisorPaused(ActorEvent):
+class SupervisorPaused(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when a supervisor delays a restart because a child exceeded the restart limit.
 
     Attributes:
@@ -112,8 +107,7 @@ class SupervisorPaused(ActorEvent):
     level = "warning"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SupervisorEscalated(ActorEvent):
+class SupervisorEscalated(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when a supervisor stops its children and fails because a child exceeded the restart limit.
 
     Attributes:
@@ -129,8 +123,7 @@ class SupervisorEscalated(ActorEvent):
     level = "error"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ChildStuck(ActorEvent):
+class ChildStuck(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when a cancelled actor does not exit, because it is shielded or blocked.
 
     A stuck actor is not replaced.
@@ -144,8 +137,7 @@ class ChildStuck(ActorEvent):
     level = "error"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MailboxOverflow(ActorEvent):
+class MailboxOverflow(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when a full mailbox rejects a new message or, under `drop_oldest`, drops its oldest message.
 
     To limit overhead, it is emitted only for the 1st, 2nd, 4th and 8th overflow, and so on.
@@ -161,8 +153,7 @@ class MailboxOverflow(ActorEvent):
     level = "warning"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MessagesDiscarded(ActorEvent):
+class MessagesDiscarded(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when an actor exits with unread messages in its mailbox.
 
     Attributes:
@@ -176,8 +167,7 @@ class MessagesDiscarded(ActorEvent):
     level = "debug"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SubscriberFailed(ActorEvent):
+class SubscriberFailed(ActorEvent, frozen=True, kw_only=True):
     """An event emitted when a subscriber raises an exception.
 
     The subscriber is removed so that it cannot disrupt the actors that it observes.

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import anyio
 from anyio.abc import TaskGroup
+from msgspec import Struct
 
 from fogactors.core.actor import STOP, Actor, StopRequested
 from fogactors.core.events import ChildStuck, Exit, RestartFailed, SupervisorEscalated, SupervisorPaused
@@ -31,8 +32,7 @@ if TYPE_CHECKING:
 # -- requests to a running supervisor: `await ref.ask(StartChild(spec), timeout=...)`
 
 
-@dataclass(frozen=True, slots=True)
-class StartChild:
+class StartChild(Struct, frozen=True):
     """A request to add a child and start it. The reply is the child's ref.
 
     Attributes:
@@ -46,8 +46,7 @@ class StartChild:
     spec: ChildSpec | SupervisorSpec
 
 
-@dataclass(frozen=True, slots=True)
-class StopChild:
+class StopChild(Struct, frozen=True):
     """A request to stop a child but keep its spec, so that `RestartChild` can start it again.
 
     The spec of a `temporary` child is deleted instead. Depending on the strategy, the stopped child may be restarted
@@ -64,8 +63,7 @@ class StopChild:
     id: str
 
 
-@dataclass(frozen=True, slots=True)
-class RestartChild:
+class RestartChild(Struct, frozen=True):
     """A request to start a stopped child. The reply is the child's ref.
 
     Attributes:
@@ -79,8 +77,7 @@ class RestartChild:
     id: str
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteChild:
+class DeleteChild(Struct, frozen=True):
     """A request to delete the spec of a stopped child.
 
     Attributes:
@@ -93,8 +90,7 @@ class DeleteChild:
     id: str
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveChild:
+class RemoveChild(Struct, frozen=True):
     """A request to stop a child and delete its spec in one step.
 
     Unlike `StopChild`, this guarantees that the child is not restarted. The supervisor continues to handle messages
@@ -113,16 +109,14 @@ class RemoveChild:
     spec: ChildSpec | SupervisorSpec | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class WhichChildren:
+class WhichChildren(Struct, frozen=True):
     """A request to list the children. The reply is a tuple of `ChildInfo` in start order."""
 
 
 State = Literal["stopped", "starting", "running", "restarting", "stopping", "stuck"]
 
 
-@dataclass(frozen=True, slots=True)
-class ChildInfo:
+class ChildInfo(Struct, frozen=True):
     """The status of a child, as returned by `WhichChildren`.
 
     Attributes:
@@ -166,23 +160,20 @@ class _Child:
     removal_asks: list[Ask] = field(default_factory=list[Ask])
 
 
-@dataclass(frozen=True, slots=True)
-class _Exited:
+class _Exited(Struct, frozen=True):
     """A notification that a child has exited."""
 
     incarnation: Incarnation
 
 
-@dataclass(frozen=True, slots=True)
-class _RestartDue:
+class _RestartDue(Struct, frozen=True):
     """A message that tells the supervisor to restart a child after a pause or a failed restart."""
 
     child: _Child
     after_pause: bool
 
 
-@dataclass(frozen=True, slots=True)
-class _RemovalStuck:
+class _RemovalStuck(Struct, frozen=True):
     """A notification that a removed child did not exit after it was cancelled."""
 
     child: _Child

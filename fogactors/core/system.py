@@ -6,12 +6,12 @@ import asyncio
 import random
 from collections.abc import Callable
 from contextvars import Context, copy_context
-from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakValueDictionary
 
 import anyio
+from msgspec import Struct
 
 from fogactors.core.events import ChildStuck, Events, Exit
 from fogactors.core.owner import OwnedTaskGroup
@@ -27,8 +27,7 @@ if TYPE_CHECKING:
     from fogactors.core.incarnation import Incarnation
 
 
-@dataclass(frozen=True, slots=True)
-class ActorNode:
+class ActorNode(Struct, frozen=True):
     """An actor in a snapshot of the supervision tree.
 
     Attributes:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Annotated, Final, get_args
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.util.ranges import YEAR_S, Delay
@@ -14,8 +13,7 @@ from fogactors.wire.messages import DeadLetter, Reason
 from fogactors.wire.topology import DLQ_RETENTION_S
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DlqPolicy:
+class DlqPolicy(Struct, frozen=True, kw_only=True):
     """The automatic replay and purge policy for dead letters with a particular failure reason.
 
     Attributes:
@@ -38,8 +36,7 @@ class DlqPolicy:
 _KEEP: Final = DlqPolicy()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DlqConfig:
+class DlqConfig(Struct, frozen=True, kw_only=True):
     """The settings in the `[dlq]` section.
 
     They specify how long dead letters are retained, in whole seconds, and the policy for each failure reason.

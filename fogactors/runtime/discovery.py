@@ -24,11 +24,11 @@ import stat
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 import anyio
+from msgspec.structs import replace
 
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, nullcontext
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.registry import embedded_broker

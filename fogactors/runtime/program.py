@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from typing import Any, Final
 
 import anyio
+from msgspec import structs
 
 from fogactors.bus.connect import close_bus
 from fogactors.config.check import overlong
@@ -99,8 +100,9 @@ class Program:
         if is_alone:
             # Only this process uses the broker, so no other executor could run an unknown task. Fail unknown tasks
             # immediately, and disable the task history.
-            tasks, history = replace(settings.tasks, unknown_for_s=0.0), replace(settings.history, retention_s=0.0)
-            settings = replace(settings, tasks=tasks, history=history)
+            tasks = structs.replace(settings.tasks, unknown_for_s=0.0)
+            history = structs.replace(settings.history, retention_s=0.0)
+            settings = structs.replace(settings, tasks=tasks, history=history)
         registry.import_modules(() if service else settings.tasks.modules)
         for finding in overlong(settings, registry):
             raise ConfigError(finding.text)
@@ -289,4 +291,4 @@ def executor_settings(settings: Settings) -> dict[str, Any]:
     """Return the settings that have the same name and meaning as a field of `ExecutorConfig`."""
     names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
     tables = (settings.bus, settings.store, settings.tasks, settings.executor)
-    return {key: value for table in tables for key, value in asdict(table).items() if key in names}
+    return {key: value for table in tables for key, value in structs.asdict(table).items() if key in names}

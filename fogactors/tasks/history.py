@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal
 
@@ -38,8 +37,7 @@ UNWRITTEN_BYTES: Final = 8 << 20
 State = Literal["queued", "running", "retrying", "crashed", "handed_back", TaskState]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HistoryConfig:
+class HistoryConfig(Struct, frozen=True, kw_only=True):
     """The settings in the `[history]` section.
 
     They specify the retention period in seconds and the size limit in MiB. A period of 0 disables the history.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated, Final
 
@@ -47,8 +46,7 @@ class Amount(Struct, frozen=True, gc=False):
         return int(min(by_cpu, by_memory, MAX_SLOTS))
 
 
-@dataclass(frozen=True, slots=True)
-class Tier:
+class Tier(Struct, frozen=True):
     """A resource tier.
 
     Attributes:

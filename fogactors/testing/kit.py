@@ -37,6 +37,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 import anyio
 import anyio.lowlevel
+from msgspec import structs
 
 from fogactors.bus import Bus, Delivery
 from fogactors.bus.embedded import MemoryBroker
@@ -459,8 +460,8 @@ async def fog(
     broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)
     url = register_broker(broker)
     settings = Settings(
-        bus=replace(project.bus, url=url, publish_timeout_s=1.0),
-        store=replace(project.store, url=url),
+        bus=structs.replace(project.bus, url=url, publish_timeout_s=1.0),
+        store=structs.replace(project.store, url=url),
         tiers=tiers,
         tasks=project.tasks,
         events=project.events,

@@ -3,13 +3,12 @@
 They are defined outside the `roles` package because importing that package would double the CLI's startup time.
 """
 
-from dataclasses import dataclass
+from msgspec import Struct
 
 from fogactors.util.ranges import Delay, Port, Seconds
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatConfig:
+class HeartbeatConfig(Struct, frozen=True, kw_only=True):
     """The `[heartbeat]` settings. All values are in seconds."""
 
     interval_s: Seconds = 30.0
@@ -18,8 +17,7 @@ class HeartbeatConfig:
     loop_dead_s: Seconds = 60.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MetricsConfig:
+class MetricsConfig(Struct, frozen=True, kw_only=True):
     """The `[metrics]` settings.
 
     Each process reports its metrics every `interval_s` seconds. Set `interval_s` to 0 to disable reporting.

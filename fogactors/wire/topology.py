@@ -19,8 +19,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from fogactors.errors import SpecError
 from fogactors.wire.messages import PRIORITIES, Command, Priority
@@ -113,16 +115,14 @@ _DUE_PREFIX: Final = "due."
 _TASK_KEYS: Final[dict[Priority, str]] = {"high": "high_priority", "normal": "normal", "low": "low_priority"}
 
 
-@dataclass(frozen=True, slots=True)
-class Exchange:
+class Exchange(Struct, frozen=True):
     """A durable exchange. The `headers` type is used only by third-party clients of the embedded broker."""
 
     name: str
     type: ExchangeType | Literal["headers"]
 
 
-@dataclass(frozen=True, slots=True)
-class Policy:
+class Policy(Struct, frozen=True):
     """The limits of a queue. They are applied as a single RabbitMQ policy named `fog.<queue>`.
 
     `None` leaves a setting at RabbitMQ's default. The exception is `delivery_limit`, which defaults to -1 (no limit).
@@ -156,8 +156,7 @@ class Policy:
     consumer_timeout_ms: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Queue:
+class Queue(Struct, frozen=True):
     """A durable queue or stream."""
 
     name: str
@@ -165,8 +164,7 @@ class Queue:
     policy: Policy = Policy()
 
 
-@dataclass(frozen=True, slots=True)
-class QueueFamily:
+class QueueFamily(Struct, frozen=True):
     """A group of queues that share a name prefix and a policy. Applications create these queues at run time.
 
     Per-queue policies and families with a longer prefix take precedence.
@@ -181,8 +179,7 @@ class QueueFamily:
         return Queue(f"{self.prefix}*", policy=self.policy)
 
 
-@dataclass(frozen=True, slots=True)
-class Binding:
+class Binding(Struct, frozen=True):
     """A rule that routes messages from `exchange` to `queue` if their routing key matches `key`.
 
     A fanout exchange ignores the key. If `to_exchange` is true, `queue` is the name of another exchange. Only
@@ -195,8 +192,7 @@ class Binding:
     to_exchange: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Topology:
+class Topology(Struct, frozen=True):
     """A set of exchanges, queues, bindings and families. `a + b` merges two topologies and removes duplicates."""
 
     exchanges: tuple[Exchange, ...] = ()

@@ -5,11 +5,11 @@ A sentinel starts its broker anyway. Every other role waits, just as it waits fo
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.registry import register_broker

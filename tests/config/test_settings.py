@@ -3,13 +3,14 @@
 import re
 import socket
 import tomllib
-from dataclasses import FrozenInstanceError
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
+from rich.pretty import pretty_repr
 
 from fogactors.config.load import env_name, masked
-from fogactors.config.settings import Settings, load
+from fogactors.config.settings import Settings, load, updated
 from fogactors.errors import ConfigError
 from fogactors.tasks.tiers import DEFAULT_TIERS
 from tests.support.errors import Mentions, raises
@@ -149,9 +150,18 @@ def test_node_name_defaults_to_short_hostname(monkeypatch):
     assert Settings().node.name == "fog1"
 
 
+def test_representation_of_settings_omits_secrets():
+    value = "must-not-be-shown"
+    urls = dict.fromkeys(("bus.url", "bus.management_url", "store.url", "uplink.url", "uplink.store_url"), value)
+    settings = updated(Settings(), urls | {"console.token": value, "up.password": value})
+    settings = replace(settings, users=(replace(settings.users[0], password=value, password_sha256=value),))
+    assert "drain_s" in repr(settings)
+    assert value not in repr(settings) + pretty_repr(settings)
+
+
 def test_settings_are_frozen():
     settings = read()
-    with pytest.raises(FrozenInstanceError):
+    with pytest.raises(AttributeError, match="immutable"):
         settings.executor.drain_s = 1
     with pytest.raises(TypeError):
         settings.provenance["executor.drain_s"] = "me"

@@ -1,9 +1,9 @@
 """Tests of `[dlq]` and its nested table for each dead letter reason."""
 
-from dataclasses import fields, is_dataclass
 from typing import get_args
 
 import pytest
+from msgspec.structs import fields
 
 from fogactors.config.settings import Settings, load
 from fogactors.config.topology import topology_of
@@ -28,7 +28,7 @@ def read(folder, text, env=None):
 
 
 def test_every_dead_letter_reason_has_config_table():
-    tables = [each.name for each in fields(DlqConfig) if is_dataclass(getattr(DlqConfig(), each.name))]
+    tables = [each.name for each in fields(DlqConfig) if isinstance(getattr(DlqConfig(), each.name), DlqPolicy)]
     assert tables == list(get_args(Reason))
 
 

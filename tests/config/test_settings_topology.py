@@ -2,10 +2,10 @@
 
 import re
 import tomllib
-from dataclasses import MISSING, fields
 from pathlib import Path
 
 import pytest
+from msgspec.structs import fields
 
 from fogactors.config.settings import DEFAULT_FILE, Settings, load, users_of
 from fogactors.config.tables import ExchangeSettings, PolicySettings, QueueSettings
@@ -81,9 +81,7 @@ def test_sample_documents_every_key_and_default():
         [row] = tables[table].values()
         assert list(row) == [each.name for each in fields(kind) if each.name != "name"], table
     said = {key: tomllib.loads(f"x = {value}")["x"] for value, key in re.findall(r"Default: (.*)\.\n(\w+) = ", text)}
-    defaults = {
-        each.name: each.default for kind in kinds.values() for each in fields(kind) if each.default is not MISSING
-    }
+    defaults = {each.name: each.default for kind in kinds.values() for each in fields(kind) if not each.required}
     assert {key: tuple(value) if isinstance(value, list) else value for key, value in said.items()} == defaults
 
 

@@ -2,12 +2,12 @@
 
 import itertools
 import threading
-from dataclasses import replace
 from datetime import timedelta
 
 import anyio
 import anyio.to_thread
 import pytest
+from msgspec.structs import replace
 
 from fogactors import Outcome, Results, chain, gather, traced
 from fogactors.deadletters.replay import replay_of

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors.bus.base import Delivery
 from fogactors.bus.management import Management

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from urllib.parse import quote
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, StoreSettings

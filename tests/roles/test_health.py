@@ -1,10 +1,10 @@
 """Probes report the state of a program's roles and of the store."""
 
 import json
-from dataclasses import replace
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.link import RECONNECT

@@ -7,10 +7,10 @@ import gc
 import socket
 import sys
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors.config.settings import Settings
 from fogactors.errors import (

@@ -12,11 +12,12 @@ import random
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import anyio
+from msgspec.structs import replace
 
 from fogactors.bus import Delivery, Message
 from fogactors.bus.embedded import MemoryBroker
