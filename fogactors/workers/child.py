@@ -33,7 +33,7 @@ from fogactors.workers.messages import (
     decode_from_parent,
 )
 from fogactors.workers.shares import SharedBudget
-from fogactors.workers.watch import TICK_S, Pulse, StuckWatch, report_stuck
+from fogactors.workers.watch import TICK_S, Liveness, StuckWatch, report_stuck
 
 
 class ParentLink:
@@ -51,9 +51,9 @@ class ParentLink:
         self._sending = threading.Lock()
         self.send(manifest)
         try:
-            (pulse,) = socket.recv_fds(connection, 1, 1)[1]
-            self._pulse = Pulse(pulse)
-            os.close(pulse)
+            (liveness,) = socket.recv_fds(connection, 1, 1)[1]
+            self._liveness = Liveness(liveness)
+            os.close(liveness)
             self.assignment = given = cast("Assignment", self._receive())
         except (OSError, ValueError, EOFError):
             raise SystemExit from None  # The parent has exited, or has no work for this process.
@@ -104,8 +104,8 @@ class ParentLink:
 
         program.system.events.subscribe(on_stuck, lambda kind: kind is WorkerStuck)
         grace_s, dead_s = program.settings.timings.stuck_grace_s, program.settings.heartbeat.loop_dead_s
-        async with background(partial(StuckWatch(self._pulse, grace_s, dead_s, replace, self.send).run, program)):
-            for start in self.assignment.innocent:
+        async with background(partial(StuckWatch(self._liveness, grace_s, dead_s, replace, self.send).run, program)):
+            for start in self.assignment.interrupted:
                 with suppress(StoreError):
                     await program.clients.store.release_start(start)
             await anyio.sleep_forever()

@@ -65,10 +65,10 @@ class StopAll(Struct, frozen=True, tag=True):
     code: int
 
 
-class Frozen(Struct, frozen=True, tag=True):
-    """A request to kill the process. `innocent` lists the attempts that must not be counted as crashes."""
+class KillRequest(Struct, frozen=True, tag=True):
+    """A request to kill the process. `interrupted` lists the attempts that must not be counted as crashes."""
 
-    innocent: list[AttemptStart]
+    interrupted: list[AttemptStart]
 
 
 # -- from the parent
@@ -85,7 +85,7 @@ class Assignment(Struct, frozen=True, tag=True):
         capacity: The capacity of the machine.
         local: The largest task that waits only for its own process.
         paused: The executors that must start in the paused state.
-        innocent: The attempts that were interrupted when the predecessor was killed.
+        interrupted: The attempts that were interrupted when the predecessor was killed.
         is_reload: Whether `--reload` has replaced the original processes.
     """
 
@@ -96,7 +96,7 @@ class Assignment(Struct, frozen=True, tag=True):
     capacity: Amount
     local: Amount
     paused: tuple[str, ...]
-    innocent: list[AttemptStart]
+    interrupted: list[AttemptStart]
     is_reload: bool
 
 
@@ -112,5 +112,5 @@ class Recall(Struct, frozen=True, tag=True):
     is_active: bool
 
 
-decode_from_worker: Final = msgspec.msgpack.Decoder(Manifest | WorkerStatus | Surplus | StopAll | Frozen).decode
+decode_from_worker: Final = msgspec.msgpack.Decoder(Manifest | WorkerStatus | Surplus | StopAll | KillRequest).decode
 decode_from_parent: Final = msgspec.msgpack.Decoder(Assignment | Allowance | Recall).decode

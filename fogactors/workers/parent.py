@@ -36,9 +36,17 @@ from fogactors.tasks.process import forkserver
 from fogactors.tasks.process.forked import REAP_S, ForkedProcess, Pipe
 from fogactors.tasks.process.frames import encode
 from fogactors.tasks.tiers import Amount
-from fogactors.workers.messages import Assignment, Frozen, Manifest, StopAll, Surplus, WorkerStatus, decode_from_worker
+from fogactors.workers.messages import (
+    Assignment,
+    KillRequest,
+    Manifest,
+    StopAll,
+    Surplus,
+    WorkerStatus,
+    decode_from_worker,
+)
 from fogactors.workers.shares import Allocator
-from fogactors.workers.watch import INTERRUPT, INTERRUPT_S, Pulse, report_stuck
+from fogactors.workers.watch import INTERRUPT, INTERRUPT_S, Liveness, report_stuck
 
 CHECK_S: Final = 1.0
 """The interval at which the parent checks that Python code can run in a worker process, in seconds."""
@@ -125,7 +133,7 @@ async def load(server: ForkServer) -> tuple[ForkedProcess, Manifest | None]:
 
 
 @dataclass(slots=True)
-class _Seat:
+class _ProcessState:
     """The per-process state that is kept when a worker process is replaced."""
 
     index: int
@@ -133,7 +141,7 @@ class _Seat:
     process: ForkedProcess | None = None
     status: WorkerStatus = field(default_factory=WorkerStatus)
     paused: tuple[str, ...] = ()
-    innocent: list[AttemptStart] = field(default_factory=list[AttemptStart])
+    interrupted: list[AttemptStart] = field(default_factory=list[AttemptStart])
 
 
 class Workers:
@@ -170,7 +178,7 @@ class Workers:
         self._settings = settings
         self._shares, self._local = shares, local
         self._reloads = reloads
-        self._seats = [_Seat(index, None if index else first) for index in range(len(shares))]
+        self._states = [_ProcessState(index, None if index else first) for index in range(len(shares))]
         self._allocator = Allocator(shares, local, self._send)
         self._has_started = self._is_reloading = self._has_reloaded = False
         self._changed = anyio.Event()
@@ -189,7 +197,7 @@ class Workers:
 
     async def wait_ready(self) -> None:
         """Wait until every process has finished starting."""
-        while not all(seat.status.is_ready for seat in self._seats):
+        while not all(state.status.is_ready for state in self._states):
             await self._changed.wait()
 
     async def reload(self) -> None:
@@ -201,18 +209,18 @@ class Workers:
 
     def checks(self) -> dict[str, str]:
         """Return the readiness checks of the healthiest process, because a restart is not an outage."""
-        found = [seat.status.checks or {PROGRAM: "starting"} for seat in self._seats]
+        found = [state.status.checks or {PROGRAM: "starting"} for state in self._states]
         return min(found, key=lambda checks: sum(text != OK for text in checks.values()))
 
     def problems(self) -> dict[str, str]:
         """Return the reasons why an edge site cannot receive central tasks, by service."""
-        return {service: text for seat in self._seats for service, text in seat.status.problems.items()}
+        return {service: text for state in self._states for service, text in state.status.problems.items()}
 
     async def _start(self) -> None:
-        for seat in self._seats:
-            factory = partial(WorkerProcess, partial(self._run, seat))
+        for state in self._states:
+            factory = partial(WorkerProcess, partial(self._run, state))
             child = ChildSpec(id="process", factory=factory, restart="transient", shutdown_s=self._stop_s + REAP_S)
-            intensity, name = Intensity(max_restarts=3, period_s=10.0), f"worker-process-{seat.index + 1}"
+            intensity, name = Intensity(max_restarts=3, period_s=10.0), f"worker-process-{state.index + 1}"
             await self._system.start(
                 SupervisorSpec(id=name, children=(child,), intensity=intensity, exceeded="pause", backoff=BACKOFF)
             )
@@ -222,10 +230,10 @@ class Workers:
             for root in self._system.tree():
                 stops.start_soon(self._system.stop, self._system.ref(root.path))
 
-    async def _run(self, seat: _Seat, actor: WorkerProcess) -> None:
+    async def _run(self, state: _ProcessState, actor: WorkerProcess) -> None:
         """Run one process until it exits or the actor is stopped. Raises `WorkerExited` if it must be restarted."""
-        process: Any = seat.loaded
-        seat.loaded, manifest = None, self._manifest
+        process: Any = state.loaded
+        state.loaded, manifest = None, self._manifest
         if process is None:
             async with move_on_when(actor.ctx.wait_stop):
                 process, manifest = await load(self._server)
@@ -236,11 +244,11 @@ class Workers:
                 self._stopping.request(RESTART)  # The parent has registered the old services.
                 return
             if manifest is not None:
-                await self._supervise(seat, process, actor)
+                await self._supervise(state, process, actor)
         finally:
             await process.kill()
-            was_ready, seat.process, seat.status = seat.status.is_ready, None, WorkerStatus()
-            self._allocator.leave(seat.index)
+            was_ready, state.process, state.status = state.status.is_ready, None, WorkerStatus()
+            self._allocator.leave(state.index)
         code = process.returncode or 0
         if actor.ctx.stop_requested or self._stopping.event.is_set():
             if self._stopping.code == 0 and not self._is_reloading and code != -signal.SIGTERM:
@@ -250,10 +258,10 @@ class Workers:
             raise WorkerExited(f"worker process {process.pid} {text}")
         elif not self._reloads:
             self._stopping.request(code)
-        elif seat.index == 0:
+        elif state.index == 0:
             print(f"fogactors: the worker {process.describe_exit()}; waiting for a change", file=sys.stderr)
 
-    async def _supervise(self, seat: _Seat, process: ForkedProcess, actor: WorkerProcess) -> None:
+    async def _supervise(self, state: _ProcessState, process: ForkedProcess, actor: WorkerProcess) -> None:
         """Serve a process until it exits."""
 
         async def drain() -> None:
@@ -262,57 +270,57 @@ class Workers:
             await anyio.sleep(RELOAD_S if self._is_reloading else self._stop_s)
 
         # A container may have no writable directory.
-        with os.fdopen(os.memfd_create("pulse"), "wb") if sys.platform == "linux" else TemporaryFile() as file:
-            file.truncate(Pulse.SIZE)
-            pulse = Pulse(file.fileno())
-            pulse.alive_at[0] = inf
+        with os.fdopen(os.memfd_create("liveness"), "wb") if sys.platform == "linux" else TemporaryFile() as file:
+            file.truncate(Liveness.SIZE)
+            liveness = Liveness(file.fileno())
+            liveness.alive_at[0] = inf
             with suppress(OSError):  # The process has exited.
                 socket.send_fds(process.channel.socket, [b"p"], [file.fileno()])
-        share, capacity = self._shares[seat.index], sum(self._shares[1:], self._shares[0])
-        is_shared, seat.process = len(self._shares) > 1, process
-        given = (seat.index + 1, self.instance, self._url, share if is_shared else None, capacity, self._local)
-        self._send(seat.index, Assignment(*given, seat.paused, seat.innocent, self._has_reloaded))
+        share, capacity = self._shares[state.index], sum(self._shares[1:], self._shares[0])
+        is_shared, state.process = len(self._shares) > 1, process
+        given = (state.index + 1, self.instance, self._url, share if is_shared else None, capacity, self._local)
+        self._send(state.index, Assignment(*given, state.paused, state.interrupted, self._has_reloaded))
         if is_shared:
-            self._allocator.join(seat.index)
-        seat.innocent = []
+            self._allocator.join(state.index)
+        state.interrupted = []
 
         async def kill_after(wait: Callable[[], Awaitable[None]]) -> None:
             await wait()
             actor.has_killed = True
             process.send_signal(signal.SIGKILL)
 
-        listen, watch = partial(self._listen, seat, process), partial(self._watch_gil, process, pulse)
+        listen, watch = partial(self._listen, state, process), partial(self._watch_gil, process, liveness)
         async with background(*(partial(kill_after, each) for each in (drain, listen, watch))):
             await process.wait()
 
-    async def _listen(self, seat: _Seat, process: ForkedProcess) -> None:
+    async def _listen(self, state: _ProcessState, process: ForkedProcess) -> None:
         """Handle a process's messages, and return if it asks to be killed."""
         with suppress(EOFError):
             while True:
                 match message := decode_from_worker(await process.channel.receive()):
                     case Surplus():
-                        self._allocator.offered(seat.index, message)
+                        self._allocator.offered(state.index, message)
                     case WorkerStatus():
-                        seat.status, seat.paused = message, message.paused
+                        state.status, state.paused = message, message.paused
                         self._has_started = self._has_started or message.is_ready
                         self._changed.set()
                         self._changed = anyio.Event()
                     case StopAll(code):
                         self._stopping.request(code)
-                    case Frozen(innocent):
-                        seat.innocent = innocent
+                    case KillRequest(interrupted):
+                        state.interrupted = interrupted
                         return
                     case _:
                         pass
         await anyio.sleep(THREAD_WAIT_S + EXIT_MARGIN_S)  # The process is exiting.
 
-    async def _watch_gil(self, process: ForkedProcess, pulse: Pulse) -> None:
+    async def _watch_gil(self, process: ForkedProcess, liveness: Liveness) -> None:
         """Return when a process has not run Python code for too long. `StuckWatch` handles the other cases."""
         settings, checks, stack = self._settings, 0, None
         while True:
             await anyio.sleep(CHECK_S)
             # Count the checks instead of reading the clock, because the parent may have been suspended too.
-            checks = checks + 1 if loop_time() - pulse.alive_at[0] > CHECK_S else 0
+            checks = checks + 1 if loop_time() - liveness.alive_at[0] > CHECK_S else 0
             if (blocked_s := checks * CHECK_S) < settings.heartbeat.loop_blocked_s:
                 stack = None
                 continue
@@ -321,15 +329,15 @@ class Workers:
                 log_event(loop_blocked(utc_now(), settings.node.name, blocked_s, name, stack))
             process.send_signal(INTERRUPT)
             # If no time limit applied when the process stopped responding, the blocking code has no time limit.
-            has_limit = pulse.deadline[0] > pulse.alive_at[0] - settings.timings.stuck_grace_s
-            overdue_s = loop_time() - pulse.deadline[0] - settings.timings.stuck_grace_s
+            has_limit = liveness.deadline[0] > liveness.alive_at[0] - settings.timings.stuck_grace_s
+            overdue_s = loop_time() - liveness.deadline[0] - settings.timings.stuck_grace_s
             if overdue_s > INTERRUPT_S if has_limit else blocked_s >= settings.heartbeat.loop_dead_s:
                 report_stuck("the process is unresponsive, and all its time limits have expired", stack, process.pid)
                 return
 
     def _send(self, index: int, message: Struct) -> None:
         # The buffer cannot fill up, because the parent sends only a few messages for each one that it receives.
-        if (process := self._seats[index].process) is not None:
+        if (process := self._states[index].process) is not None:
             process.channel.send_nowait(encode(message))
 
 

@@ -97,21 +97,21 @@ class SharedBudget(Budget):
     def release(self, amount: Amount) -> None:
         super().release(amount)
         if self._is_recalled:  # The next local task would otherwise take this capacity out of turn.
-            self._give_up(amount, self._want)
+            self._hand_back(amount, self._want)
 
     def is_wanted_elsewhere(self) -> bool:
         return self._is_recalled
 
     def offer(self, idle: Amount, want: Want | None) -> None:
         if self._is_recalled:
-            self._give_up(idle, want)
+            self._hand_back(idle, want)
         elif want is not None and self._local.fits(want.need) and self.owned.fits(want.need):
-            self._give_up(NONE, None)
+            self._hand_back(NONE, None)
         else:
             excess = self.owned - self.size
-            self._give_up(Amount(min(idle.cpu, excess.cpu), min(idle.memory_mb, excess.memory_mb)), want)
+            self._hand_back(Amount(min(idle.cpu, excess.cpu), min(idle.memory_mb, excess.memory_mb)), want)
 
-    def _give_up(self, amount: Amount, want: Want | None) -> None:
+    def _hand_back(self, amount: Amount, want: Want | None) -> None:
         amount = _at_least_zero(amount)
         if want != self._want or not NONE.fits(amount):
             self.owned, self.free, self._want = self.owned - amount, self.free - amount, want

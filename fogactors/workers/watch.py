@@ -36,7 +36,7 @@ from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.requests import Inspect
 from fogactors.tasks.worker import EXECUTOR
 from fogactors.util.stacks import format_stack, thread_stack
-from fogactors.workers.messages import Frozen
+from fogactors.workers.messages import KillRequest
 
 TICK_S: Final = 0.5
 INTERRUPT: Final = getattr(signal, "SIGURG", 0)
@@ -55,7 +55,7 @@ class ProcessStuck(Struct, frozen=True, kw_only=True):
     level = "error"
 
 
-class Pulse:
+class Liveness:
     """Two timestamps on the event loop's clock, stored in memory that a worker process shares with its parent.
 
     Attributes:
@@ -74,7 +74,7 @@ class StuckWatch:
     """The monitor in a worker process. Create it in the main thread.
 
     Args:
-        pulse: The values that the parent reads.
+        liveness: The values that the parent reads.
         grace_s: How long code may run past its time limit, in seconds.
         dead_s: How long code without a time limit may block the event loop, in seconds.
         replace: Drains and exits the process, given the reason and the stack.
@@ -83,20 +83,20 @@ class StuckWatch:
 
     def __init__(
         self,
-        pulse: Pulse,
+        liveness: Liveness,
         grace_s: float,
         dead_s: float,
         replace: Callable[[str, str], None],
-        send: Callable[[Frozen], None],
+        send: Callable[[KillRequest], None],
     ) -> None:
-        self._pulse = pulse
+        self._liveness = liveness
         self._grace_s = grace_s
         self._dead_s = dead_s
         self._replace = replace
         self._send = send
         self._loop = asyncio.get_running_loop()
         self._ticked_at, self._offset_s = inf, self._loop.time() - time.monotonic()
-        TimeLimits.latest = pulse.deadline
+        TimeLimits.latest = liveness.deadline
         signal.signal(INTERRUPT, self._interrupt)
 
     async def run(self, program: Program) -> None:
@@ -107,14 +107,14 @@ class StuckWatch:
             while True:
                 self._ticked_at = now = self._loop.time()
                 self._offset_s = now - time.monotonic()
-                self._pulse.deadline[0] = max(TimeLimits.running().values(), default=0.0)
+                self._liveness.deadline[0] = max(TimeLimits.running().values(), default=0.0)
                 hung = next((each for each in tuple(threads.abandoned) if now > each.deadline + self._grace_s), None)
                 if hung is not None and not await _has_long_tasks(program):
                     self._replace(f"a thread of {hung.owner} is still running after its time limit", hung.stack())
                 await anyio.sleep(TICK_S)
         finally:
             stopped.set()
-            self._pulse.alive_at[0] = inf
+            self._liveness.alive_at[0] = inf
 
     def _now(self) -> float:
         """Return the time on the event loop's clock. uvloop does not advance that clock while it is blocked."""
@@ -123,8 +123,8 @@ class StuckWatch:
     def _watch_loop(self, stopped: threading.Event) -> None:
         main, overdue_s = threading.main_thread().ident or 0, 0.0
         while not stopped.wait(TICK_S):
-            self._pulse.alive_at[0] = now = self._now()
-            job, deadline = self._culprit()
+            self._liveness.alive_at[0] = now = self._now()
+            job, deadline = self._blocking_job()
             if now - self._ticked_at < 2 * TICK_S or now < deadline + self._grace_s:
                 overdue_s = 0.0
             # Count the checks instead of reading the clock, because the whole process may have been suspended.
@@ -133,10 +133,10 @@ class StuckWatch:
             else:
                 name = "code outside any task" if job is None else job.get_name()
                 report_stuck(f"{name} blocks the event loop and cannot be interrupted", thread_stack(main))
-                self._send(Frozen(other_starts(job)))
+                self._send(KillRequest(other_starts(job)))
                 return
 
-    def _culprit(self) -> tuple[asyncio.Task[Any] | None, float]:
+    def _blocking_job(self) -> tuple[asyncio.Task[Any] | None, float]:
         """Return the asyncio task that is running, and the latest time at which its time limit can expire."""
         job, running = asyncio.current_task(self._loop), TimeLimits.running()
         if job in running:
@@ -146,7 +146,7 @@ class StuckWatch:
 
     def _interrupt(self, _signal: int, frame: FrameType | None) -> None:
         """Raise `CancelledError` in the blocking code. Python runs signal handlers in the blocked main thread."""
-        (job, deadline), now = self._culprit(), self._now()
+        (job, deadline), now = self._blocking_job(), self._now()
         blocked_s = now - self._ticked_at
         is_overdue = blocked_s >= 2 * TICK_S and now >= deadline + self._grace_s
         if job is not None and is_overdue and TimeLimits.blame(job, blocked_s):

@@ -88,13 +88,13 @@ def _update(held: HeldTask, starts: int | None) -> None:
 _counters: Final[WeakSet[CrashCounter]] = WeakSet()
 
 
-def other_starts(culprit: asyncio.Task[Any] | None) -> list[AttemptStart]:
-    """Return this process's registrations that must not count as crashes if it is killed because of `culprit`.
+def other_starts(cause: asyncio.Task[Any] | None) -> list[AttemptStart]:
+    """Return this process's registrations that must not count as crashes if it is killed because of `cause`.
 
-    Call this from another thread while the event loop is blocked. The list is empty if the culprit may be any attempt.
+    Call this from another thread while the event loop is blocked. The list is empty if any attempt may be the cause.
     """
-    is_known = culprit in TimeLimits.running()
-    return [start for each in _counters for start in each.other_starts(culprit)] if is_known else []
+    is_known = cause in TimeLimits.running()
+    return [start for each in _counters for start in each.other_starts(cause)] if is_known else []
 
 
 class CrashCounter:
@@ -109,9 +109,9 @@ class CrashCounter:
         self._background = anyio.Semaphore(BACKGROUND_REQUESTS)
         _counters.add(self)
 
-    def other_starts(self, culprit: object) -> list[AttemptStart]:
-        """Return the registrations, except that of the attempt which runs in the asyncio task `culprit`."""
-        return [*self._to_release, *(start for held, start in self._registered.items() if held.job is not culprit)]
+    def other_starts(self, cause: object) -> list[AttemptStart]:
+        """Return the registrations, except that of the attempt which runs in the asyncio task `cause`."""
+        return [*self._to_release, *(start for held, start in self._registered.items() if held.job is not cause)]
 
     async def register(self, held: HeldTask) -> bool:
         """Register an attempt that is about to start, and update `held.crashes` if the store replies.
