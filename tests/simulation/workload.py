@@ -203,6 +203,22 @@ def _describe(result: TaskResult) -> str:
     return f"{result.state} {detail}".rstrip()
 
 
+class CollectedTask(PlainTask):
+    """A task whose value is first read with `as_completed` and `results`."""
+
+    collected: list[Any] | None = None
+
+    async def wait(self) -> None:
+        with suppress(FogError):
+            finished = [each async for each in self.app.service.as_completed([self.handle], timeout=5)]
+            self.collected = await self.app.service.results(finished, timeout=5)
+        await super().wait()
+
+    def check_outcome(self) -> None:
+        super().check_outcome()
+        self.require(self.collected in (None, [self.value]), Guarantee.FIRST_RESULT, f"it returned {self.collected}")
+
+
 class DelayedTask(PlainTask):
     def submit(self) -> Awaitable[Handle[Any]]:
         self.delay_s = self.rng.choice((2, 3, 10))
@@ -582,7 +598,7 @@ class Timer(Operation):
 
 
 FEATURES: dict[str, tuple[type[Operation], ...]] = {
-    "tasks": (PlainTask, PlainTask, DelayedTask, TaskWithDeadline),
+    "tasks": (PlainTask, CollectedTask, DelayedTask, TaskWithDeadline),
     "retries": (RetriedTask,),
     "steps": (TaskWithStep,),
     "flows": (Flow, ResumedFlow),
