@@ -11,6 +11,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -184,13 +185,17 @@ def own_up() -> Iterator[Services]:
         command = [sys.executable, "-m", "fogactors", "up", "--data", folder]
         env = {**os.environ, "FOGACTORS_RUNTIME_DIR": folder, "FOGACTORS_LOG__LEVEL": "error"}
         process = subprocess.Popen(command, env=env, stderr=subprocess.PIPE, text=True)
+        reader = threading.Thread(target=list, args=(process.stderr,))  # A full pipe would block the process.
         try:
             assert process.stderr is not None
             assert any("up is up" in line for line in process.stderr)
+            reader.start()
             url = json.loads((Path(folder) / "up.json").read_text())["url"]
             yield Services(url, "", url)
         finally:
             process.kill()
+            if reader.is_alive():
+                reader.join()
             process.communicate()
 
 

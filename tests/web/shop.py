@@ -33,6 +33,7 @@ async def invoice(order: str) -> None:
 async def export(month: str, ctx: Context = Context()) -> None:
     """Export all orders of a month."""
     ctx.progress(0.4, f"reading {month}")
+    print(f"exporting {month}")  # noqa: T201
     await anyio.sleep_forever()
 
 

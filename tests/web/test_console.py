@@ -234,6 +234,14 @@ async def test_executors_are_paused_and_resumed(operator):
     assert "Done: 1 of 1." in await operator.act("resume", scope="all")
 
 
+async def test_task_page_shows_the_output_and_stack_of_a_running_task(up, operator):
+    (id_,) = await up.submit(shop.export, "<b>May")
+    await operator.sees(f"/task?id={id_}", "Output exporting <b>May")
+    assert "in export" in await operator.sees(f"/task?id={id_}&stack=1", "sleep_forever")
+    await operator.act("cancel", id=id_)
+    assert "exporting <b>May" in await operator.sees(f"/task?id={id_}", "State cancelled")
+
+
 async def test_duplicate_task_links_to_the_original(up, operator):
     duplicate = TaskMessage(id="second-1", name="shop.invoice", created=utc_now())
     async with open_store(up.services) as store:
