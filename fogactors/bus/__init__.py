@@ -1,4 +1,4 @@
-"""Broker access: the `Bus` protocol, which the packages `amqp` and `embedded` implement."""
+"""Broker access: the `Bus` protocol, which the `amqp` and `embedded` packages implement."""
 
 from fogactors.bus.base import (
     MAX_BODY,

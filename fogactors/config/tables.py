@@ -4,7 +4,7 @@ Each class is a table, each field is a key, and the field's type specifies the v
 directly to a lower layer are defined in that layer. `docs/settings.toml` documents each key.
 """
 
-# Annotations are not postponed here, because the loader would have to compile each one.
+# This module does not postpone annotations, because the loader would have to compile each one.
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, field

@@ -58,7 +58,7 @@ _HOME = {name: module for module, names in _EXPORTS.items() for name in names}
 
 
 def __getattr__(name: str) -> Any:
-    """Import a name on first use, because a client that only submits tasks needs just `session`."""
+    """Import a name on first use, because a client that only submits tasks needs only `session`."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module = import_module(f"fogactors.{_HOME.get(name, 'messaging.log_events')}")

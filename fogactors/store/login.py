@@ -52,8 +52,8 @@ class NamedPool(ConnectionPool):
     async def execute(self, client: Any, command: Sequence[Any]) -> Any:
         """Send a command, and return the reply as `client` parses it.
 
-        This is equivalent to `execute_command`, whose connection checks and metrics cost more than a local request.
-        The connections stay checked out, so that only `disconnect` applies to them.
+        This replaces `execute_command`, whose connection checks and metrics cost more than a local request. The
+        connections stay checked out of the pool, so only `disconnect` affects them.
         """
         connection = self._idle.pop() if self._idle else self.get_available_connection()
 

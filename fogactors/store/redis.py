@@ -81,7 +81,7 @@ SERVED_WHILE_LOADING: Final = frozenset(("CONFIG", "INFO", "PUBLISH", "SUBSCRIBE
 """The commands that Redis accepts while it loads its data after a restart. Their replies do not end an outage."""
 
 IDLE_S: Final = 0.0005
-"""The time in seconds that a subscriber must wait for a message to conclude that it has no backlog."""
+"""The time in seconds after which a subscriber that is waiting for a message assumes that it has no backlog."""
 POLL_S: Final = 1.0
 """How often an idle subscriber checks whether its subscription has been closed, in seconds."""
 SILENCE_S: Final = 3.0

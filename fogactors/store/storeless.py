@@ -1,4 +1,4 @@
-"""A stand-in for the store, for task queues that have none."""
+"""A placeholder store for task queues that run without a store."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
             reason, error = "expired", ErrorInfo(type="TaskExpired", message=OVERDUE)
         case detail:
             reason, error = "rejected", ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
-    # The broker's delivery count is not a number of attempts, because it includes lost connections.
+    # The broker's delivery count is not an attempt count, because it includes lost connections.
     runs = int(death is not None and death.reason in ("delivery_limit", "rejected"))
     dead_letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
     dead_letter.origin = death.queue if death else task.origin

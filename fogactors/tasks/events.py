@@ -263,7 +263,7 @@ class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):
 class DeliveryLimitReached(WorkerEvent, frozen=True, kw_only=True):
     """A task reached the broker's delivery limit and was requeued. Workers are probably losing their connections.
 
-    `crashes` is the task's new crash count. The task fails permanently after four.
+    `crashes` is the task's new crash count. The task fails permanently after four crashes.
     """
 
     task_id: str

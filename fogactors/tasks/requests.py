@@ -112,4 +112,4 @@ class PauseState:
     paused: bool = False
     queues: frozenset[str] = frozenset()
     on_change: Callable[[], None] = lambda: None
-    """Called after `paused` has been set, and before the command is acknowledged."""
+    """The callback that runs after `paused` is set and before the command is acknowledged."""

@@ -97,7 +97,7 @@ class LoopCall(Generic[T]):
             call `result` without a `timeout`.
 
     Attributes:
-        future: The future that holds the call's result. Cancelling it releases the caller, but only `LoopCall.cancel`
+        future: The future that holds the call's result. Cancelling it unblocks the caller, but only `LoopCall.cancel`
             interrupts the call.
 
     Raises:
@@ -126,7 +126,7 @@ class LoopCall(Generic[T]):
                 with anyio.CancelScope() as scope:
                     started.set_result(scope)
                     value = await function(*args)
-                    with suppress(InvalidStateError):  # The loop is stopping, and has cancelled the future.
+                    with suppress(InvalidStateError):  # The loop is stopping and has cancelled the future.
                         self.future.set_result(value)
 
         def begin() -> None:

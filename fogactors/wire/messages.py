@@ -12,7 +12,7 @@ The golden tests enforce these rules:
   outside the range of its type (`Text`, `Count`, `AttemptCount`, `Number`, `Seconds` or `UTC`).
 """
 
-# Annotations are not postponed here, because msgspec would compile each one again whenever a type is first used.
+# This module does not postpone annotations, because msgspec would recompile them on the first use of each type.
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args
 

@@ -1,8 +1,8 @@
 """The `dlq-reaper` role stores dead letters and records their task results, so that no caller waits forever.
 
 A task that reaches the broker's delivery limit may be healthy, because lost connections count as deliveries. The reaper
-counts that as one crash, or as the number of crashes in the store if that is higher. It requeues the task unless the
-message already carries the maximum number of crashes. That decision ignores the store, so a redelivery repeats it.
+counts one crash, or the number of crashes in the store if that is higher. It requeues the task unless the message
+already carries the maximum crash count. This decision does not depend on the store, so it is the same on redelivery.
 
 Any other task that the broker dead-letters normally has no result, so the reaper records one unless it already
 exists. If the store is unavailable, the reaper queues the result in `results.pending`, as executors do. A store outage
@@ -217,7 +217,7 @@ class DLQReaper(ConsumerActor):
 
     async def _requeue(self, delivery: Delivery, task: TaskMessage, queue: str) -> None:
         starts = await self._breaker.try_call(self._store.count_starts, start_of(task))
-        # Count at least one, or a message that crashes workers before they can register it would circulate forever.
+        # Count at least one crash, or a task that crashes workers before they register it would be requeued forever.
         crashes = task.crashes + max(1, 0 if starts is None else starts.unreleased)
         body = amend(delivery.body, {"crashes": crashes, "hops": task.hops + 1}, delivery.content_type)
         message = Message(body, type="task", content_type=delivery.content_type, correlation_id=task.correlation_id)

@@ -547,7 +547,7 @@ class Submitter:
         scope, unreadable, is_woken = anyio.move_on_after(0 if self._is_closed else timeout), "", False
         with self._waiters.add(task_id, scope) as waiter, scope:
             if self._unfinished == notification_of(task_id)[1] and timeout >= self._timings.result_poll_s:
-                await self._waiters.sleep(waiter, FIRST_READ_S)  # Reading now would most likely find nothing.
+                await self._waiters.sleep(waiter, FIRST_READ_S)  # The result is unlikely to exist yet.
             while True:
                 self._require_supported()
                 try:

@@ -37,7 +37,7 @@ RECYCLE_DELAY_S: Final = 16.0
 """The delay for the copy that replaces a message after `RECYCLE_AFTER` deliveries, in seconds.
 
 The delay applies if the store cannot confirm whether the task has crashed its workers, or if the reaper publishes the
-copy because no worker stayed connected for long enough.
+copy because no worker stayed connected long enough to do so.
 """
 RECHECK_S: Final = 1.0
 """The time in seconds for a disconnected worker to release its registration before a crash count becomes final."""
@@ -110,7 +110,7 @@ class CrashCounter:
         _counters.add(self)
 
     def other_starts(self, cause: object) -> list[AttemptStart]:
-        """Return the registrations, except that of the attempt which runs in the asyncio task `cause`."""
+        """Return the registrations, except the one for the attempt that runs in the asyncio task `cause`."""
         return [*self._to_release, *(start for held, start in self._registered.items() if held.job is not cause)]
 
     async def register(self, held: HeldTask) -> bool:

@@ -65,7 +65,7 @@ class Channel:
         return None
 
     def read_frame(self) -> Initialize | Command | Response | None:
-        """Read a frame that has begun to arrive. Unlike the wait before it, this must not be interrupted."""
+        """Read a frame that has started to arrive. Unlike the wait in `receive`, the read must not be interrupted."""
         header = self._in.read(HEADER.size)
         return decode_command(self._in.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
 

@@ -181,7 +181,7 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
 # -- Running tasks
 
 _UNINTERRUPTIBLE: Final = {each.__code__ for each in (logging.Handler.handle, Channel.send, Channel.read_frame)}
-"""The functions that postpone a soft time limit, because they would suppress its error or leave half a frame."""
+"""The functions that postpone a soft time limit, because they would suppress its exception or leave a partial frame."""
 SOFT_LIMIT_RETRY_S: Final = 0.0005
 
 

@@ -52,7 +52,7 @@ async def exhaust_delivery_limit(system):
 
 
 async def lost_task(system):
-    """Publish a task that has crashed as often as is allowed, and make the broker dead-letter it."""
+    """Publish a task with the maximum crash count, and make the broker dead-letter it."""
     await publish(system, message(tasks.add, crashes=CRASHES_ALLOWED))
     await exhaust_delivery_limit(system)
     return system.submitter.handle("foreign-1")
