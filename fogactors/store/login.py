@@ -68,12 +68,20 @@ class NamedPool(ConnectionPool):
             if connection.is_connected:
                 try:
                     return await exchange()
-                except RETRY_AFTER:  # The server may have closed the connection while it was idle.
+                except RETRY_AFTER as error:
                     await connection.disconnect()
+                    if not isinstance(error, RedisConnectionError):  # The server has become a replica.
+                        await self.disconnect(inuse_connections=False)
             await connection.connect()
             return await connection.retry.call_with_retry(exchange, disconnect)
         finally:
             self._idle.append(connection)
+
+    async def disconnect(self, inuse_connections: bool = True) -> None:
+        """Close the idle connections, and optionally also those that are in use."""
+        for each in tuple(self._idle):
+            await each.disconnect(nowait=True)
+        await super().disconnect(inuse_connections)
 
     def make_connection(self) -> Any:
         connection: Any = super().make_connection()

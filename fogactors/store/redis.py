@@ -140,7 +140,7 @@ class RedisTransport(Transport):
             try:
                 return await self._execute(operation, command, durable)
             except NoScriptError:
-                await self._client.script_load(script.source)
+                await self._execute(operation, ("SCRIPT", "LOAD", script.source), durable)  # On the same connection.
                 return await self._execute(operation, command, durable)
 
     def _execute(self, operation: str, command: Sequence[Argument], durable: bool) -> Awaitable[Any]:

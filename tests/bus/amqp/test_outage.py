@@ -139,7 +139,7 @@ async def test_connection_loss_notifies_all_waiters_once_and_immediately(rabbit:
                 ticked = ticks
                 await eventually(lambda: ticks > ticked + 3)
                 tasks.cancel_scope.cancel()
-        assert "reset" in reason or "Broken pipe" in reason
+        assert "reset" in reason
         assert reasons == [reason]
         await held.ack()
         assert it.bus.stats.stale_settles == 1
