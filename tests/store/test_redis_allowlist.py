@@ -41,7 +41,11 @@ ALLOWED = {
     },
     "fog:finished:0": {RECORDERS: "hget hmget hset pexpire unlink"},
     "fog:status:a": {EXECUTORS: "del get set", SUBMITTERS: "get"},
-    "fog:attempt:0:a": {RECORDERS: "pexpire pttl unlink", EXECUTORS: "del get sadd scard set srem type"},
+    "fog:attempt:0:a": {
+        RECORDERS: "pexpire pttl unlink",
+        EXECUTORS: "del get sadd scard set srem type",
+        "dlq-reaper": "get scard type",
+    },
     "fog:cancelled": {
         f"{SUBMITTERS} task-worker": "del type zadd zcard zrange zrem",
         f"{EXECUTORS} operator": "type zadd zscan",
