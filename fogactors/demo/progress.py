@@ -44,6 +44,11 @@ class JobProgress(Progress):
             self.add_task(tier, total=count, tiers={tier}, rate=0, problems="")
         self.add_task("total", total=ledger.expected, tiers=set(ledger.expected_by_tier), rate=0, problems="")
 
+    def stop(self) -> None:
+        """Remove the bars. Before version 14.3, rich would print an empty line even if they are disabled."""
+        if not self.disable:
+            super().stop()
+
     async def follow(self) -> None:
         """Report progress until cancelled."""
         while True:

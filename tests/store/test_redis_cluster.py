@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator
+from contextlib import closing
 
 import anyio.to_thread
 import pytest
@@ -52,7 +53,9 @@ async def test_retrying_member_expiry_does_not_remove_live_members(server: Redis
     async with far(server) as (store, proxy):
         for node in (ONE, TWO):
             await store.join(CLUSTER_MEMBERS, node)
-        await lose_the_answer(proxy, anyio.to_thread.run_sync(write_broker_beat, store, ONE, 90))
+        with closing(store.heartbeat_writer()) as writer:
+            await anyio.to_thread.run_sync(writer.broker_heartbeat, ONE, 0.001)  # Log in before a reply is dropped.
+            await lose_the_answer(proxy, anyio.to_thread.run_sync(writer.broker_heartbeat, ONE, 90))
         lease = await store.acquire(CLUSTER_MASTER, ONE, 90)
         await lose_the_answer(proxy, store.expire_members(lease, 0))
         assert await store.members(CLUSTER_MEMBERS) == {ONE}

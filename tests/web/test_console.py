@@ -239,7 +239,8 @@ async def test_task_page_shows_the_output_and_stack_of_a_running_task(up, operat
     await operator.sees(f"/task?id={id_}", "Output exporting <b>May")
     assert "in export" in await operator.sees(f"/task?id={id_}&stack=1", "sleep_forever")
     await operator.act("cancel", id=id_)
-    assert "exporting <b>May" in await operator.sees(f"/task?id={id_}", "State cancelled")
+    await operator.sees(f"/task?id={id_}", "State cancelled")
+    await operator.sees(f"/task?id={id_}", "exporting <b>May")
 
 
 async def test_duplicate_task_links_to_the_original(up, operator):

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import json
 import signal
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from fogactors.cluster.config import ClusterConfig
 from fogactors.config.settings import Settings
