@@ -171,7 +171,9 @@ async def logs(
                 for each in records
                 if each.started and each.state != "running"
             ]
-            return bool(records) and records[-1].state in get_args(TaskState)
+            # A submitter may write its `queued` record after the task has finished.
+            last = max(reversed(records), key=lambda each: (each.generation, each.state != "queued"), default=None)
+            return last is not None and last.state in get_args(TaskState)
 
         is_finished = await read_history()
         while True:

@@ -18,7 +18,10 @@ import pytest_asyncio
 from msgspec import Raw
 
 from fogactors import Handle, Service, TaskFailed
-from tests.integration.fog import Command, Fog
+from fogactors.clock import utc_now
+from fogactors.tasks.history import HistoryWriter
+from fogactors.wire.messages import TaskMessage
+from tests.integration.fog import Command, Fog, open_store
 from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
@@ -328,3 +331,14 @@ async def test_global_generator_does_not_repeat_its_numbers_in_each_child(app: A
     (app.fog.folder / "with-generator").touch()
     await app.worker("--processes", "1", TASKS__RECYCLE_AFTER="1")
     assert len({await (await app.submit("draw")).result(WAIT_S) for _ in range(3)}) == 3
+
+
+async def test_following_ends_if_the_submission_is_recorded_after_the_result(app: App):
+    await app.fog.role("dlq-reaper")
+    task = TaskMessage(id=uuid4().hex, name="app.nap", created=utc_now())
+    async with open_store(app.fog.services) as store:
+        writer = HistoryWriter(store)
+        for state in ("succeeded", "queued"):
+            writer.add(task, "work.app", state, task.created)
+            await writer.write()
+    assert (await app.fog.run("logs", task.id, "--follow")).code == 0
