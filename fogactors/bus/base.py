@@ -219,7 +219,7 @@ class Bus(Protocol):
 
     @property
     def is_in_process(self) -> bool:
-        """Whether the broker runs in this process."""
+        """Return whether the broker runs in this process."""
         ...
 
     @property

@@ -79,7 +79,7 @@ MAX_READS: Final = 100
 MAX_UNAWAITED: Final = 50
 """The number of consecutive notifications without a waiter after which the submitter unsubscribes."""
 FIRST_READ_S: Final = 0.01
-"""How long to wait for the notification of the latest submission before the first lookup, in seconds."""
+"""The time in seconds to wait for the latest submission's notification before the first lookup."""
 POLL_SIZE: Final = 1000
 """The number of awaited results that one poll looks for."""
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
