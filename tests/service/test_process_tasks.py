@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import signal
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -259,14 +260,17 @@ def export(cleans_up: bool) -> str:
     return "cleaned up"
 
 
-class SlowStream:
+class InterruptedStream:
+    """A stream that makes the soft time limit expire during a write."""
+
     def write(self, text: str) -> None:
-        time.sleep(0.3)
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.raise_signal(signal.SIGALRM)
 
 
-@lab.task(process=True, soft_time_limit=0.1, time_limit=30)
-def log_slowly() -> None:
-    (logger := logging.getLogger("slow")).addHandler(logging.StreamHandler(SlowStream()))
+@lab.task(process=True, soft_time_limit=9, time_limit=10)
+def log_at_soft_limit() -> None:
+    (logger := logging.getLogger("interrupted")).addHandler(logging.StreamHandler(InterruptedStream()))
     logger.warning("the handler would suppress the error")
     query_database()
 
@@ -300,7 +304,7 @@ async def test_task_can_catch_its_soft_time_limit():
 
 async def test_log_handler_does_not_suppress_the_soft_time_limit():
     async with lab.testing():
-        assert (await (await log_slowly.submit()).outcome(timeout=60)).error.type == "SoftTimeLimitExceeded"
+        assert (await (await log_at_soft_limit.submit()).outcome(timeout=60)).error.type == "SoftTimeLimitExceeded"
 
 
 async def test_uncaught_soft_time_limit_stops_the_programs_of_the_task(folder: Path):
