@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         MessageTooLarge,
         NoSuchService,
         PartiallySubmitted,
+        PayloadLost,
         QueueFull,
         RemoteError,
         ResultExpired,
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
     from fogactors.messaging.rpc_client import RPCClient
     from fogactors.messaging.rpc_server import RPCServer
     from fogactors.ops.topology import apply_topology
+    from fogactors.payloads.client import Transfer, track_transfers
+    from fogactors.payloads.file import File
     from fogactors.service import task
     from fogactors.service.default import default_service
     from fogactors.service.service import Service
@@ -76,6 +79,9 @@ __all__ = [
     "Cancellation",
     "Context",
     "Handle",
+    "File",
+    "Transfer",
+    "track_transfers",
     "PermanentError",
     "Retry",
     "RetryPolicy",
@@ -127,6 +133,7 @@ __all__ = [
     "FogError",
     "MailboxFull",
     "MessageTooLarge",
+    "PayloadLost",
     "NoSuchService",
     "PartiallySubmitted",
     "QueueFull",
@@ -160,6 +167,8 @@ _EXPORTS = {
     "service.default": ("default_service",),
     "service.service": ("Service",),
     "steps.context": ("Context",),
+    "payloads.client": ("Transfer", "track_transfers"),
+    "payloads.file": ("File",),
     "tasks.client.handle": ("Handle",),
     "tasks.client.submitter": ("Submitter",),
     "tasks.client.tracker": ("Cancellation", "TaskStatus"),

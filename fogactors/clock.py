@@ -72,6 +72,11 @@ def utc_now() -> datetime:
     return datetime.now(UTC) if _source is None else datetime.fromtimestamp(_source.unix_time(), UTC)
 
 
+def is_simulated() -> bool:
+    """Return whether the clocks have been replaced. Local file operations then avoid threads, to be deterministic."""
+    return _source is not None
+
+
 def expect_thread(done: Future[Any]) -> None:
     """Register a future that a thread will complete, so that a virtual clock does not skip ahead until then."""
     if _source is not None:

@@ -224,6 +224,10 @@ class StoreFull(StoreUnavailable):
     """The store has no memory left for this kind of data. The request had no effect, and can be retried later."""
 
 
+class PayloadStoreFull(StoreFull):
+    """Payloads have used up their share of the store's memory, or the disk of the payload folder is full."""
+
+
 class StepStoreUnavailable(StoreUnavailable):
     """A step timed out waiting for the store, or the store has no memory for a task's first step.
 
@@ -251,6 +255,10 @@ class WireError(FogError):
 
 
 # -- tasks
+
+
+class PayloadLost(FogError):
+    """A large value or a file is missing or corrupt. The message names the payload and the possible causes."""
 
 
 class TaskError(FogError):

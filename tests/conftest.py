@@ -41,6 +41,7 @@ def folders(tmp_path_factory):
         patch.setenv("FOGACTORS_RUNTIME_DIR", str(tmp_path_factory.mktemp("runtime")))
         patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data")))
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        patch.setenv("FOGACTORS_CACHE_DIR", str(tmp_path_factory.mktemp("cache")))
         patch.delenv("FOGACTORS_URL", raising=False)
         patch.setenv("FOGACTORS_TEST_LIVE", "1")  # These tests connect to the servers that they have started.
         yield

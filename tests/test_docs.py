@@ -65,10 +65,10 @@ def run(command: list[str], folder: Path) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize(("kind", "text", "files", "name"), BLOCKS)
 def test_documentation_code_block_is_valid(kind, text, files, name, tmp_path):
+    for file, content in files.items() if kind in ("python", "console") else ():
+        (tmp_path / file).write_text(content)
     match kind:
         case "python":
-            for file, content in files.items():
-                (tmp_path / file).write_text(content)
             tool = PYTEST if name.startswith("test_") else []
             done = run([sys.executable, "-W", "error", *tool, name], tmp_path)
             assert done.returncode == 0, done.stdout + done.stderr

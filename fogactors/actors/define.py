@@ -207,6 +207,7 @@ class Method:
         if first is None or (first.name != "self" and first.kind is not first.VAR_POSITIONAL):
             raise ConfigError(f"{cls.__name__}.{name}: the first parameter must be self: `async def {name}(self, ...)`")
         self.function = function = Function(MethodType(getattr(cls, name), cls), f"{cls.__name__}.{name}")
+        function.allows_files = False
         self.uses = function.pop_injected(Use)
         self.arguments = Arguments(function)
         self.result = Decoder(function, lambda: function.typed("the return value", function.hint(function.returns)))
@@ -261,6 +262,7 @@ class ActorType:
             if _is_async(vars(base).get(name))
         }
         subject = Function(cls.upgrade, f"actor {self.name}")
+        subject.allows_files = False
         if not names:
             raise subject.definition_error("the class has no messages; define a public method with `async def`")
         self.state = Decoder(subject, lambda: subject.typed("the state", cls))

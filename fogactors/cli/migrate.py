@@ -22,6 +22,7 @@ from fogactors.ops.migrate import MIGRATION, MigrationProgress, MigrationStep, r
 from fogactors.runtime.discovery import data_directory, find_for_command, use
 from fogactors.runtime.embedded import embedded_servers
 from fogactors.runtime.instance import running_instance
+from fogactors.wire.binary import format_size
 from fogactors.wire.url import MEMORY, is_redis_url
 
 STEP_TIMEOUT_S: Final = 3600.0
@@ -63,13 +64,19 @@ async def migrate(
             final[step.part] = moved
     copied, last = final["store"], final["queues"]
     lines = [f"{count:>9,}  {name}" for name, count in counts.items() if count]
-    conflicts = {"conflicts": copied.conflicts} if copied.conflicts else {}
-    print_result(json, {"moved": counts, "left": last.left, "held": last.held, **conflicts}, *lines)
+    omitted = {"conflicts": copied.conflicts, "payload_bytes": copied.payload_bytes}
+    remaining = {key: value for key, value in omitted.items() if value}
+    print_result(json, {"moved": counts, "left": last.left, "held": last.held, **remaining}, *lines)
     if copied.conflicts:
         print_stderr(
             f"{copied.conflict_count:,} of the actors were not copied, because they already exist in the new store or "
             f"have changed since an earlier migration: {', '.join(copied.conflicts)}; keep the data directory, and "
             "compare both versions with `fogactors actor show`"
+        )
+    if copied.payload_bytes:
+        print_stderr(
+            f"{format_size(copied.payload_bytes)} of large values and files were not copied; before you start workers, "
+            "copy the data directory's `payloads` folder to a shared folder, and set [payloads] url to its file:/// URL"
         )
     if store is None:
         print_stderr(
@@ -80,7 +87,7 @@ async def migrate(
     if last.left or last.held:
         print_stderr(f"{last.left + last.held:,} messages remain ({last.held:,} held by workers); retry later")
         return EXIT_INCOMPLETE
-    return EXIT_INCOMPLETE if copied.conflicts else 0
+    return EXIT_INCOMPLETE if remaining else 0
 
 
 @asynccontextmanager

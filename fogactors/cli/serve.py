@@ -41,6 +41,7 @@ from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
 from fogactors.observe.probe import probing
+from fogactors.payloads.backends import FOLDER, backing_up
 from fogactors.roles import CONSOLE, ROLES, UP
 from fogactors.roles.health import OK
 from fogactors.runtime.boot import RESTART, Stopping, notify_ready, retry_start, with_exit_deadline
@@ -286,7 +287,12 @@ def backup(
     json: Json = False,
 ) -> None:
     """Back up the data of `fogactors up`, even while it is running."""
-    size = copy(data, target)
+    try:
+        with backing_up(data, target):
+            size = copy(data, target)
+    except OSError as error:
+        raise ConfigError(f"the backup in {target} is incomplete; its payloads cannot be copied: {error}") from error
+    size += sum(each.stat().st_size for each in (target / FOLDER).iterdir())
     if (data / INSTANCE_FILE).exists():  # Include the instance file so that a restored instance keeps its URL.
         (target / INSTANCE_FILE).touch(mode=0o600)
         shutil.copyfile(data / INSTANCE_FILE, target / INSTANCE_FILE)

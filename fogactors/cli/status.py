@@ -18,7 +18,7 @@ from fogactors.cli.dlq_output import age
 from fogactors.cli.nodes import heartbeat_table, node_table
 from fogactors.cli.queues import consumer_lines, limit_table, queue_table
 from fogactors.observe.terminal import create_console
-from fogactors.ops.problems import Problem, count_of, memory_text, problems_of
+from fogactors.ops.problems import Problem, count_of, memory_text, problems_of, size_text
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
 from fogactors.store.replication import Member
@@ -99,6 +99,8 @@ def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
         yield "failover", f"Redis Sentinel at {_members(replication.sentinels)}"
     if snapshot.store.memory:
         yield "memory", memory_text(snapshot.store.memory)
+    if snapshot.store.payloads and snapshot.store.payloads.size:
+        yield "payloads", size_text(snapshot.store.payloads.size)
     if snapshot.letters:
         last, count = snapshot.letters.last, count_of(snapshot.letters.count, "dead letter")
         yield "dlq", f"{count}, most recent {age(last.last, snapshot.at)} ago" if last else "no dead letters"

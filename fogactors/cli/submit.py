@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import anyio
 import msgspec
@@ -31,19 +31,23 @@ from fogactors.cli.common import (
     task_arguments,
     with_discovered,
 )
+from fogactors.cli.files import file_arguments, progress_bars, save_files
 from fogactors.config.settings import Settings
 from fogactors.core import Events
 from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import ConfigError
 from fogactors.observe.log import Log, log_to_stderr
+from fogactors.payloads.references import describe, find_references, has_references
+from fogactors.payloads.values import inflate
 from fogactors.roles import WORK
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.link import discover
 from fogactors.service.service import Service
+from fogactors.tasks.client.handle import TaskClient
 from fogactors.tasks.client.submitter import Handle, Submitter
-from fogactors.tasks.task import TaskDef, default_registry
+from fogactors.tasks.task import TaskCall, default_registry
 from fogactors.wire.messages import Priority
 
 EXIT_FAILED = 1
@@ -53,6 +57,14 @@ def submit(
     name: Annotated[str, typer.Argument(metavar="TASK", help="The task's name, e.g. package.module.function.")],
     arguments: Arguments = None,
     args: ArgumentsJson = None,
+    files: Annotated[
+        list[str] | None,
+        typer.Option("--file", metavar="KEY=PATH", help="Pass a file as a File or bytes argument; repeatable."),
+    ] = None,
+    save: Annotated[
+        str | None,
+        typer.Option(metavar="PATH", help="Save the returned file here, or several files in this directory."),
+    ] = None,
     imports: Imports = None,
     service: ServiceTarget = None,
     priority: Annotated[Priority | None, typer.Option(help="Override the task's priority.")] = None,
@@ -78,23 +90,37 @@ def submit(
             "[bus] url is memory://, so the task would be lost when this command exits; --no-wait requires "
             "`fogactors up` or RabbitMQ"
         )
-    wait_s = None if no_wait else timeout
-    raw = Raw(msgspec.json.encode(task_arguments(arguments, args)))
+    if no_wait and save:
+        raise ConfigError("--save needs the result, so it cannot be combined with --no-wait")
+    output = _Output(None if no_wait else timeout, json, save)
+    values = task_arguments(arguments, args)
     default_registry.import_modules(settings.tasks.modules)
     given = {"priority": priority, "tier": tier, "on": on, "idempotency_key": key}
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    definition = None
     if found is not None:
         definition = found.registry.get(_full_name(found, name)).options(**options)
-        run_main(lambda: _submit_to(settings, found, definition, raw, wait_s, json))
     elif name in default_registry.names() or settings.bus.is_embedded:
         definition = default_registry.get(name).options(**options)
-        args_, kwargs = definition.decode_args(raw)  # Reject invalid arguments before submitting the task.
-        run_main(lambda: _submit(settings, lambda to: to.submit(definition, *args_, **kwargs), wait_s, json))
     elif tier is None:
         # The task's tier cannot be determined without importing its module.
         raise ConfigError(f"task {name} is not imported; specify its module with --import, or its tier with --tier")
-    else:
-        run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), wait_s, json))
+    raw = Raw(msgspec.json.encode(values | file_arguments(files or (), definition)))
+    if definition is None:
+        return run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), output))
+    positional, named = definition.decode_args(raw)  # Reject invalid arguments before submitting the task.
+    call = definition.call(*positional, **named)
+    if found is None:
+        return run_main(lambda: _submit(settings, lambda to: to.submit(call), output))
+    return run_main(lambda: _submit_to(settings, found, call, output))
+
+
+class _Output(NamedTuple):
+    """The options for reporting a task. `wait_s` is `None` if only its ID is wanted."""
+
+    wait_s: float | None
+    json: bool
+    save: str | None
 
 
 def _full_name(service: Service, name: str) -> str:
@@ -102,18 +128,13 @@ def _full_name(service: Service, name: str) -> str:
     return next((each for each in service.registry.names() if each.endswith(f".{name}")), name)
 
 
-async def _submit_to(
-    settings: Settings, service: Service, task: TaskDef[..., Any], raw: Raw, wait_s: float | None, json: bool
-) -> int:
-    args, kwargs = task.decode_args(raw)
+async def _submit_to(settings: Settings, service: Service, call: TaskCall[Any], output: _Output) -> int:
     host = nullcontext() if settings.bus.is_embedded else hosting(settings, [service], state.config)
     async with host, service:
-        return await _report(await service.submit(task, *args, **kwargs), wait_s, json)
+        return await _report(service.submit(call), service, output)
 
 
-async def _submit(
-    settings: Settings, submit: Callable[[Submitter], Awaitable[Handle[Any]]], wait_s: float | None, json: bool
-) -> int:
+async def _submit(settings: Settings, submit: Callable[[Submitter], Awaitable[Handle[Any]]], output: _Output) -> int:
     events = Events()
     log_to_stderr("warning", settings.log.format, node=settings.node.name, role="submit")
     Log().attach(events)
@@ -126,21 +147,25 @@ async def _submit(
         program.submitter() as submitter,
         move_on_when(stopping.event.wait),
     ):
-        return await _report(await submit(submitter), wait_s, json)
+        return await _report(submit(submitter), submitter, output)
     print_stderr("stopped before the task finished")
     return stopping.code or EXIT_FAILED
 
 
-async def _report(handle: Handle[Any], wait_s: float | None, json: bool) -> int:
-    """Print the task's result, or only its ID if `wait_s` is `None`, and return the exit code."""
-    if wait_s is None:
-        print_result(json, {"task_id": handle.id}, handle.id)
+async def _report(submitting: Awaitable[Handle[Any]], client: TaskClient, output: _Output) -> int:
+    """Submit a task, print its result or its ID, and return the exit code."""
+    with progress_bars():
+        handle = await submitting
+    if output.wait_s is None:
+        print_result(output.json, {"task_id": handle.id}, handle.id)
         return 0
-    result = await handle.outcome(wait_s)
-    if json:
+    result = await handle.outcome(output.wait_s)
+    if result.value is not None and (output.save or has_references(result.value)):
+        result.value = Raw(await _complete(result.value, client, output.save))
+    if output.json:
         print_json(result)
     elif result.note is not None:
-        print_stderr(f"{result.name} succeeded, but its return value could not be stored: {result.note}")
+        print_stderr(f"{result.name} succeeded without a value: {result.note}")
     elif result.state == "succeeded":
         print_json(Raw(bytes(result.value or b"null")))
     else:
@@ -150,3 +175,15 @@ async def _report(handle: Handle[Any], wait_s: float | None, json: bool) -> int:
         name = result.name or result.task_id
         print_stderr(f"{name} {result.state} after {attempts}: {error}")
     return 0 if result.state == "succeeded" else EXIT_FAILED
+
+
+async def _complete(value: Raw, client: TaskClient, save: str | None) -> bytes:
+    """Download a result's large values. Its files are saved if there is a destination, and otherwise described."""
+    wanted = b"".join(each.encode() for each in find_references(value) if save or each.kind != "file")
+    with progress_bars():
+        _pins = await client.fetch(Raw(wanted))
+    if save:
+        return save_files(inflate(value), save)
+    if has_references(complete := inflate(value)):
+        print_stderr("the result contains files; use --save PATH to save them")
+    return describe(complete)

@@ -42,6 +42,7 @@ from fogactors.errors import ConfigError, NoSuchChild, SpecError, TaskArgumentEr
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.messaging.session import Connected, Session
+from fogactors.payloads.values import decode_value
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.connect import close_store, create_store
 from fogactors.store.storeless import NO_STORE, Storeless
@@ -369,6 +370,13 @@ class TaskQueue(Connected, TaskQueueOptions):
             raise ConfigError(f"task queue {self.name} does not store results: {NO_STORE}")
         return await self.submitter.wait(task_id, timeout)
 
+    async def fetch(self, value: Raw) -> object:
+        """Download the payloads of a result, and return an object that keeps them in the cache.
+
+        :meta private:
+        """
+        return await self.submitter.fetch(value)
+
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         """Cancel a queued or running task. This requires a store. See `Handle.cancel`.
 
@@ -631,7 +639,7 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
 
     def decode_args(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
         try:
-            return (self._data.decode(raw),), {}
+            return (decode_value(raw, self._data.ready(), self._data.decode),), {}
         except BAD_VALUE as error:
             text = f"task {self.name}: the data does not match handler {self.qualname}: {reason(error)}"
             raise TaskArgumentError(text) from error

@@ -31,7 +31,7 @@ _PREFIX: Final = "FOGACTORS_"
 _IGNORED: Final = "FOGACTORS_TEST_"
 _ROW_NAME: Final = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 _NO_WORD: Final = re.compile(r"[^A-Za-z0-9_]")
-SECRET_KEYS: Final = (".password", ".password_sha256", ".token")
+SECRET_KEYS: Final = (".password", ".password_sha256", ".token", "payloads.url")
 """The suffixes of keys whose values are never printed."""
 
 

@@ -14,6 +14,7 @@ from fogactors.bus.base import CONNECT_TIMEOUT_S, MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.cluster.config import ClusterConfig, host_name
 from fogactors.deadletters.policy import DlqConfig
 from fogactors.errors import ConfigError
+from fogactors.payloads.config import PayloadConfig
 from fogactors.schedules.store import Missed, Overlap, Timing
 from fogactors.store.budget import MEMORY_MB
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
@@ -304,6 +305,7 @@ class Tables(Table, frozen=True, kw_only=True):
     node: NodeSettings = field(default_factory=NodeSettings)
     bus: BusSettings = BusSettings()
     store: StoreSettings = StoreSettings()
+    payloads: PayloadConfig = field(default_factory=PayloadConfig)
     tls: TlsSettings = TlsSettings()
     tiers: tuple[Tier, ...] = DEFAULT_TIERS
     executor: ExecutorSettings = ExecutorSettings()

@@ -25,6 +25,7 @@ from fogactors.errors import (
     StoreUnreachable,
 )
 from fogactors.features.client import CLIENT_HOOKS
+from fogactors.payloads.client import Payloads
 from fogactors.store import Store
 from fogactors.store.clock import Clock
 from fogactors.store.embedded.protocol import to_bytes
@@ -175,7 +176,10 @@ class SiteSubmitter(Submitter):
         self._tracker = _CentralTracker(
             bus, central, hooks, result_ttl_s=options["result_ttl_s"], now=central.clock.now
         )
-        relayed = replace(self.direct, bus=_RelayPublisher(store), store=central, now=central.clock.now)
+        payloads = Payloads(central, self.direct.payloads.config, self._timings)
+        relayed = replace(
+            self.direct, payloads=payloads, bus=_RelayPublisher(store), store=central, now=central.clock.now
+        )
         self.direct = replace(relayed, prepare=self._prepare_step_queues, is_relayed=True)
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:

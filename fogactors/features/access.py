@@ -12,6 +12,7 @@ from fogactors.deadletters.store import DEAD_LETTER_GRANTS
 from fogactors.flows.store import FLOW_GRANTS
 from fogactors.limits.store import LIMIT_GRANTS
 from fogactors.limits.unique_store import UNIQUE_GRANTS
+from fogactors.payloads.index import PAYLOAD_GRANTS
 from fogactors.schedules.store import SCHEDULE_GRANTS
 from fogactors.steps.store import STEP_GRANTS
 from fogactors.wire.access import GRANTS, AccessRole, User
@@ -25,6 +26,7 @@ REDIS_GRANTS: Final = (
     UNIQUE_GRANTS,
     SCHEDULE_GRANTS,
     STEP_GRANTS,
+    PAYLOAD_GRANTS,
 )
 """The Redis permissions that the features add to those in `fogactors.wire.access`."""
 _CONNECT: Final = "+ping +select +time +client|setname"

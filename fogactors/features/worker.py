@@ -9,9 +9,11 @@ from fogactors.limits.limiter import Limiter
 from fogactors.limits.unique import UniqueHooks
 from fogactors.schedules.hooks import StuckRuns
 from fogactors.steps.hooks import StepHooks
+from fogactors.tasks.executor.transfers import Downloads
 
 EXECUTOR_HOOKS: Final = (
     FlowHooks,
+    Downloads,
     Limiter,
     UniqueHooks,
     StepHooks,

@@ -56,6 +56,9 @@ class _EmptyFlow:
     async def where(self, task_id: str) -> TaskStatus:
         return TaskStatus(task_id=task_id, state="succeeded")
 
+    async def fetch(self, value: Raw) -> None:
+        pass
+
 
 class FlowHandle(Handle[R]):
     """A reference to a submitted flow.

@@ -24,6 +24,8 @@ from fogactors.flows.model import ResultPage, WindowTurn
 from fogactors.flows.results import current_results, paged_type, read_items, read_value
 from fogactors.flows.returned import Replacer
 from fogactors.flows.store import FlowStore
+from fogactors.payloads.references import has_references
+from fogactors.payloads.values import decode_value
 from fogactors.tasks import slot
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.submitter import Submitter
@@ -70,6 +72,7 @@ class FlowHooks(ExecutorHooks):
         self._advancer = Advancer.of(executor.bus, store, config, executor.emit, executor.history, config.step_ttl_s)
         longest = longest_s(config.consumer_timeout_s)
         options: dict[str, Any] = {"max_time_limit_s": longest, "routes": config.routes, "timings": config.timings}
+        options["payloads"] = config.payloads
         self._replacer = Replacer(Submitter(executor.bus, store, executor.tiers, ClientHooks(), **options).direct)
         self._flows = FlowStore(store)
         self._window = config.timings.flow_window
@@ -299,5 +302,6 @@ class FlowHooks(ExecutorHooks):
                     return await self._flows.results(flow_id, node, start)
                 await anyio.sleep(self._advancer.timings.retry_s)
 
-        async for each in read_items(read, gather):
-            yield from_json(each, item)
+        async for each in read_items(read, gather, self._executor.payloads):
+            _pins = has_references(each) and await self._executor.payloads.fetch(each)
+            yield decode_value(each, item)

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, get_args, get_origin
 
 from msgspec import Raw, Struct
 
 from fogactors.errors import TaskResultError
 from fogactors.flows.model import ResultPage
+from fogactors.payloads.references import has_references
+from fogactors.payloads.values import inflate
 from fogactors.wire.calls import from_json, to_json
 from fogactors.wire.messages import ErrorInfo, TaskResult, TaskState
+
+if TYPE_CHECKING:
+    from fogactors.payloads.client import Payloads
 
 T = TypeVar("T")
 
@@ -103,7 +108,7 @@ async def read_value(read: ReadPage, node: int) -> bytes:
     return b"[%b]" % items if page.is_gather else items
 
 
-async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
+async def read_items(read: ReadPage, node: int, payloads: Payloads) -> AsyncGenerator[bytes]:
     """Yield each item of a node's result as JSON.
 
     Raises:
@@ -115,7 +120,8 @@ async def read_items(read: ReadPage, node: int) -> AsyncGenerator[bytes]:
         if page.is_gather:
             yield item
         else:  # The step returned a plain list instead of a gather.
-            for each in from_json(item, list[Raw]):
+            _pins = has_references(item) and await payloads.fetch(item)
+            for each in from_json(inflate(item), list[Raw]):
                 yield bytes(each)
 
 

@@ -26,8 +26,9 @@ from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailab
 from fogactors.flows.define import Flow, Outlined, Plan, chain, empty_result
 from fogactors.flows.model import END, PAGE, PAGE_BYTES, START, FlowHead, FlowNode, Replacement, Reservation
 from fogactors.flows.store import FlowStore
-from fogactors.flows.submit import Submission, draft, with_task
+from fogactors.flows.submit import Submission, draft, store_payloads, with_task
 from fogactors.flows.typecheck import fits, type_name
+from fogactors.payloads.references import has_references
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks import slot
 from fogactors.tasks.interception import relayed
@@ -119,6 +120,8 @@ class Replacer:
             with suppress(StoreUnavailable, BusUnavailable):
                 for placement in placements:
                     await self.direct.prepare(placement)
+                uploads = (node for node in nodes if has_references(node.task))
+                await store_payloads(self.direct, flow_id, uploads, f"returned {number} ")
                 return await self._store(head, number, step.generation, token, nodes)
             return "wait"
 

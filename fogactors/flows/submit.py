@@ -19,11 +19,16 @@ from fogactors.flows.handle import FlowClient, FlowHandle
 from fogactors.flows.model import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
 from fogactors.flows.store import FlowStore
 from fogactors.logs.events import log_event
+from fogactors.payloads.client import running
+from fogactors.payloads.index import Holder
+from fogactors.payloads.references import has_references
+from fogactors.payloads.values import shrink
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.interception import sending
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
+from fogactors.wire.ids import flow_key
 from fogactors.wire.messages import TaskMessage
 
 if TYPE_CHECKING:
@@ -87,6 +92,7 @@ class Submission(Generic[R]):
         self._direct = direct
         self._new_placements: set[str] = set()
         self._advancer = advancer
+        self._last_batch: list[FlowNode] = []
         self._has_started = False
         self._is_finished = False
 
@@ -116,7 +122,8 @@ class Submission(Generic[R]):
         for node in map(self._with_task, self._nodes):
             has_step = has_step or node.number > 0
             batch.append(node)
-            size += len(node.task)
+            # A step with payloads ends its batch, so that it can run while the payloads of later steps are uploaded.
+            size += PAGE_BYTES if has_references(node.task) else len(node.task)
             if has_step and (len(batch) >= batch_size or size >= PAGE_BYTES or monotonic() > until):
                 yield batch
                 if self._is_finished:
@@ -130,11 +137,23 @@ class Submission(Generic[R]):
         advancer, head = self._advancer, self._head
         while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
             await self._direct.prepare(self._new_placements.pop())
+        if uploads := [node for node in batch if has_references(node.task)]:
+            async with running(self._renew):
+                await store_payloads(self._direct, head.id, uploads)
+        self._last_batch = batch
         is_first, self._has_started = not self._has_started, True
         self._is_finished = not await self._store(batch)
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
         await advancer.advance(head.id)
+
+    async def _renew(self) -> None:
+        """Repeat the last batch periodically, so that the flow does not appear abandoned during a long upload."""
+        abandoned_s = self._advancer.timings.flow_abandoned_s
+        while self._last_batch:
+            await anyio.sleep(abandoned_s / 4)
+            with suppress(StoreError):
+                await FlowStore(self._advancer.store).add(self._head, self._last_batch, abandoned_s)
 
     async def _store(self, batch: list[FlowNode]) -> bool:
         """Call `FlowStore.add`, and retry while it is unknown whether the store has the batch.
@@ -213,8 +232,16 @@ def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
     task.is_optional = node.error_slot != END
     body = encode(task)
     if len(body) > MAX_STEP_BYTES:
-        raise MessageTooLarge(
-            f"the message for step {task.name} is {len(body)} bytes, over the limit of {MAX_STEP_BYTES}; "
-            "pass a reference to the data instead"
-        )
+        task.args = Raw(shrink(bytes(task.args), MAX_STEP_BYTES - (len(body) - len(task.args))))
+        if len(body := encode(task)) > MAX_STEP_BYTES:
+            raise MessageTooLarge(f"the headers of step {task.name} exceed the limit of {MAX_STEP_BYTES} bytes")
     return replace(node, queue=task.origin or "", task=Raw(body))
+
+
+async def store_payloads(direct: DirectRoute, flow_id: str, nodes: Iterable[FlowNode], prefix: str = "") -> None:
+    """Upload the payloads of steps and error handlers. Their holders are named after their task IDs and `prefix`."""
+    for node in nodes:
+        # The flow keeps the payloads once it is stored. A handler may still be queued after the flow has expired.
+        ttl_s = None if node.handles else 2 * direct.timings.flow_abandoned_s
+        holder = Holder(f"{prefix}{flow_id}.{node.number}", keys=[flow_key(flow_id)], ttl_s=ttl_s)
+        await direct.payloads.store_references(node.task, holder)

@@ -13,6 +13,9 @@ from typing import Any, cast
 
 import msgspec
 
+from fogactors.payloads.file import File
+from fogactors.wire.arrays import is_array
+
 Schema = dict[str, Any]
 
 
@@ -62,7 +65,9 @@ _ANY: Schema = {}
 
 
 def _custom(kind: Any) -> Schema:
-    """Return the schema for a type that is a pydantic model, a path type or a subclass of `str`."""
+    """Return the schema for a pydantic model, a file, an array, a path type or a subclass of `str`."""
+    if kind is File or is_array(kind):
+        return {"type": "file" if kind is File else "ndarray"}
     return kind.model_json_schema(by_alias=False) if hasattr(kind, "model_json_schema") else {"type": "string"}
 
 

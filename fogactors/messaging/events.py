@@ -34,6 +34,8 @@ from fogactors.errors import ActorError, ConfigError, NoSuchChild, SpecError, St
 from fogactors.messaging.event import Event, check_event_type, check_group, check_pattern, event_of, group_queue
 from fogactors.messaging.session import Connected, Session
 from fogactors.messaging.subscriber import Deduplicator, Subscription, child
+from fogactors.payloads.client import Payloads
+from fogactors.payloads.index import Holder
 from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.interception import sending
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
@@ -166,6 +168,8 @@ class EventBus(Connected, EventBusOptions):
             self.broker, self.source, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events
         )
         session = await stack.enter_async_context(opened)
+        if self._store is not None and session is not self.broker:
+            session.payloads = Payloads(self._store, timings=timings)
         await session.require_exchanges(self.exchange)
         return session
 
@@ -225,6 +229,7 @@ class EventBus(Connected, EventBusOptions):
         wire = create_event(self.source, event_type, data, event_id, correlation_id)
         timeout = self.publish_timeout_s if timeout is None else timeout
         async with sending(wire, self.exchange):
+            await self.session.attach(wire, "data", Holder(f"event {wire.event_id}", "event"))
             message = Message(encode(wire), type="event", correlation_id=wire.correlation_id)
             await self.session.publish(self.exchange, event_type, message, mandatory=False, timeout=timeout)
         return event_of(wire, data)

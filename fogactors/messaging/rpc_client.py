@@ -21,7 +21,7 @@ from msgspec import Raw
 
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
 from fogactors.bus.replies import ReplyQueue
-from fogactors.clock import utc_now
+from fogactors.clock import loop_time, utc_now
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.core.timers import TIMED_OUT, Waiter
 from fogactors.errors import (
@@ -40,10 +40,13 @@ from fogactors.errors import (
 )
 from fogactors.messaging.rpc_server import check_service, service_queue
 from fogactors.messaging.session import Connected, Session
+from fogactors.payloads.index import Holder
+from fogactors.payloads.references import has_references, may_need_payloads
+from fogactors.payloads.values import decode_value
 from fogactors.tasks.interception import sending
 from fogactors.util.durations import Duration, convert_durations, to_seconds
 from fogactors.util.tracing import causation_id, correlation_id
-from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
+from fogactors.wire.calls import BAD_VALUE, reason, to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import RpcReply, RpcRequest
 from fogactors.wire.topology import REPLIES, RPC
@@ -181,7 +184,24 @@ class RPCClient(Connected):
             causation_id=causation_id(),
         )
         async with sending(wire, service):
-            return _value(service, await self._ask(wire), returns)
+            if not may_need_payloads(args, self.session.max_body):
+                return await self._value(wire, await self._ask(wire), returns)
+            with anyio.move_on_after(timeout) as upload:
+                await self.session.attach(wire, "args", Holder(f"call {wire.id}", ttl_s=timeout))
+            if upload.cancelled_caught:
+                raise CallTimeout(
+                    f"call to {service}: the upload took more than {timeout:g} s; the request was not sent"
+                )
+            wire.timeout_s = max(upload.deadline - loop_time(), 0.001)
+            return await self._value(wire, await self._ask(wire), returns)
+
+    async def _value(self, request: RpcRequest, delivery: Delivery, returns: type[T] | None) -> T | Any:
+        """Return the value of a reply, and release the payloads of the call."""
+        reply, session = decode(delivery.body, RpcReply, delivery.content_type), self.session
+        pins = has_references(reply.value or b"") and await session.fetch(reply.value or Raw())
+        if session.payloads is not None and (pins or has_references(request.args)):
+            await session.payloads.release(f"call {request.id}")
+        return _value(request.service, reply, returns)
 
     async def _ask(self, request: RpcRequest) -> Delivery:
         """Set a request's reply key and remaining timeout, then publish it and wait for the reply."""
@@ -285,14 +305,13 @@ def _no_server_error(service: str, code: ErrorCode) -> NoSuchService:
     return NoSuchService(f"call to {service}: the service is not running ({reason}); start a server for it", code=code)
 
 
-def _value(service: str, delivery: Delivery, returns: type[T] | None) -> T | Any:
-    reply = decode(delivery.body, RpcReply, delivery.content_type)
+def _value(service: str, reply: RpcReply, returns: type[T] | None) -> T | Any:
     if reply.error is not None:
         code = "mismatch" if reply.error.code == "mismatch" else None
         raise RemoteError(reply.error.type, reply.error.message, traceback=reply.error.traceback, code=code)
     if reply.value is None:
         raise WireError(f"call to {service}: the reply has neither a value nor an error")
     try:
-        return from_json(reply.value, Any if returns is None else returns)
+        return decode_value(reply.value, Any if returns is None else returns)
     except BAD_VALUE as error:
         raise WireError(f"call to {service}: the reply does not match the `returns` type: {reason(error)}") from error

@@ -23,7 +23,7 @@ import dataclasses
 import math
 import re
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
@@ -37,10 +37,22 @@ from fogactors.bus.consuming import CLOSE_S
 from fogactors.clock import utc_now
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stop_signal
-from fogactors.errors import BusError, ConfigError, MessageTooLarge, NoSuchChild, TimeLimitExceeded, WireError
+from fogactors.errors import (
+    BusError,
+    ConfigError,
+    MessageTooLarge,
+    NoSuchChild,
+    PayloadLost,
+    StoreError,
+    TimeLimitExceeded,
+    WireError,
+)
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
+from fogactors.payloads.index import Holder
+from fogactors.payloads.references import has_references
+from fogactors.payloads.values import decode_arguments, decode_value
 from fogactors.tasks.interception import intercept
 from fogactors.tasks.resources import Use
 from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
@@ -298,8 +310,8 @@ class RequestHandler:
         """Bind the handler to a request's arguments. Raises `WireError` if they do not match its signature."""
         try:
             if isinstance(self._takes, Decoder):
-                return partial(self._fn, self._takes.decode(args))
-            given, named = self._takes.decode(args)
+                return partial(self._fn, decode_value(args, self._takes.ready(), self._takes.decode))
+            given, named = decode_arguments(self._takes, args)
             return partial(self._fn, *given, **named)
         except BAD_VALUE as error:
             raise WireError(f"the request does not match {self.name}: {reason(error)}") from error
@@ -412,7 +424,15 @@ class _ServerActor(ConcurrentConsumer):
             self._dropped(request, "expired")
             return True
         try:
+            with anyio.fail_after(left) if has_references(request.args) else nullcontext():
+                _pins = has_references(request.args) and await self._session.fetch(request.args)
             call = handler.decode(request.args)
+        except TimeoutError:
+            self._dropped(request, "expired")
+            return True
+        except (PayloadLost, StoreError) as error:
+            await self._reply(request, error_info(error), left)
+            return True
         except WireError as error:
             await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=str(error), code="mismatch"), left)
             return True
@@ -477,9 +497,10 @@ class _ServerActor(ConcurrentConsumer):
             return self._dropped(request, "malformed")
         try:
             await self._send(request, outcome, left)
-        except MessageTooLarge as error:
-            self._failed(request, f"MessageTooLarge: {error}")
-            text = f"{self._handler.name} ran, but its reply is too large: {error}"
+        except (MessageTooLarge, PayloadLost, StoreError) as error:
+            self._failed(request, f"{type(error).__name__}: {error}")
+            problem = "is too large" if isinstance(error, MessageTooLarge) else "cannot be stored"
+            text = f"{self._handler.name} ran, but its reply {problem}: {error}"
             rejected = ErrorInfo(type=BAD_REPLY, message=text)
             with suppress(BusError):
                 await self._send(request, rejected, left)
@@ -498,6 +519,8 @@ class _ServerActor(ConcurrentConsumer):
             correlation_id=request.correlation_id,
             traceparent=request.traceparent,
         )
+        if not is_error:
+            await self._session.attach(reply, "value", Holder(f"call {request.id}", "result", ttl_s=request.timeout_s))
         message = Message(encode(reply), type="rpc_reply", correlation_id=request.id, persistent=False)
         timeout = max(left, MIN_REPLY_S)
         # Publish without the `mandatory` flag, because the caller may already have disconnected.

@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 import anyio
+from msgspec import Raw, Struct
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message
 from fogactors.bus.connect import create_bus
@@ -47,10 +48,14 @@ from fogactors.errors import (
     BusUnavailable,
     ConfigError,
     MessageTooLarge,
+    PayloadLost,
     StartFailed,
     TopologyMismatch,
 )
 from fogactors.logs.events import Log
+from fogactors.payloads.client import NO_STORE, Payloads
+from fogactors.payloads.index import Holder
+from fogactors.payloads.references import has_references, may_need_payloads
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.topology import Exchange, Queue, Topology
@@ -73,6 +78,7 @@ class Session:
         actors: The actor system in which the session's actors run.
         max_body: The maximum size of an application message, in bytes.
         timings: Internal timeouts and intervals, which tests can override.
+        payloads: The client for large values and files, or `None` if the session has no store.
     """
 
     name: str
@@ -80,6 +86,7 @@ class Session:
     actors: ActorSystem
     max_body: int = MAX_BODY
     timings: Timings = DEFAULT_TIMINGS
+    payloads: Payloads | None = None
     _context: Context = field(default_factory=copy_context, init=False)
 
     @property
@@ -145,6 +152,26 @@ class Session:
                 Log(lambda: bus.is_open).attach(actors.events)
             await actors.start(_recovering(_id(name), link_spec(bus, RECONNECT)))
             yield cls(name, bus, actors, max_body, timings)
+
+    async def attach(self, message: Struct, field: str, holder: Holder) -> None:
+        """Upload the files in a message's field, and its value if the message is too large. See `Payloads.put`.
+
+        :meta private:
+        """
+        if may_need_payloads(raw := getattr(message, field), self.max_body):
+            if self.payloads is not None:
+                await self.payloads.attach(message, field, self.max_body, holder)
+            elif has_references(raw):
+                raise MessageTooLarge(NO_STORE)
+
+    async def fetch(self, raw: Raw) -> object:
+        """Download the payloads of a received value. See `Payloads.fetch`.
+
+        :meta private:
+        """
+        if self.payloads is None:
+            raise PayloadLost(f"the message refers to a payload, but {self.name} has no store to read it from")
+        return await self.payloads.fetch(raw)
 
     async def publish(
         self, exchange: str, key: str, message: Message, *, mandatory: bool = True, timeout: float = PUBLISH_TIMEOUT_S

@@ -35,10 +35,13 @@ from fogactors.bus.consuming import CLOSE_S, retry_publish
 from fogactors.clock import loop_time, utc_now
 from fogactors.core import ChildSpec
 from fogactors.entropy import random_hex
-from fogactors.errors import BusError, TimeLimitExceeded, WireError
+from fogactors.errors import BusError, PayloadLost, StoreError, TimeLimitExceeded, WireError
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event, event_of
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
+from fogactors.payloads.index import Holder
+from fogactors.payloads.references import has_references
+from fogactors.payloads.values import decode_value
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
@@ -80,6 +83,8 @@ MAX_REDELIVERED: Final = 10_000
 """The maximum number of redelivered events that a subscription remembers."""
 MISMATCH_REPORT_S: Final = 60.0
 """The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
+DOWNLOAD_RETRY_S: Final = step_for(4, RETRY_STEPS_S)
+"""The delay in seconds for an event whose payload cannot be downloaded."""
 MAX_SEEN: Final = 100_000
 """The maximum number of event IDs in memory (about 10 MiB). Above this limit, the oldest IDs are evicted early."""
 STORE_TIMEOUT_S: Final = 0.5
@@ -275,7 +280,7 @@ class Subscription:
             WireError: The data does not match that type.
         """
         try:
-            data = self._data.decode(wire.data)
+            data = decode_value(wire.data, self._data.ready(), self._data.decode)
         except BAD_VALUE as error:
             text = f"event {wire.event_type}: the data does not match handler {self.function.name}: {reason(error)}"
             raise WireError(text) from error
@@ -394,7 +399,12 @@ class Subscriber(ConcurrentConsumer):
     async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         spec = self._spec
         try:
+            _pins = has_references(wire.data) and await self._options.session.fetch(wire.data)
             event = spec.decode(wire)
+        except PayloadLost as error:
+            return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
+        except StoreError as error:
+            return await self._postpone(delivery, wire, error, "failed", DOWNLOAD_RETRY_S)
         except WireError as error:
             return await self._republish_unknown(delivery, wire, str(error))
         slot: ThreadSlot | None = None
@@ -404,7 +414,12 @@ class Subscriber(ConcurrentConsumer):
             with self.waiting(start_by - loop_time()) as waiting:
                 slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
-                return None if self.is_stopping else await self._postpone(delivery, wire)
+                error = TimeLimitExceeded(f"no thread is free: earlier calls to {spec.function.name} have not returned")
+                return (
+                    None
+                    if self.is_stopping
+                    else await self._postpone(delivery, wire, error, "time_limit", RETRY_STEPS_S[0])
+                )
         join(event.correlation_id or event.event_id, event.event_id, wire.traceparent)
         interceptor = self._intercept(wire, is_started=True)
         try:
@@ -464,16 +479,14 @@ class Subscriber(ConcurrentConsumer):
         step = step_for(min(timeout_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
-    async def _postpone(self, delivery: Delivery, wire: EventMessage) -> None:
-        """Requeue an event on the consumer group's queue. This does not count as an attempt.
-
-        This is used when all local slots are occupied by timed-out threads. Another process may have a free slot.
-        """
-        error = TimeLimitExceeded(f"no thread is free: earlier calls to {self._spec.function.name} have not returned")
+    async def _postpone(
+        self, delivery: Delivery, wire: EventMessage, error: Exception, reason: Reason, step: int
+    ) -> None:
+        """Delay an event whose handler cannot start, without using an attempt."""
         if not self._spec.queue:
-            return await self._fail_permanently(delivery, wire, "time_limit", error_info(error))
-        await self._retry_later(delivery, wire, RETRY_STEPS_S[0], wire.attempt)
-        return self._retried(wire, error, RETRY_STEPS_S[0])
+            return await self._fail_permanently(delivery, wire, reason, error_info(error))
+        await self._retry_later(delivery, wire, step, wire.attempt)
+        return self._retried(wire, error, step)
 
     def _retried(self, wire: EventMessage, error: BaseException, wait_s: float) -> None:
         self._spec.stats.retried += 1
@@ -544,6 +557,8 @@ class Subscriber(ConcurrentConsumer):
             correlation_id=wire.correlation_id,
             traceparent=wire.traceparent,
         )
+        if self._spec.queue and (payloads := self._options.session.payloads) and has_references(wire.data):
+            await payloads.renew(payloads.known(wire.data), Holder(dead_letter.id, "dead", ttl_s=0))
         await self._dead_letter(delivery, dead_letter, wire.event_id, wire.event_type)
 
     async def _dead_letter(self, delivery: Delivery, dead_letter: DeadLetter, event_id: str, event_type: str) -> None:

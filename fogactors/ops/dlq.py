@@ -47,6 +47,7 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.logs.events import log_event
+from fogactors.payloads.references import has_references
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, try_decode_task
 from fogactors.tasks.history import HistoryWriter
@@ -354,16 +355,17 @@ def _check_arguments(definition: TaskDef[..., Any], arguments: bytes, flow_input
     """Raise `TaskArgumentError` if the arguments are invalid. A step may omit the input that its flow provides."""
     parameters = definition.parameters
     given = from_json(arguments, dict[str, msgspec.Raw]) if is_json(arguments, dict) else None
-    if given is None or flow_input in given or flow_input not in parameters:
+    is_complete = given is None or flow_input in given or flow_input not in parameters
+    if given is None or (is_complete and not has_references(arguments)):
         definition.decode_args(arguments)
         return
-    for name in sorted((given.keys() | parameters.keys()) - {flow_input}):
+    for name in sorted((given.keys() | parameters.keys()) - ({flow_input} - given.keys())):
         try:
             if name not in parameters:
                 raise ValueError("the task has no such parameter")
-            if name in given:
+            if name in given and not has_references(given[name]):  # Only a worker downloads and checks a payload.
                 from_json(given[name], parameters[name].type)
-            elif parameters[name].is_required:
+            elif name not in given and parameters[name].is_required:
                 raise ValueError("it is missing")
         except BAD_VALUE as error:
             raise TaskArgumentError(f"task {definition.name}: argument {name!r}: {reason(error)}") from error

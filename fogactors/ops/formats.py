@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from fogactors.errors import ConfigError
+from fogactors.payloads.references import describe
 from fogactors.util.text import printable_json
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import LimitBacklog
@@ -71,6 +72,11 @@ def limit_text(backlog: LimitBacklog) -> str:
         unit, size = next((each for each in periods if each[1] >= interval_s), periods[-1])
         parts.append(f"{round(size / interval_s, 3):g}/{unit}")
     return ", ".join(parts)
+
+
+def described(text: str) -> str:
+    """Replace the references to payloads in JSON with their names and sizes."""
+    return describe(text.encode(errors="replace")).decode()
 
 
 def indented(text: str) -> str:

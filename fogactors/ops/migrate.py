@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import anyio
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, attempt_all, message_of, move
@@ -23,6 +24,7 @@ from fogactors.errors import FogError, QueueFull, TopologyMismatch
 from fogactors.messaging.rpc_server import RPCServer
 from fogactors.messaging.session import Session
 from fogactors.ops.export import copy_plan
+from fogactors.payloads.index import STATE
 from fogactors.store.connect import close_store, create_store
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
@@ -66,12 +68,14 @@ class MigrationProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):
         full: The target queues that rejected messages.
         conflicts: The first few actors that were not copied, because they conflict with the target's data.
         conflict_count: The number of such actors.
+        payload_bytes: The size of the payloads in the source's data directory, which are not copied.
     """
 
     counts: dict[str, int]
     full: tuple[str, ...] = ()
     conflicts: tuple[str, ...] = ()
     conflict_count: int = 0
+    payload_bytes: int = 0
     left: int = 0
     held: int = 0
     after: int | None = None
@@ -122,7 +126,8 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
         match step.part:
             case "store":
                 await _prepare(target, topology_of(settings), broker.topology())
-                return MigrationProgress(counts={}) if step.store is None else await _copy_store(store, step.store)
+                copied = MigrationProgress(counts={}) if step.store is None else await _copy_store(store, step.store)
+                return replace(copied, payload_bytes=int(store.execute("HGET", STATE, "disk") or 0))
             case "queues":
                 return await _move_queues(broker, target, deadline)
             case "letters":

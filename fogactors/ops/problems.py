@@ -56,6 +56,7 @@ _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
     ),
     "actor_states": ("turns that create an actor or enlarge its state fail", "call forget() on unused actors"),
     "actor_messages": ("new messages for actors wait in the broker", "start workers, or fix blocked actors"),
+    "payloads": ("uploads of large values and files wait", "set [payloads] url"),
     "schedules": ("new schedules are rejected", "remove unused schedules"),
     "cancellations": ("cancelling a task fails", "wait for old cancellations to expire after a week"),
     "dead_letters": (
@@ -89,6 +90,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_store,
         _check_replication,
         _check_store_memory,
+        _check_payloads,
         _check_data_loss,
         _check_damage,
         _check_nodes,
@@ -222,6 +224,26 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
                 f"This data is never evicted, and its share shrinks as other data grows. At the limit, {consequence}.",
                 f"{advice}, or {_more_memory(store)}",
             )
+
+
+def _check_payloads(snapshot: SystemStatus) -> Iterator[Problem]:
+    if (usage := snapshot.store.payloads) is None:
+        return
+    fix = f"set [payloads] url to an object store or a shared folder, or {_more_memory(snapshot.store)}"
+    if usage.error:
+        impact = "tasks with large values or files wait or fail, and unused payloads may not be deleted"
+        advice = "give every worker and dlq-reaper the same valid [payloads] url, and check their disk space"
+        yield Problem("payload_store_error", f"the payload store failed: {usage.error}", impact, advice)
+    if usage.evicted_dead_letters:
+        summary = (
+            f"the payloads of {count_of(usage.evicted_dead_letters, 'dead letter')} were evicted for lack of memory"
+        )
+        yield Problem(
+            "payloads_evicted", summary, "those dead letters cannot be replayed; the reaper has logged their IDs", fix
+        )
+    if usage.evicts_results:
+        impact = "large results are kept for as little as 30 s, and uploads may wait"
+        yield Problem("payloads_short", "the store is evicting results that have payloads", impact, fix)
 
 
 def _more_memory(store: StoreStatus) -> str:

@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from fogactors.ops.formats import MAX_DEPTH
+from fogactors.payloads.references import has_references
 from fogactors.wire.binary import join_json, split_json
 from fogactors.wire.calls import BAD_VALUE
 
@@ -109,6 +110,8 @@ class Redactor:
 
 
 def _respelled(string: re.Match[bytes]) -> bytes:
+    if has_references(string[1]):  # The escape is what distinguishes a reference from a string.
+        return string[0]
     try:
         return msgspec.json.encode(msgspec.json.decode(string[1])) + (string[2] or b"")
     except BAD_VALUE:

@@ -24,6 +24,7 @@ from fogactors.ops.dlq import Selection, find
 from fogactors.ops.nodes import read_nodes
 from fogactors.ops.queues import Queues, read_queues, with_current_reaper
 from fogactors.ops.topology import open_management
+from fogactors.payloads.index import PayloadIndex, PayloadUsage
 from fogactors.runtime.connect import Clients, connect
 from fogactors.schedules.manage import ScheduleClient
 from fogactors.store import Store
@@ -86,6 +87,7 @@ class StoreStatus(Struct, kw_only=True):
         append_only: The Redis `appendonly` setting, which determines whether data is written to disk.
         sync: The Redis `appendfsync` setting.
         data_loss: The most recent data loss, regardless of its age.
+        payloads: The size and the problems of the payload store.
         damage: The damage that no operator has acknowledged.
     """
 
@@ -102,6 +104,7 @@ class StoreStatus(Struct, kw_only=True):
     append_only: bool | None = field(default=None, name="keeps")
     sync: str | None = None
     data_loss: DataLoss | None = None
+    payloads: PayloadUsage | None = None
     damage: Damage | None = None
 
 
@@ -235,6 +238,7 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
         status.store.write_error = str(error)
     with suppress(StoreError):  # This user may lack permission to read the budget.
         status.store.memory = await store.budget.usage()
+        status.store.payloads = await PayloadIndex(store).report()
     with suppress(StoreUnavailable):
         status.store.data_loss = await store.loss.check()
     with suppress(StoreError):  # The same applies to damage reports.

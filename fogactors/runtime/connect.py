@@ -182,6 +182,7 @@ def create_submitter(
         publish_timeout_s=settings.bus.publish_timeout_s,
         max_time_limit_s=settings.bus.max_time_limit_s,
         max_body=settings.bus.max_body_bytes,
+        payloads=settings.payloads,
         idempotency_ttl_s=settings.store.idempotency_ttl_s,
         result_ttl_s=settings.store.result_ttl_s,
         history=settings.history.retention_s > 0,

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, nullcontext
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
@@ -13,6 +15,7 @@ from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.journal import Journal
+from fogactors.payloads.backends import FOLDER, serve_folder
 from fogactors.runtime.timekeeping import following_clock
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.registry import embedded_store
@@ -46,5 +49,11 @@ async def embedded_servers(
     elif is_shared:
         keyspace.follow(timeline := Timeline())
         broker.follow(timeline)
-    async with broker.running(), following_clock(broker, keyspace) if journal or is_shared else nullcontext():
-        yield broker, keyspace
+    with (
+        nullcontext(journal.path.parent)
+        if journal
+        else TemporaryDirectory(prefix="fogactors-", ignore_cleanup_errors=True) as directory
+    ):
+        serve_folder(keyspace, Path(directory, FOLDER))
+        async with broker.running(), following_clock(broker, keyspace) if journal or is_shared else nullcontext():
+            yield broker, keyspace

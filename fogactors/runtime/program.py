@@ -291,4 +291,5 @@ def executor_settings(settings: Settings) -> dict[str, Any]:
     """Return the settings that have the same name and meaning as a field of `ExecutorConfig`."""
     names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
     tables = (settings.bus, settings.store, settings.tasks, settings.executor)
-    return {key: value for table in tables for key, value in structs.asdict(table).items() if key in names}
+    values = {key: value for table in tables for key, value in structs.asdict(table).items() if key in names}
+    return values | {"payloads": settings.payloads}

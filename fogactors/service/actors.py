@@ -18,6 +18,7 @@ from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
 from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError
 from fogactors.messaging.events import create_event, event_of
+from fogactors.payloads.index import Holder
 from fogactors.roles.background import CoroutineActor
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.deadletter import publish_dead_letter
@@ -94,6 +95,7 @@ class TurnLink:
         for call in calls:
             task = self._link.submitter.validate(call)
             async with sending(task, task.origin or ""):
+                await self._link.submitter.store_payloads(task)
                 self._turn.publish(self._service, task.id, task)
             handles.append(Handle(task.id, call.task, self._link.submitter, name=task.name))
         return handles
@@ -101,6 +103,7 @@ class TurnLink:
     async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
         event = create_event(source, event_type, data)
         async with sending(event, EVENTS):
+            await self._link.session.attach(event, "data", Holder(f"event {event.event_id}", "event"))
             check_size(f"event {event_type}", len(encode(event)), self._link.session.max_body)
             self._turn.publish(self._service, event.event_id, event)
         return event_of(event, data)

@@ -208,6 +208,7 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
             await fog.stop()
             await worker.aclose()
 
+        session.payloads = fog.submitter.direct.payloads
         link = Link(fog.submitter, session, store, stack, _only(Node(NODE)), drain, actors=sender)
         link.schedules = fog.scheduler.client
         with service.connection.pinned():
@@ -227,6 +228,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
         factory, store = (SiteSubmitter, CentralStore(clients.store)) if is_central else (Submitter, clients.store)
         submitter = create_submitter(settings, session.bus, clients.store, name, factory=factory)
         await stack.enter_async_context(submitter)
+        session.payloads = submitter.direct.payloads
         link = Link(submitter, session, store, stack, partial(live_nodes, store, name))
         link.site_store = clients.store if is_central else None
         if service.actor_types:

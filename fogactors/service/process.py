@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -16,12 +17,15 @@ from msgspec import Raw
 from fogactors.clock import loop_time, utc_now
 from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, PartiallySubmitted, ResultExpired, ResultTimeout, WireError
+from fogactors.payloads.references import find_references
+from fogactors.payloads.values import LARGE_BYTES, shrink
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.interception import Sending, relayed, sending
 from fogactors.tasks.middleware import Outgoing, installed
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
     CancelTask,
+    FetchPayloads,
     GetTaskStatus,
     PublishEvent,
     RelayedCall,
@@ -124,12 +128,16 @@ class ProcessLink:
 
         return await _request(GetTaskStatus(self._service, str.__str__(task_id)), TaskStatus)
 
+    async def fetch(self, value: Raw) -> None:
+        references = b"".join(each.encode() for each in find_references(value))
+        await _request(FetchPayloads(self._service, references), None)
+
     async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
         from fogactors.messaging.event import Event
         from fogactors.wire.topology import EVENTS
 
         try:
-            encoded = to_json(data)
+            encoded = shrink(to_json(data), LARGE_BYTES)
         except BAD_VALUE as error:
             raise WireError(f"event {event_type}: {reason(error)}") from error
         message = EventMessage(
@@ -142,7 +150,8 @@ class ProcessLink:
         )
         async with sending(message, EVENTS) as outgoing:
             stamp = outgoing and (message.headers, message.traceparent)
-            return await _request(PublishEvent(source, event_type, encoded, message.event_id, stamp), Event)
+            sent = await _request(PublishEvent(source, event_type, encoded, message.event_id, stamp), Event)
+        return replace(sent, data=data)
 
     async def send_to_actor(self, message: ActorMessage) -> ActorReply | None:
         return await _request(SendToActor(self._service, to_json(message)), ActorReply | None)
@@ -234,8 +243,10 @@ async def perform(operation: ServiceOperation, link: Link) -> object:
             return await asyncio.gather(*map(submit, operation.calls))
         case PublishEvent():
             with relayed(operation.stamp):
-                data = from_json(operation.data)
+                data = None if operation.data == b"null" else Raw(operation.data)
                 return await link.publish(operation.service, operation.event_type, data, operation.event_id)
+        case FetchPayloads():
+            return await link.submitter.fetch(Raw(operation.references))
         case SendToActor():
             return await link.send_to_actor(from_json(operation.message, ActorMessage))
         case CancelTask():

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fogactors.errors import ScheduleError, TaskError, WireError
+from fogactors.payloads.references import has_references
 from fogactors.schedules.store import Definition, Template, Timing, service_of
 from fogactors.schedules.timing import TimingOptions, create_timing
 from fogactors.tasks.task import TaskCall, TaskDef
@@ -193,6 +194,8 @@ class Schedules:
             )
         if settings.delay_s or settings.not_before or settings.id or settings.idempotency_key:
             raise ScheduleError("a scheduled task cannot set delay_s, not_before, id or idempotency_key; remove it")
+        if has_references(call.args):
+            raise ScheduleError("a schedule cannot have a file or a large value as an argument; pass an ID instead")
         if len(call.args) > ARGS_LIMIT:
             raise ScheduleError(
                 f"the task's arguments are {len(call.args)} bytes, over the limit of {ARGS_LIMIT}; "

@@ -35,6 +35,7 @@ from inspect import currentframe
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
+from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.actors.turn import current_turn
@@ -856,6 +857,13 @@ class Service:
             async for batch in batches:
                 for at in batch:
                     yield given[at]
+
+    async def fetch(self, value: Raw) -> object:
+        """Download the payloads of a result, and return an object that keeps them in the cache.
+
+        :meta private:
+        """
+        return await self.connection.run(lambda link: link.submitter.fetch(value))
 
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
         """Return the stored results of several tasks, without waiting. See `collect.ReadMany`.

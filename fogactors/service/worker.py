@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from fogactors.core import ActorSystem, Backoff, ChildSpec
 from fogactors.messaging import EventBus, RPCServer, Session
+from fogactors.payloads.client import Payloads
 from fogactors.roles import background
 from fogactors.runtime.connect import open_session
 from fogactors.service.actors import serve_actors
@@ -35,6 +36,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
     async with AsyncExitStack() as stack:
         if service.has_messaging or service.actor_types:
             session = await stack.enter_async_context(open_session(settings, f"{service.name}-events"))
+            session.payloads = Payloads(program.clients.store, settings.payloads, settings.timings)
             actors = serve_actors(
                 service,
                 program.system,

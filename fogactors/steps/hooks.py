@@ -4,21 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
 import anyio
+from msgspec import Raw
 
-from fogactors.errors import StepStoreUnavailable, StoreError, StoreFull, StoreUnavailable
-from fogactors.steps.store import StepStore
+from fogactors.errors import (
+    MessageTooLarge,
+    PayloadStoreFull,
+    StepStoreUnavailable,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+    TaskResultError,
+)
+from fogactors.payloads.index import Holder
+from fogactors.payloads.references import has_references
+from fogactors.steps.store import StepStore, steps_key
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks import slot
 from fogactors.tasks.executor.admission import UNKNOWN_TASK
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Cancelled
+from fogactors.tasks.executor.transfers import upload_value
 from fogactors.tasks.process.relay import current_steps
 from fogactors.tasks.task import TaskDef
 from fogactors.timings import Timings
@@ -44,7 +57,8 @@ class StepHooks(ExecutorHooks):
         self._store = executor.store
         self._ttl_s = executor.config.step_ttl_s
         self._loop = asyncio.get_running_loop()
-        self.max_bytes = executor.config.result_inline_bytes
+        self._pins = defaultdict[str, list[object]](list)
+        """The pins of the payloads that each task's steps have returned."""
         self._users: set[str] = set()
         """The IDs of the tasks that have run steps and are not yet settled."""
         self._is_writable = True
@@ -57,6 +71,7 @@ class StepHooks(ExecutorHooks):
         current_steps.set(self)
 
     def forget(self, held: HeldTask) -> None:
+        self._pins.pop(held.task.id, None)
         if has_steps := held.task.id in self._users:
             self._users.remove(held.task.id)
         if held.result is not None:
@@ -69,14 +84,32 @@ class StepHooks(ExecutorHooks):
 
     async def get(self, task_id: str, name: str) -> str | None:
         self._users.add(task_id)
-        return await _with_retry(name, self._timings, partial(self._get, task_id, name))
+        value = await _with_retry(name, self._timings, partial(self._get, task_id, name))
+        return value and await self._fetched(task_id, name, value)
 
     async def put(self, task_id: str, name: str, value: str) -> str:
         """Store a step's result. The step has had its effects, so the write continues if the caller is cancelled."""
-        write = asyncio.create_task(_with_retry(name, self._timings, partial(self._put, task_id, name, value)))
+        write = asyncio.create_task(self._write(task_id, name, value))
         self._writes.add(write)
         write.add_done_callback(self._finish_write)
         return await asyncio.shield(write)
+
+    async def _write(self, task_id: str, name: str, value: str) -> str:
+        config, task_ids = self._executor.config, _TASK_ID.findall(value)
+        holder = Holder(f"steps {task_id}", "result", [steps_key(task_id)], ttl_s=2 * self._timings.step_wait_s)
+        with _transferring(name):
+            value = bytes(await upload_value(self._executor.payloads, config, Raw(value), holder)).decode()
+        stored = await _with_retry(name, self._timings, partial(self._put, task_id, name, value, task_ids))
+        return await self._fetched(task_id, name, stored)
+
+    async def _fetched(self, task_id: str, name: str, value: str) -> str:
+        """Download the payloads of a step's result, and return the result."""
+        if has_references(raw := value.encode()):
+            with _transferring(name):
+                pins = await self._executor.payloads.fetch(raw)
+            if task_id in self._users:
+                self._pins[task_id].append(pins)
+        return value
 
     def _finish_write(self, write: asyncio.Task[str]) -> None:
         self._writes.remove(write)
@@ -102,11 +135,11 @@ class StepHooks(ExecutorHooks):
             self._is_writable = True
         return value
 
-    async def _put(self, task_id: str, name: str, value: str) -> str:
+    async def _put(self, task_id: str, name: str, value: str, task_ids: list[str]) -> str:
         try:
             # A later attempt gets these IDs from the step, and may read their results.
             with suppress(StoreFull):  # `fogactors status` reports this. The results keep their normal retention.
-                await self._store.holds.hold(task_id, _TASK_ID.findall(value), self._ttl_s)
+                await self._store.holds.hold(task_id, task_ids, self._ttl_s)
             return await StepStore(self._store).put(task_id, name, value, self._ttl_s)
         except StoreUnavailable:
             self._is_writable = False
@@ -123,6 +156,17 @@ class StepHooks(ExecutorHooks):
         # that thread's step must still be stored. The call waits at most `step_wait_s` for the store. It then waits for
         # a slot, but not beyond the task's time limit.
         return LoopCall(self._loop, method, *args).result()
+
+
+@contextmanager
+def _transferring(name: str) -> Generator[None]:
+    """Convert the errors of the payload store to those of a step. An outage does not use up an attempt."""
+    try:
+        yield
+    except (MessageTooLarge, PayloadStoreFull) as error:
+        raise TaskResultError(f"step {name!r} ran, but its result cannot be stored: {error}") from error
+    except StoreError as error:
+        raise StepStoreUnavailable(f"step {name!r}: {error}") from error
 
 
 async def _with_retry(name: str, timings: Timings, call: Callable[[], Awaitable[T]]) -> T:

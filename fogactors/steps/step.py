@@ -17,11 +17,12 @@ import anyio
 import anyio.to_thread
 
 from fogactors.errors import TaskDefinitionError, TaskResultError
+from fogactors.payloads.values import LARGE_BYTES, decode_value, encode_result, inflate, shrink
 from fogactors.tasks import slot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_child_process
 from fogactors.tasks.process.channel import channel
-from fogactors.tasks.process.frames import MAX_FRAME, GetStep, PutStep
+from fogactors.tasks.process.frames import GetStep, PutStep
 from fogactors.tasks.process.relay import current_steps
 from fogactors.tasks.threads import ThreadCall, ThreadScope
 from fogactors.util.bridge import in_event_loop
@@ -35,9 +36,6 @@ NAME_LIMIT: Final = 200
 
 class _RelayedSteps:
     """The stand-in for `StepHooks` in a child process. It accesses the store through the worker."""
-
-    def __init__(self) -> None:
-        self.max_bytes = channel.job.step_bytes if channel.job else MAX_FRAME
 
     async def get(self, task_id: str, name: str) -> str | None:
         return from_json(await asyncio.to_thread(channel.request, GetStep(task_id, name)))
@@ -136,9 +134,6 @@ class Step:
     def _encode(self, returned: object) -> str:
         try:
             value = self._encode_result(returned)
-            if self._store is not None and len(value) > self._store.max_bytes:
-                limit = f"more than {self._store.max_bytes} ([store] result_inline_bytes)"
-                raise ValueError(f"the result is {len(value)} bytes, {limit}; return a reference to the data instead")
         except BAD_VALUE as error:
             text = f"step {self._name!r} ran, but its result cannot be stored: {reason(error)}"
             raise TaskResultError(text) from error
@@ -159,14 +154,16 @@ class Step:
 def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
     """Return the encoder and decoder for a step's result. Raises `TaskDefinitionError` for an unsupported type."""
     if inspect.ismethod(method := call.func) and (decode := getattr(method, "step_decoder", None)):
-        return to_json, lambda stored: decode(method.__self__, stored, call)
+        return lambda value: shrink(to_json(value), LARGE_BYTES), lambda stored: decode(
+            method.__self__, inflate(stored), call
+        )
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
     if _contains_handle(decoder.ready()):
         raise function.definition_error(
             "the return annotation cannot contain Handle, because only the task ID is stored; "
             "replace Handle with str, or pass the submit method directly: ctx.step(name, task.submit)"
         )
-    return decoder.encode_result, decoder.decode
+    return partial(encode_result, decoder), partial(decode_value, kind=decoder.ready(), decode=decoder.decode)
 
 
 def _contains_handle(hint: Any) -> bool:

@@ -42,7 +42,7 @@ class StepStore(FeatureStore):
         Raises:
             StoreFull: The task has no steps yet, and steps have reached their share of the memory.
         """
-        value = await _GET.run(self.transport, "read a step", steps=_key(task_id), name=name)
+        value = await _GET.run(self.transport, "read a step", steps=steps_key(task_id), name=name)
         return None if value is None else value.decode()
 
     async def put(self, task_id: str, name: str, value: str, ttl_s: float) -> str:
@@ -54,7 +54,12 @@ class StepStore(FeatureStore):
             TaskResultError: The task's steps would exceed `TASK_SHARE` of the memory.
         """
         stored = await _PUT.run(
-            self.transport, "store a step", steps=_key(task_id), name=name, value=value, ttl_ms=math.ceil(ttl_s * 1000)
+            self.transport,
+            "store a step",
+            steps=steps_key(task_id),
+            name=name,
+            value=value,
+            ttl_ms=math.ceil(ttl_s * 1000),
         )
         if isinstance(stored, int):
             raise TaskResultError(
@@ -69,10 +74,10 @@ class StepStore(FeatureStore):
 
         This also releases the results that the steps hold. See `fogactors.store.holds`.
         """
-        keys = {"steps": _key(task_id), "held_list": holder_key(task_id)}
+        keys = {"steps": steps_key(task_id), "held_list": holder_key(task_id)}
         if await _EXPIRE.run(self.transport, "expire steps", ttl_ms=math.ceil(ttl_s * 1000), durable=True, **keys):
             await HoldStore(self.transport).release(task_id, ttl_s)
 
 
-def _key(task_id: str) -> str:
+def steps_key(task_id: str) -> str:
     return f"fog:steps:{task_id}"

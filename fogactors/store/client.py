@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import NoReturn, TypeVar
+from typing import ClassVar, NoReturn, TypeVar
 
 import anyio
 from msgspec import Struct, json
@@ -44,6 +44,9 @@ class Store(
         clock: The store's clock, which is authoritative whenever two machines must agree on a time.
         round_trip: The measured round-trip time to the store.
     """
+
+    is_shared: ClassVar[bool] = True
+    """Whether other processes can read what this client writes."""
 
     def __init__(self, transport: Transport) -> None:
         super().__init__(transport)

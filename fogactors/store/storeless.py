@@ -33,6 +33,8 @@ class Storeless(Store):
     It records nothing, and raises an error if the caller tries to cancel a task or use an idempotency key.
     """
 
+    is_shared = False
+
     def __init__(self, name: str) -> None:
         super().__init__(LocalTransport(Keyspace(), Clock()))
         self.statuses = _NoStatuses(self.transport)

@@ -45,12 +45,15 @@ from msgspec.structs import replace
 
 from fogactors.errors import (
     ConfigError,
+    StoreError,
     TaskArgumentError,
     TaskDefinitionError,
     TaskResultError,
     UnknownTask,
     WireError,
 )
+from fogactors.payloads import values
+from fogactors.payloads.references import has_references
 from fogactors.tasks.context import AttemptContext, AttemptInfo, step_decoder
 from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.relay import RelayTarget
@@ -400,7 +403,7 @@ class TaskDef(Generic[P, R]):
         if self.settings.unique is None or self.settings.idempotency_key is not None:
             return self.settings.idempotency_key
         try:
-            return f"args:{self._arguments.fingerprint(raw)}{self._key_suffix}"
+            return f"args:{self._arguments.fingerprint(values.inflate(raw))}{self._key_suffix}"
         except BAD_VALUE as error:
             raise TaskArgumentError(f"task {self.name}: unique='args': {reason(error)}") from error
 
@@ -451,7 +454,7 @@ class TaskDef(Generic[P, R]):
             TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
         """
         try:
-            args = self._arguments.encode_partial(kwargs)
+            args = Raw(values.shrink(bytes(self._arguments.encode_partial(kwargs)), values.LARGE_BYTES))
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
         return PartialCall(self, args, tuple(name for name in self.parameters if name not in kwargs))
@@ -620,7 +623,7 @@ class TaskDef(Generic[P, R]):
         Raises `TaskArgumentError` if the arguments are invalid.
         """
         try:
-            return self._arguments.encode(args, kwargs)
+            return values.encode_arguments(self._arguments, args, kwargs)
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 
@@ -630,16 +633,18 @@ class TaskDef(Generic[P, R]):
         Raises `TaskArgumentError` if the arguments do not match the annotations.
         """
         try:
-            return self._arguments.decode(raw)
+            return values.decode_arguments(self._arguments, raw)
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 
-    def mismatch(self, raw: Raw | bytes) -> str | None:
+    def mismatch(self, raw: Raw | bytes, *, is_fetched: bool = False) -> str | None:
         """Return why the arguments do not match this version of the task's signature, or `None` if they match.
 
         A different version of the task may accept mismatched arguments. This method also returns `None` for malformed
         arguments, because those are reported when the task runs.
         """
+        if not is_fetched and has_references(raw):  # The attempt checks these arguments after their download.
+            return None
         try:
             self.decode_args(raw)
         except TaskArgumentError as error:
@@ -656,7 +661,7 @@ class TaskDef(Generic[P, R]):
         if self.limit is None or not self.limit.per:
             return ""
         try:
-            return self.limit.key(self._arguments.by_name(raw))
+            return self.limit.key(self._arguments.by_name(values.inflate(raw)))
         except Exception as error:  # Reading a property of an argument may raise any exception.
             raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
 
@@ -691,14 +696,16 @@ class TaskDef(Generic[P, R]):
     def encode_result(self, value: object) -> Raw:
         """Encode a result as JSON. Raises `TaskResultError` if the result cannot be encoded and then decoded again."""
         try:
-            return Raw(self._result.encode_result(value))
+            return Raw(values.encode_result(self._result, value))
+        except StoreError:
+            raise
         except Exception as error:  # Encoding may call the value's methods, which can raise any exception.
             raise TaskResultError(reason(error)) from error
 
     def decode_result(self, raw: Raw | bytes) -> R:
         """Decode a result according to the return annotation. Raises `WireError` if the result does not match it."""
         try:
-            return cast("R", self._result.decode(raw))
+            return cast("R", values.decode_value(raw, self.returns, self._result.decode))
         except MsgspecError as error:
             raise WireError(f"task {self.name}: the result does not match the return annotation: {error}") from error
 

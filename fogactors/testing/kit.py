@@ -454,7 +454,8 @@ async def fog(
     tiers, max_body = tiers or project.tiers, max_body or 4 * project.bus.max_body_bytes
     serve = tuple(tier.name for tier in (tiers if service else tiers[:1])) if serve is None else serve
     # Fail unknown tasks immediately, because there is no other worker that could run them.
-    executor = executor_settings(project) | {"drain_s": 2.0, "unknown_for_s": 0.0} | executor
+    defaults = {"drain_s": 2.0, "unknown_for_s": 0.0, "payloads": structs.replace(project.payloads, url="")}
+    executor = executor_settings(project) | defaults | executor
     clock, failures = SkewedClock(start), Failures()
     registry = FailingRegistry(registry, failures)
     broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)
@@ -462,6 +463,7 @@ async def fog(
     settings = Settings(
         bus=structs.replace(project.bus, url=url, publish_timeout_s=1.0),
         store=structs.replace(project.store, url=url),
+        payloads=executor["payloads"],
         tiers=tiers,
         tasks=project.tasks,
         events=project.events,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Literal
 
 from fogactors.errors import ConfigError
 
@@ -30,12 +32,39 @@ def lock(file: IO[Any], *, shared: bool = False) -> bool:
     return True
 
 
+def lock_byte(descriptor: int, offset: int, mode: Literal["shared", "exclusive", "unlock"]) -> bool:
+    """Change this process's lock on one byte of a file. Return `False` if an exclusive lock is not available.
+
+    A shared lock waits for an exclusive one. Without support for locks, every request succeeds.
+    """
+    if fcntl is not None:
+        flags = {"shared": fcntl.LOCK_SH, "exclusive": fcntl.LOCK_EX | fcntl.LOCK_NB, "unlock": fcntl.LOCK_UN}[mode]
+        try:
+            fcntl.lockf(descriptor, flags, 1, offset)
+        except OSError as error:
+            return error.errno not in (errno.EAGAIN, errno.EACCES)
+    return True
+
+
 def replace_durably(draft: Path, path: Path) -> None:
     """Rename `draft` to `path` so that the change survives a power failure."""
     draft.replace(path)
-    directory = os.open(path.parent, os.O_RDONLY)
+    sync_directory(path.parent)
+
+
+def sync_directory(path: Path) -> None:
+    """Make the creation or renaming of a directory's files survive a power failure."""
+    directory = os.open(path, os.O_RDONLY)
     try:
         with suppress(OSError):  # Some network file systems cannot sync a directory.
             os.fsync(directory)
     finally:
         os.close(directory)
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    """Create a hard link, or a copy if the file system has no hard links."""
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copyfile(source, target)

@@ -29,6 +29,7 @@ from fogactors.ops.index import BUCKET_S, ROWS, TOTALS_S, Index, Paged
 from fogactors.ops.queues import QueueState
 from fogactors.ops.redaction import Redactor
 from fogactors.ops.status import SystemStatus, read_status
+from fogactors.payloads.client import Payloads
 from fogactors.roles.sentinel.watcher import EVENTS_CHANNEL
 from fogactors.store import CLUSTER_MASTER, Store
 from fogactors.tasks.client.tracker import Tracker
@@ -96,6 +97,7 @@ class Monitor:
         self.settings = settings
         self.bus = bus
         self.store = store
+        self.payloads = Payloads(store, settings.payloads)
         self.commands = CommandClient(bus)
         self.tracker = Tracker(bus, store, CLIENT_HOOKS, result_ttl_s=settings.store.result_ttl_s, now=store.clock.now)
         self.history = HistoryWriter(store)

@@ -24,6 +24,7 @@ from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.ops.queues import unfolded
 from fogactors.ops.trees import trees_by_process
+from fogactors.payloads.references import Reference, find_references
 from fogactors.schedules.manage import ScheduleClient
 from fogactors.store.breaker import within
 from fogactors.store.results import holder_of
@@ -108,6 +109,7 @@ async def task(monitor: Monitor, query: Query) -> Values:
     return {
         "id": id_,
         "task": row,
+        "downloads": downloads_of(row),
         "activity": activity,
         "result": result if result and (row is None or result.generation >= row["generation"]) else None,
         "original": holder_of(result),
@@ -118,6 +120,15 @@ async def task(monitor: Monitor, query: Query) -> Values:
         "children": await index.search(children, now),
         "child_count": sum((await index.counts(children, now)).values()),
     }
+
+
+def downloads_of(task: Row | None) -> list[Reference]:
+    """Return the files and binary values of a task that `[console] hide` has left visible.
+
+    A large JSON value is not offered, because it may contain hidden keys.
+    """
+    text = f"{task['args']} {task['value']}" if task else ""
+    return [each for each in find_references(text.encode(errors="replace")) if each.kind != "json"]
 
 
 async def flow(monitor: Monitor, query: Query) -> Values:

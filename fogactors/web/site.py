@@ -14,7 +14,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qsl, unquote, urlencode
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 from zoneinfo import ZoneInfo
 
 import anyio
@@ -33,7 +33,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from fogactors.clock import loop_time
-from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreError
+from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, PayloadLost, StoreError
 from fogactors.ops import formats
 from fogactors.ops.index import FINAL_STATES, ROWS
 from fogactors.ops.nodes import condition_of
@@ -94,7 +94,7 @@ class ConsoleApp:
             lstrip_blocks=True,
         )
         filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix, memory_text)
-        filters += (formats.limit_text, backlog_text, condition_of)
+        filters += (formats.described, formats.limit_text, backlog_text, condition_of)
         shared: Any = {
             "url": self._url,
             "flow_of": pages.flow_of,
@@ -125,6 +125,7 @@ class ConsoleApp:
             *(Route(f"/{view.__name__}", partial(self._show, view)) for view in views),
             *(Route(path, post, methods=["POST"]) for path, post in posts.items()),
             Route("/login", self._sign_in, methods=["POST"], max_body_size=LOGIN_BYTES),
+            Route("/download", self._download),
             Mount("/static", StaticFiles(directory=HERE / "static")),
         ]
         handlers = dict.fromkeys((HTTPException, FogError), self._show_error)
@@ -183,6 +184,21 @@ class ConsoleApp:
         if self._access.user(request):
             await self._monitor.watch()
         return self._render(request, view.__name__, await view(self._monitor, request.query_params))
+
+    async def _download(self, request: Request) -> Response:
+        """Send a file or a binary value that the page of its task shows."""
+        query = request.query_params
+        offered = pages.downloads_of(await self._monitor.index.task(query.get("id", "")))
+        wanted = (query.get("payload"), query.get("name", ""))
+        if (reference := next((each for each in offered if (each.id, each.name) == wanted), None)) is None:
+            raise HTTPException(404, "the history has no such task, or the task has no such file")
+        try:
+            parts = await self._monitor.payloads.stream(reference)
+        except PayloadLost:
+            raise HTTPException(410, "the file has been deleted, because no task or result needs it any more") from None
+        disposition = f"attachment; filename*=UTF-8''{quote(reference.name or 'value.bin', safe='')}"
+        headers = {"content-disposition": disposition, "content-length": str(reference.size)}
+        return StreamingResponse(parts, media_type="application/octet-stream", headers=headers)
 
     async def _updates(self, view: View, template: jinja2.Template, request: Request) -> AsyncIterator[bytes]:
         self._streams += 1

@@ -18,6 +18,7 @@ import msgspec.inspect as types
 from msgspec import Raw
 
 from fogactors.errors import ConfigError
+from fogactors.wire.arrays import is_array
 from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder
 
 RESULT: Final = "return"
@@ -62,6 +63,8 @@ def _members(kind: types.Type) -> list[tuple[_Path, types.Type]]:
     match kind:
         case types.Metadata():
             return [((), kind.type)]
+        case types.CustomType() if is_array(kind.cls):
+            return [((), types.BytesType())]
         case types.UnionType():
             return [((), each) for each in kind.types]
         case types.CollectionType():
@@ -127,9 +130,15 @@ def _placeholder(value: bytes) -> bytes:
         size = len(msgspec.json.decode(value, type=bytes))
     except BAD_VALUE:
         return value
-    unit, scale = ("MiB", 1 << 20) if size >= 1 << 20 else ("KiB", 1 << 10)
-    text = f"{size / scale:.1f} {unit}" if size >= scale else f"{size} byte{'' if size == 1 else 's'}"
-    return b'%b%b)"' % (_PLACEHOLDER, text.encode())
+    return b'%b%b)"' % (_PLACEHOLDER, format_size(size).encode())
+
+
+def format_size(size: int) -> str:
+    """Format a number of bytes, as in `1.5 KiB`."""
+    for unit, scale in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if size >= scale:
+            return f"{size / scale:.1f} {unit}"
+    return f"{size} byte{'' if size == 1 else 's'}"
 
 
 def split_json(raw: bytes) -> dict[str | int, bytes]:

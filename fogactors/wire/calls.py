@@ -15,6 +15,7 @@ import typing
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import lru_cache, partial
+from io import BytesIO
 from pathlib import PurePath
 from types import SimpleNamespace, UnionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, Union, cast
@@ -23,8 +24,9 @@ import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType, defstruct
 
 from fogactors.errors import ConfigError, FogError, StrayCancellation, TimeLimitExceeded
+from fogactors.wire.arrays import array_from_bytes, array_to_bytes, is_array, is_scalar
 from fogactors.wire.messages import ErrorInfo
-from fogactors.wire.roundtrip import check_unchanged
+from fogactors.wire.roundtrip import check_unchanged, is_equal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -38,8 +40,8 @@ BAD_VALUE: Final = (TypeError, ValueError, OverflowError, RecursionError)
 `ValueError`, and a list that contains itself raises `RecursionError`."""
 
 JSON_TYPES: Final = (
-    "use built-in types, dataclasses, TypedDicts, msgspec structs, pydantic models or pathlib.Path, "
-    "and convert others in the function"
+    "use built-in types, dataclasses, TypedDicts, msgspec structs, pydantic models, pathlib.Path, NumPy arrays or "
+    "fogactors.File, and convert others in the function"
 )
 
 
@@ -124,6 +126,12 @@ def _to_wire(value: Any) -> Any:
     kind = cast("type[Any]", type(value))
     if _is_model(kind):
         return value.model_dump(mode="json")
+    if _is_file(kind):
+        return value._to_wire()
+    if is_array(kind):
+        return array_to_bytes(value)
+    if is_scalar(value):
+        return value.item()
     raise TypeError(f"{kind.__qualname__} is not JSON serializable")
 
 
@@ -137,8 +145,12 @@ def _from_wire(kind: type[Any], value: Any) -> Any:
                 ": ".join(filter(None, (".".join(map(str, each["loc"])), each["msg"]))) for each in problems
             )
             raise ValueError(f"invalid {kind.__name__}: {text}") from error
+    if _is_file(kind):
+        return cast("Any", kind)._from_wire(value)
     if not isinstance(value, str):
         raise ValueError(f"Expected `{kind.__name__}`, got `{type(value).__name__}`")
+    if is_array(kind):
+        return array_from_bytes(BytesIO(msgspec.convert(value, bytes)))
     return kind(value)
 
 
@@ -154,6 +166,11 @@ def _validation_options(model: Any) -> dict[str, bool]:
 def _is_model(kind: type[Any]) -> bool:
     """Return whether a class is a pydantic model, using duck typing because pydantic is not a dependency."""
     return hasattr(kind, "model_validate_json") and hasattr(kind, "model_dump")
+
+
+def _is_file(kind: type[Any]) -> bool:
+    """Return whether a class is `fogactors.File`, which encodes itself as a reference to a payload."""
+    return hasattr(kind, "_from_wire")
 
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_to_wire).encode
@@ -211,12 +228,13 @@ class Function:
             coroutine, for example if it is a lambda that wraps an async function. That coroutine is awaited in the
             event loop.
         parameters: The parameters by name.
+        allows_files: Whether `typed` accepts `File`. Clear it if the values are sent without their payloads.
 
     Raises:
         ConfigError: `fn` is not callable or is a generator function. The `error` argument sets the exception class.
     """
 
-    __slots__ = ("_error", "_globals", "fn", "is_async", "name", "parameters", "returns", "subject")
+    __slots__ = ("_error", "_globals", "allows_files", "fn", "is_async", "name", "parameters", "returns", "subject")
 
     def __init__(self, fn: Callable[..., Any], subject: str = "", error: type[ConfigError] = ConfigError) -> None:
         filled: set[str] = set()
@@ -230,6 +248,7 @@ class Function:
         self.name: str = getattr(called, "__qualname__", repr(called))
         self.subject = subject or self.name
         self.is_async = inspect.iscoroutinefunction(called)
+        self.allows_files = True
         self._error = error
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
             raise self.definition_error("generator functions are not supported; return the values as a list")
@@ -280,9 +299,11 @@ class Function:
         if hint in (object, typing.NoReturn, typing.Never) or isinstance(hint, TypeVar):
             return Any
         try:
-            foreign = _unsupported_type(msgspec.inspect.type_info(hint))
+            foreign = _unsupported_type(msgspec.inspect.type_info(hint), self.allows_files)
         except (TypeError, ValueError) as error:
             raise self.definition_error(f"{what}: {reason(error)}") from error
+        if foreign is not None and _is_file(foreign):
+            raise self.definition_error(f"{what}: an actor cannot keep or receive a File; pass the file to a task")
         if foreign is not None:
             raise self.definition_error(f"{what}: {foreign.__qualname__} is not JSON serializable; {JSON_TYPES}")
         return hint
@@ -484,8 +505,8 @@ class Arguments:
             BAD_VALUE: The arguments are invalid.
         """
         # Defaults are excluded because they may not be JSON serializable.
-        values = self.by_name(raw).items()
-        return fingerprint({name: value for name, value in values if value != self._defaults.get(name, UNSET)})
+        values, defaults = self.by_name(raw).items(), self._defaults
+        return fingerprint({name: value for name, value in values if not is_equal(value, defaults.get(name, UNSET))})
 
     def _build(self) -> type[Struct]:
         function = self._function
@@ -521,12 +542,13 @@ def _explain(error: Exception) -> str:
     return text.replace("Object contains unknown field", "unknown argument")
 
 
-def _unsupported_type(node: object, seen: set[int] | None = None) -> type[Any] | None:
+def _unsupported_type(node: object, allows_files: bool, seen: set[int] | None = None) -> type[Any] | None:
     """Search a msgspec type description, and return the first type that is not JSON serializable."""
     seen = set() if seen is None else seen
     if isinstance(node, msgspec.inspect.CustomType):
         kind = cast("type[Any]", node.cls)
-        return None if issubclass(kind, (str, PurePath)) or _is_model(kind) else kind
+        is_encoded = is_array(kind) or issubclass(kind, (str, PurePath)) or _is_model(kind)
+        return None if is_encoded or (allows_files and _is_file(kind)) else kind
     if isinstance(node, tuple):
         parts = cast("tuple[object, ...]", node)
     elif isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen:
@@ -534,7 +556,7 @@ def _unsupported_type(node: object, seen: set[int] | None = None) -> type[Any] |
         parts = msgspec.structs.astuple(node)
     else:
         return None
-    return next((found for part in parts if (found := _unsupported_type(part, seen))), None)
+    return next((found for part in parts if (found := _unsupported_type(part, allows_files, seen))), None)
 
 
 # -- exception serialization -------------------------------------------------------------------------------------------

@@ -119,6 +119,11 @@ def flow_of(task: TaskMessage) -> str | None:
     return found[0] if found is not None and found[0] == task.causation_id else None
 
 
+def flow_key(flow_id: str) -> str:
+    """Return the store key that exists for as long as a flow runs or can be resumed."""
+    return f"fog:flow:{flow_id}"
+
+
 def is_replay(step: TaskMessage) -> bool:
     """Return whether a step's message was published from a dead letter instead of by its flow."""
     return step.generation > step.flow_generation

@@ -485,6 +485,7 @@ LiveKind = Literal[
     "dead_letters",
     "actor_states",
     "actor_messages",
+    "payloads",
 ]
 LIVE_KINDS: Final[tuple[LiveKind, ...]] = get_args(LiveKind)
 """The kinds of data that the store never evicts."""

@@ -20,6 +20,8 @@ from typing import Any, Final, NamedTuple, cast
 import msgspec
 from msgspec import UNSET, Raw, Struct
 
+from fogactors.wire.arrays import is_scalar
+
 Path = tuple[Any, ...]
 """The field names, keys and indexes that lead to a nested value."""
 
@@ -167,6 +169,7 @@ def _item_changes(sent: Mapping[Any, Any], received: Mapping[Any, Any], path: Pa
 
 def _is_equivalent(sent: Any, received: Any) -> bool:
     """Return whether a scalar survives a round trip unchanged, ignoring coercion to its annotated type."""
+    sent = sent.item() if is_scalar(sent) else sent
     kind, decoded = _class_of(sent), _class_of(received)
     if kind is not decoded and kind in _SCALARS:
         if kind is str:

@@ -11,13 +11,11 @@ import pytest
 from fogactors import PermanentError, RetryableError, RetryPolicy, Skip
 from fogactors.errors import (
     BusUnavailable,
-    MessageTooLarge,
     ResultTimeout,
     StoreUnavailable,
     TaskCancelled,
     TaskExpired,
     TaskFailed,
-    TaskResultError,
     WireError,
 )
 from fogactors.messaging import correlated
@@ -134,17 +132,10 @@ async def test_skipped_task_succeeds_without_a_value(open_api):
         assert await result_of(api.submit(skip)) is None
 
 
-async def test_task_succeeds_even_if_result_is_oversized(open_api):
+async def test_large_argument_and_result_are_delivered(open_api):
     async with open_api(echo) as api, api.worker():
-        handle = await api.submit(echo, "x" * 70_000)
-        await error_of(handle, TaskResultError)
-        assert (await handle.outcome(TIMEOUT_S)).state == "succeeded"
-
-
-async def test_oversized_task_is_rejected(open_api):
-    async with open_api(echo) as api:
-        with pytest.raises(MessageTooLarge):
-            await api.submit(echo, "x" * (1 << 20))
+        text = "x " * (1 << 20)
+        assert await (await api.submit(echo, text)).result(TIMEOUT_S) == text
 
 
 @pytest.mark.real_time

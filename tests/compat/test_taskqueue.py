@@ -21,7 +21,6 @@ from fogactors.bus.commands import CommandClient
 from fogactors.core import Events
 from fogactors.errors import (
     ConfigError,
-    MessageTooLarge,
     SpecError,
     TaskFailed,
     TopologyMismatch,
@@ -510,8 +509,6 @@ async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBack
                 queue.register_handler(wrong, _echo)
         with raises(WireError, "JSON"):
             await queue.submit("t", object())
-        with pytest.raises(MessageTooLarge):
-            await queue.submit("t", "x" * 800)
         with pytest.raises(ConfigError, match="time_limit"):
             await queue.submit("t", time_limit=10_000)
         with raises(ConfigError, "@queue.handler"):

@@ -18,7 +18,7 @@ WEEK_S = 7 * 86_400
         ("bus.max_body_bytes", 2**20, " {} MiB", "foreign-clients reference-map"),
         ("store.result_ttl_s", 60, "{} minutes", "celery django limits service"),
         ("store.result_ttl_s", 1, " {} s", "foreign-clients semantics"),
-        ("store.result_inline_bytes", 1024, "{} KiB", "celery django flows service steps"),
+        ("store.result_inline_bytes", 1024, "{} KiB", "foreign-clients payloads"),
         ("store.idempotency_ttl_s", 86_400, " {} day", "service"),
         ("store.step_ttl_s", WEEK_S, " {} week", "steps"),
         ("executor.drain_s", 1, "{} s", "celery messaging service"),

@@ -308,7 +308,7 @@ async def test_failed_call_marks_client_and_server_spans_as_errors(spans: Spans)
 async def test_rejected_publish_records_failed_span(spans: Spans):
     async with shop.testing():
         with pytest.raises(MessageTooLarge):
-            await in_loop.submit("x" * 2**21)
+            await in_loop.submit("x " * 2**24 * 2)
     assert [span.attributes["error.type"] for span in spans.ended] == ["MessageTooLarge"]
 
 

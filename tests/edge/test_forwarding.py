@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fogactors import Service
+from fogactors import File, MessageTooLarge, Service, StoreUnavailable
 from fogactors.bus.base import Message
 from fogactors.bus.embedded.queue import IN_MEMORY
 from fogactors.deadletters.replay import replay_of
@@ -23,6 +23,7 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, TaskMessage
 from fogactors.wire.topology import DLQ_STREAM, EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
 from tests.edge.network import Network
+from tests.payloads.support import clear_cache, data
 from tests.support.errors import Mentions, raises
 from tests.support.machine import Machine
 from tests.support.polling import TIMEOUT_S, eventually
@@ -35,6 +36,29 @@ async def test_task_submitted_offline_returns_result_after_reconnect(tmp_path):
         handle = await net.echo.submit(7)
         await net.connect()
         assert await handle.result(TIMEOUT_S) == 7
+
+
+async def test_site_exchanges_files_with_the_center_while_online(tmp_path):
+    async with Network.open(tmp_path, online=False) as net:
+
+        @net.hub.task(name="reverse")
+        async def reverse(source: File) -> File:
+            return File.from_bytes(source.path.read_bytes()[::-1], source.name)
+
+        content = data(2.5)
+        async with net.worker(), net.running_site():
+            with pytest.raises(StoreUnavailable):
+                await reverse.submit(File.from_bytes(content, "a.bin"))
+            await net.connect()
+            await (handle := await reverse.submit(File.from_bytes(content, "a.bin"))).outcome(TIMEOUT_S)
+            clear_cache()
+            assert (await handle.result(TIMEOUT_S)).path.read_bytes() == content[::-1]
+
+
+async def test_event_with_a_payload_is_rejected_at_a_site(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site(local=("hub",)):
+        with pytest.raises(MessageTooLarge, match="edge site"):
+            await net.hub.publish("camera.frame", data(2))
 
 
 async def test_backlog_keeps_ids_and_order_across_restart(tmp_path):

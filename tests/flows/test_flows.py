@@ -231,12 +231,6 @@ async def test_gather_can_pass_errors_to_next_step():
         assert await run(gather(members, into=report, errors="return")) == ["2", *["ValueError"] * 3, "TaskExpired"]
 
 
-async def test_oversized_value_fails_dependent_step():
-    async with shop.testing():
-        with raises(TaskFailed, "text", 100002):
-            await run(chain(text.call(100_000), note))
-
-
 async def test_step_exceeding_worker_message_limit_fails_flow():
     async with shop.testing(max_body=5000):
         with raises(TaskFailed, type="MessageTooLarge"):
@@ -443,8 +437,8 @@ async def test_flow_that_was_not_stored_is_not_retried(fault, error):
 
 async def test_store_outage_or_oversized_step_publishes_nothing():
     async with shop.testing(roles=("dlq-reaper",)) as fog:
-        with raises(MessageTooLarge, "note"):
-            await chain(times.call(1), note.call("x" * 600_000)).submit()
+        with raises(MessageTooLarge, "[payloads] url"):
+            await chain(times.call(1), note.call("x " * (17 << 20))).submit()
         fog.store.unavailable = True
         with pytest.raises(StoreUnavailable):
             await chain(times.call(1)).submit()

@@ -79,7 +79,7 @@ async def test_failure_runs_the_handlers_of_the_parts_that_it_fails(flow, labels
         (sleep.options(time_limit=0.01), "failed", "TimeLimitExceeded"),
         (crash, "worker_lost", "WorkerLost"),
         (sleep.options(deadline_s=1e-6), "expired", "TaskExpired"),
-        (chain(text.call(100_000), note), "failed", "TaskResultError"),
+        (chain(text.call(50_000_000), note), "failed", "TaskResultError"),
     ],
 )
 async def test_handler_runs_for_failures_outside_the_function(step, state, error):

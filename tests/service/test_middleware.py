@@ -457,7 +457,7 @@ async def test_error_on_exit_from_submit_hook_does_not_change_the_outcome(instal
     async with shop.testing():
         await run(in_loop)
         with pytest.raises(MessageTooLarge):
-            await in_loop.submit("x" * 2**21)
+            await in_loop.submit("x " * 2**24 * 2)
     assert [each.exc_info[0] for each in caplog.records if each.name == "fogactors.middleware"] == [
         ZeroDivisionError
     ] * 2
@@ -691,7 +691,7 @@ async def test_oversized_reply_is_reported(install):
 
     @service.rpc
     async def download() -> str:
-        return "x" * (17 << 20)
+        return "x " * (17 << 20)
 
     async with service.testing():
         with pytest.raises(RemoteError, match="too large"):

@@ -6,7 +6,7 @@ import pytest
 
 from fogactors import Flow, Service, chain, gather
 from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.errors import ConfigError, MessageTooLarge, NoTierFits, QueueFull, TaskDefinitionError
+from fogactors.errors import ConfigError, NoTierFits, QueueFull, TaskDefinitionError
 from fogactors.service.prepared import prepare
 
 shop = Service("prepared", url="memory://")
@@ -69,8 +69,6 @@ def test_handle_has_the_reserved_id_and_the_result(work, result):
 def test_unsendable_work_is_rejected_before_submission(wrap):
     with pytest.raises(NoTierFits):
         prepare(wrap(echo.options(tier="none").call("a")))
-    with pytest.raises(MessageTooLarge):
-        prepare(wrap(echo.call("a" * 20_000_000)))
 
 
 def test_failed_submission_raises_the_original_error():

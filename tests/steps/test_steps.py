@@ -224,7 +224,7 @@ async def twice(ctx, _):
         (lambda ctx, _: ctx.step("a", charge(1)), ("'a'", "ctx.step(")),
         (lambda ctx, _: ctx.blocking_step("a", time.time), "use `await ctx.step(...)`"),
         (lambda ctx, _: ctx.step("a", lambda: ctx), ("'a'", "Context")),
-        (lambda ctx, _: ctx.step("a", lambda: "x" * 70_000), 65536),
+        (lambda ctx, _: ctx.step("a", lambda: "x " * (17 << 20)), "[payloads] url"),
         (lambda ctx, _: ctx.step("a", submit_all), "Handle"),
         (lambda ctx, _: ctx.step("a", mistyped), "annotation"),
     ],

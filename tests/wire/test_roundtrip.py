@@ -17,7 +17,7 @@ from msgspec import Meta, Raw, Struct
 from pydantic import BaseModel, Field, SecretStr
 
 from fogactors import Context, Service
-from fogactors.errors import RemoteError, ScheduleError, TaskArgumentError, TaskFailed, TaskResultError, WireError
+from fogactors.errors import RemoteError, ScheduleError, TaskArgumentError, TaskFailed, WireError
 from tests.support.errors import raises
 
 ID = UUID(int=7)
@@ -192,7 +192,7 @@ async def test_lossy_task_result_is_rejected():
     shop = Service("shop")
     task = shop.task(count)
     async with shop.testing():
-        with raises(TaskResultError, "result", "int", "str"):
+        with raises(TaskFailed, "result", "int", "str"):
             await (await task.submit({})).result(30)
 
 

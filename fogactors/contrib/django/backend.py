@@ -31,10 +31,14 @@ from fogactors.clock import utc_now
 from fogactors.config.settings import Settings
 from fogactors.contrib.django.startup import discover, install, setup
 from fogactors.deadletters.replay import Replays
-from fogactors.errors import StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
+from fogactors.errors import MessageTooLarge, StoreError, TaskCancelled, TaskExpired, TaskFailed, WorkerLost
+from fogactors.payloads.client import Payloads
+from fogactors.payloads.index import Holder
+from fogactors.payloads.references import has_references
+from fogactors.payloads.values import inflate
 from fogactors.runtime.connect import connect
 from fogactors.store import RESULT_TTL_S, Store
-from fogactors.store.results import DJANGO_STATE
+from fogactors.store.results import DJANGO_STATE, result_key
 from fogactors.tasks.client.tracker import has_expired
 from fogactors.tasks.task import TaskDef
 from fogactors.wire import messages
@@ -136,6 +140,8 @@ class States:
 
     def __init__(self, store: Store, settings: Settings) -> None:
         self._store = store
+        self._payloads = Payloads(store, settings.payloads, settings.timings)
+        self._max_body = settings.bus.max_body_bytes
         self._finished_ttl_s = settings.store.result_ttl_s
         self._running_ttl_s = settings.bus.max_time_limit_s + self._finished_ttl_s
         self.worker = settings.node.name
@@ -158,8 +164,10 @@ class States:
             # Shield the write so that the task's thread can still save its state and send signals after a cancellation.
             # The store's own timeout still applies.
             with CancelScope(shield=True):
+                holder = Holder(f"result {record.task_id}", "result", [result_key(record.task_id)])
+                await self._payloads.attach(record, "value", self._max_body, holder)
                 await self._store.record(record, ttl_s=keep_s, is_provisional=state.status in ("READY", "RUNNING"))
-        except StoreError as error:
+        except (StoreError, MessageTooLarge) as error:
             _log.warning("cannot save the state of task %s, so get_result() may be out of date: %s", id, error)
 
     async def find(self, id: str) -> tuple[str, State, messages.TaskResult | None] | None:  # noqa: A002
@@ -167,7 +175,14 @@ class States:
         record = await self._store.result(id + DJANGO_STATE)
         if record is None or record.value is None:
             return None
-        return record.name, from_json(record.value, State), await self._store.result(id)
+        if (result := await self._store.result(id)) is not None and result.value is not None:
+            result.value = await self._complete(result.value)
+        return record.name, from_json(await self._complete(record.value), State), result
+
+    async def _complete(self, value: Raw) -> Raw:
+        """Return JSON with the content of its payloads in place of their references."""
+        _pins = has_references(value) and await self._payloads.fetch(value)
+        return Raw(inflate(value))
 
     async def has_expired(self, id: str) -> bool:  # noqa: A002
         """Return whether a task's result has expired. A state that was saved after the result can outlive it."""

@@ -2,3 +2,4 @@
 
 --- @include flows/_hooks
 --- @include limits/unique/_hooks
+--- @include payloads/_hooks

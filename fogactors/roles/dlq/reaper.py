@@ -51,6 +51,8 @@ from fogactors.deadletters.stream import publish_update
 from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.worker import UPKEEP
+from fogactors.payloads.client import Payloads
+from fogactors.payloads.reaper import PayloadReaper
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.budget_keeper import BudgetKeeper
 from fogactors.store import Recorded
@@ -497,6 +499,10 @@ def tree(context: RoleContext) -> SupervisorSpec:
     budget = ChildSpec(id="budget", factory=partial(BudgetKeeper, context))
     executor = context.executor(context.tiers.lightest.name)
     executor = replace(executor, node=context.node, tier="dlq-reaper", now=context.now, timings=context.timings)
+    client = partial(Payloads, context.store, executor.payloads, context.timings)
+    payloads = ChildSpec(
+        id="payloads", factory=lambda: PayloadReaper(client(), context.dlq.retention_s, context.timings)
+    )
     arguments = bus, context.store, executor, context.dlq, config and writer
     upkeep = (ChildSpec(id=name, factory=partial(actor, *arguments)) for name, actor in UPKEEP.items())
-    return controlled(context, "dlq-reaper", bus, *keeper, budget, reaper, *upkeep)
+    return controlled(context, "dlq-reaper", bus, *keeper, budget, payloads, reaper, *upkeep)

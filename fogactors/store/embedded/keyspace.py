@@ -57,7 +57,7 @@ class Keyspace:
         self.full = False
         self.drop_notifications = False
         self.database = Database()
-        self.extensions: dict[bytes, Callable[[bytes, Callable[[bytes], None]], None]] = {}
+        self.extensions: dict[bytes, Callable[[bytes, Callable[[Any], None]], None]] = {}
         """Additional commands, by name. Each is called with its only argument and a callback for its reply."""
         self.timeline: Timeline | None = None
         self._clock = clock
@@ -197,7 +197,8 @@ class Keyspace:
         if name == b"TIME":
             return self._time()
         if name == b"INFO":
-            return b"# Memory\r\nused_memory:%d\r\nmaxmemory:%d\r\n" % self.memory()
+            fields = (*self.memory(), b",".join(self.extensions))
+            return b"# Memory\r\nused_memory:%d\r\nmaxmemory:%d\r\nextensions:%b\r\n" % fields
         if name == b"PING":
             return "PONG"
         raise NotImplementedError(f"the embedded store does not support the command {name.decode('latin-1')}")

@@ -12,6 +12,7 @@ import anyio
 
 from fogactors.clock import loop_time
 from fogactors.errors import ConfigError, ResultTimeout
+from fogactors.payloads.references import has_references
 from fogactors.tasks.client.handle import Handle
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.ids import FLOW
@@ -47,7 +48,8 @@ async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
     """
     wanted = {each.id: each for each in handles if each.prefetched is None and not each.endswith(FLOW)}
     for result in await read(list(wanted)) if wanted else ():
-        if result.state == "succeeded" and not (result.code or result.skipped) and result.task_id in wanted:
+        is_plain = not (result.code or result.skipped or has_references(result.value or b""))
+        if result.state == "succeeded" and is_plain and result.task_id in wanted:
             wanted[result.task_id].prefetched = result
     return len(list(takewhile(lambda each: each.prefetched is not None, handles)))
 

@@ -17,9 +17,11 @@ from fogactors.errors import (
     WireError,
     WorkerLost,
 )
+from fogactors.payloads.references import has_references
+from fogactors.payloads.values import decode_value
 from fogactors.tasks import slot
 from fogactors.util.durations import Duration, to_seconds
-from fogactors.wire.calls import BAD_VALUE, from_json, reason
+from fogactors.wire.calls import BAD_VALUE, reason
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -43,6 +45,7 @@ class TaskClient(Protocol):
     async def wait(self, task_id: str, timeout: float) -> TaskResult: ...
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation: ...
     async def where(self, task_id: str) -> TaskStatus: ...
+    async def fetch(self, value: Raw) -> object: ...
 
 
 class Handle(str, Generic[R]):
@@ -137,7 +140,8 @@ class Handle(str, Generic[R]):
     async def result(self, timeout: Duration, *, returns: Any = None) -> Any:
         """Wait for the task to finish, and return the value that it produced.
 
-        A timeout does not cancel the task, so you can call this method again to keep waiting.
+        A timeout does not cancel the task, so you can call this method again to keep waiting. If the value is
+        large or contains files, it is downloaded before this method returns, which may take longer than `timeout`.
 
         Args:
             timeout: The maximum time to wait, in seconds.
@@ -153,7 +157,8 @@ class Handle(str, Generic[R]):
             WorkerLost: The task failed permanently because its worker crashed too many times.
             TaskExpired: The task's deadline passed before it started.
             TaskCancelled: The task was cancelled.
-            TaskResultError: The task succeeded, but its return value could not be stored.
+            PayloadLost: A large value or a file of the result is missing or corrupt.
+            StoreError: A large value or a file cannot be downloaded. Call this method again to resume the download.
             WireError: The value does not match the expected type.
             ResultTimeout: The task did not finish within the timeout, or the store was unreachable.
             ResultExpired: The task has finished, but its result has expired. This is a subclass of `ResultTimeout`.
@@ -167,13 +172,15 @@ class Handle(str, Generic[R]):
             rest_s = max(0, began + to_seconds(timeout) - loop_time())
             returns = returns or (self._task.returns if self._task else self._returns)
             return await flow(outcome.see).result(rest_s, returns=returns)
-        return self._decode(await self._value_of(outcome), returns)
+        value = await self._value_of(outcome)
+        _pins = has_references(value) and await self._submitter.fetch(value)
+        return self._decode(value, returns)
 
     def _decode(self, value: Raw, returns: Any) -> Any:
         if self._task is not None and returns is None:
             return self._task.decode_result(value)
         try:
-            return from_json(value, self._returns if returns is None else returns)
+            return decode_value(value, self._returns if returns is None else returns)
         except BAD_VALUE as error:
             raise WireError(
                 f"task {self.name} {self}: the result does not match the requested type: {reason(error)}"

@@ -17,7 +17,7 @@ from typing import Any, Final, ParamSpec, TypeVar, overload
 import anyio
 from msgspec import Raw
 
-from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Message, Publishes
+from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message, Publishes
 from fogactors.clock import loop_time
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
@@ -33,6 +33,10 @@ from fogactors.errors import (
     TaskDefinitionError,
     WireError,
 )
+from fogactors.payloads.client import Payloads
+from fogactors.payloads.config import PayloadConfig
+from fogactors.payloads.index import Holder
+from fogactors.payloads.references import has_references, may_need_payloads
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.results import DONE, ResultsReady, duplicate_result, holder_of
@@ -92,6 +96,7 @@ class DirectRoute:
     Attributes:
         bus: The broker that hosts the queues. For an edge site, this is the central broker.
         store: The store that holds the results.
+        payloads: The client for the payload store that the workers read.
         route: A thread-safe function that checks a task's message, and fills in its tier and queue.
         prepare: A function that creates the queues for a placement, if they do not exist.
         is_relayed: Whether `store` is reached through an edge site, so that its clock is read only on demand.
@@ -99,6 +104,7 @@ class DirectRoute:
 
     bus: Publishes
     store: Store
+    payloads: Payloads
     now: Callable[[], datetime]
     result_ttl_s: float
     history: HistoryWriter | None
@@ -125,7 +131,8 @@ class Submitter:
         now: A function that returns the current time. Defaults to the store's clock.
         routes: The queues to submit to. Defaults to the tier queues. `routes.name` is also used as the namespace for
             idempotency keys.
-        max_body: The maximum size of an encoded task, in bytes. Use it to set a limit below the bus's own limit.
+        max_body: The size of an encoded task in bytes above which its arguments go to the payload store.
+        payloads: The settings of the payload store.
         history: Whether to add a `queued` record to the task history for each submission. Defaults to `False`.
         timings: Internal timeouts and intervals, which tests can override.
     """
@@ -143,7 +150,8 @@ class Submitter:
         result_ttl_s: Duration = RESULT_TTL_S,
         now: Callable[[], datetime] | None = None,
         routes: TaskRoutes | None = None,
-        max_body: int | None = None,
+        max_body: int = MAX_BODY,
+        payloads: PayloadConfig | None = None,
         history: bool = False,
         timings: Timings = DEFAULT_TIMINGS,
     ) -> None:
@@ -166,7 +174,15 @@ class Submitter:
         self._keys = hooks.keys(store, self._idempotency_ttl_s, self._routes.name, timings)
         self._tracker = Tracker(bus, store, hooks, result_ttl_s=result_ttl_s, now=self._now)
         self.direct = DirectRoute(
-            bus, store, self._now, result_ttl_s, self._history, timings, self._route_stored, self._placements.prepare
+            bus,
+            store,
+            Payloads(store, payloads, timings),
+            self._now,
+            result_ttl_s,
+            self._history,
+            timings,
+            self._route_stored,
+            self._placements.prepare,
         )
         self._waiters = Waiters()
         self._reads = asyncio.Semaphore(MAX_READS)
@@ -333,10 +349,25 @@ class Submitter:
             FogError: An error that `submit` would raise before it contacts the broker or the store.
         """
         task = self._prepare(_correlate(self._message(call)))
-        self._check_size(task, Message(encode(task), type="task"))
         if task.idempotency_key is not None:
             check_key(task)
         return task
+
+    async def store_payloads(self, task: TaskMessage) -> None:
+        """Upload a task's files, and its arguments if they do not fit in a message. See `Payloads.put`.
+
+        :meta private:
+        """
+        if may_need_payloads(task.args, self._max_body):
+            holder = Holder(task.id, delay_s=task.wait_s or 0.0)
+            await self.direct.payloads.attach(task, "args", self._max_body, holder)
+
+    async def fetch(self, value: Raw) -> object:
+        """Download the payloads of a result. See `Payloads.fetch`.
+
+        :meta private:
+        """
+        return await self.direct.payloads.fetch(value)
 
     def _message(self, call: TaskCall[Any]) -> TaskMessage:
         task, settings = call.task, call.task.settings
@@ -602,8 +633,11 @@ class Submitter:
         async with sending(task, task.origin or "") as outgoing:
             if not self._routes.is_fixed(task.tier):
                 await self._placements.prepare(task.tier)
+            await self.store_payloads(task)
             if task.idempotency_key is not None:
                 task_id = await self._publish_once(task)
+                if task_id != task.id and not task.hops and has_references(task.args):
+                    await self.direct.payloads.release(task.id)
                 if outgoing is not None:
                     outgoing.id = task_id
                 return task_id
@@ -638,9 +672,9 @@ class Submitter:
             self._history.add(task, queue, "queued", task.created)
 
     def _check_size(self, task: TaskMessage, message: Message) -> None:
-        if self._max_body is not None and (size := len(message.body)) > self._max_body:
+        if (size := len(message.body)) > self._max_body:
             text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
-            raise MessageTooLarge(f"{text}; submit a reference to the data instead", unsent=message)
+            raise MessageTooLarge(f"{text}; reduce its headers", unsent=message)
 
     async def _read_clock(self, is_checked: bool) -> None:
         """Read the store's clock periodically.

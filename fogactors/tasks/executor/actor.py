@@ -19,6 +19,7 @@ from anyio.abc import TaskGroup
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery
 from fogactors.core import Actor, Exit, StopRequested
 from fogactors.errors import TaskDefinitionError
+from fogactors.payloads.client import Payloads
 from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import current_node
@@ -186,7 +187,8 @@ class TierExecutor(Actor[Any]):
         self._pool = self._create_pool()
         self._pool.modules = [each.module for each in self._registry.definitions() if each.mode == "process"]
         self._threads = ThreadPool()
-        self._attempt = Attempt(self._pool, self._threads, self._limits, config, self.ctx.system.rng, self._replace)
+        payloads, rng = Payloads(self._store, config.payloads, config.timings), self.ctx.system.rng
+        self._attempt = Attempt(self._pool, self._threads, self._limits, payloads, config, rng, self._replace)
         self._guarded = guarded = GuardedStore(self._store, config, emit)
         self._holds = ResultHolds(self._store, config, emit)
         self._crashes = CrashCounter(guarded, config.worker)
@@ -195,6 +197,7 @@ class TierExecutor(Actor[Any]):
             bus=self._bus,
             store=self._store,
             guarded=guarded,
+            payloads=payloads,
             registry=self._registry,
             tiers=self._tiers,
             jobs=self._jobs,
@@ -626,7 +629,7 @@ class TierExecutor(Actor[Any]):
     # -- tasks that wait for something else
 
     def _wake(self, held: HeldTask) -> None:
-        self._state.permit_may_be_free(held, self._now())
+        self._state.wake(held, self._now())
         self._schedule_step()
 
     def _suspend(self, held: HeldTask) -> None:

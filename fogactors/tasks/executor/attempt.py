@@ -18,14 +18,20 @@ from msgspec.structs import replace
 
 from fogactors.errors import (
     ChildCrashed,
+    FogError,
     MemoryLimitExceeded,
+    PayloadStoreFull,
     SoftTimeLimitExceeded,
     StartFailed,
     StepStoreUnavailable,
+    StoreError,
     TaskArgumentError,
     TaskResultError,
     TimeLimitExceeded,
 )
+from fogactors.payloads.backends import run_local
+from fogactors.payloads.client import Payloads
+from fogactors.payloads.references import find_references, has_references
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
@@ -38,6 +44,7 @@ from fogactors.tasks.executor.outcomes import (
     RetryLater,
     Succeeded,
 )
+from fogactors.tasks.executor.transfers import upload_result
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept
 from fogactors.tasks.invoke import TimeLimits, invoke
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
@@ -47,7 +54,7 @@ from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.util.stacks import coroutine_stack
 from fogactors.util.tracing import join
-from fogactors.wire.calls import error_info
+from fogactors.wire.calls import MESSAGE_LIMIT, error_info
 from fogactors.wire.ids import node_of
 from fogactors.wire.messages import ErrorInfo, Reason, TaskMessage
 
@@ -82,6 +89,7 @@ class Attempt:
         pool: The child processes, for tasks with `process=True`.
         threads: The threads for other synchronous tasks.
         limits: The timer that enforces the time limits of coroutines and threads.
+        payloads: The client that stores large results.
         config: The executor's configuration.
         rng: The random number generator for retry delays.
         replace: A function that replaces a task with the flow that it returned.
@@ -90,6 +98,7 @@ class Attempt:
     pool: ProcessPool
     threads: ThreadPool
     limits: TimeLimits
+    payloads: Payloads
     config: ExecutorConfig
     rng: random.Random
     replace: Callable[[TaskMessage, Outline], Awaitable[AttemptOutcome]]
@@ -131,7 +140,12 @@ class Attempt:
             if definition.mode == "process":
                 return await self._in_process(task, definition, limit_s, memory_mb, queue, interceptor)
             is_in_user_code = True  # Decoding the arguments runs the user's validators.
-            args, kwargs = definition.bind(task)
+            if has_references(task.args):  # Decoding a large value must not block the event loop.
+                args, kwargs = await run_local(
+                    sum(each.size for each in find_references(task.args) if each.kind != "file"), definition.bind, task
+                )
+            else:
+                args, kwargs = definition.bind(task)
             fn = partial(_outlined, definition) if thread and definition.returns_flow else definition.fn
             call = partial(fn, *args, **kwargs) if args or kwargs else fn
             returned = await invoke(call, "", limit_s, self.limits, interceptor, thread)
@@ -147,6 +161,8 @@ class Attempt:
         except StartFailed as error:  # The worker is at fault, so this must not use up an attempt.
             return NotRun(str(error))
         except TaskArgumentError as error:
+            if has_references(task.args) and (mismatch := definition.mismatch(task.args, is_fetched=True)):
+                return Mismatch(mismatch)
             return FailedPermanently("bad_arguments", error_info(error))
         except (TimeLimitExceeded, MemoryLimitExceeded) as error:
             if thread and thread.is_interrupted:
@@ -160,17 +176,30 @@ class Attempt:
             error = unwrap_step_outage(error)
             requested_s = error.delay_s if isinstance(error, Retry) else None
             return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
-        # The work is done, so a value that cannot be stored must not cause another attempt.
         try:
-            return self._bounded(Succeeded(definition.encode_result(returned)))
-        except TaskResultError as error:
-            return Succeeded(_NULL, str(error))
+            value = definition.encode_result(returned)
+        except (TaskResultError, StoreError) as error:
+            return self._not_stored(task, policy, error)
+        return await self._succeeded(task, policy, value)
 
-    def _bounded(self, done: Succeeded) -> Succeeded:
-        if (size := len(done.value)) <= self.config.result_inline_bytes:
-            return done
-        limit = f"{self.config.result_inline_bytes} ([store] result_inline_bytes)"
-        return Succeeded(_NULL, f"the result is {size} bytes, more than {limit}; return a reference to the data")
+    async def _succeeded(self, task: TaskMessage, policy: RetryPolicy, value: Raw) -> AttemptOutcome:
+        """Return the outcome of an attempt that has returned a value, after uploading the value if it is large."""
+        if len(value) <= self.config.result_inline_bytes and not has_references(value):
+            return Succeeded(value)
+        if not self.payloads.store.is_shared:
+            return Succeeded(_NULL, "the value is too large for a task queue without a store")
+        try:
+            return Succeeded(await upload_result(self.payloads, self.config, task, value))
+        except FogError as error:
+            return self._not_stored(task, policy, error)
+
+    def _not_stored(self, task: TaskMessage, policy: RetryPolicy, error: FogError) -> AttemptOutcome:
+        """Return the outcome of an attempt whose value cannot be stored. It is retried only if that could help."""
+        text = f"the task ran, but its result cannot be stored: {error}"
+        if isinstance(error, StoreError) and not isinstance(error, PayloadStoreFull):
+            return NotRun(text)
+        info = ErrorInfo(type=TaskResultError.__name__, message=text[:MESSAGE_LIMIT])
+        return self._failed(task, policy, info, isinstance(error, PayloadStoreFull), None)
 
     def _failed(
         self,
@@ -212,8 +241,13 @@ class Attempt:
         match outcome:
             case Done(nodes=list(nodes)):
                 return await self.replace(task, Outline(nodes))
-            case Done(value, note, skipped):
-                return self._bounded(Succeeded(Raw(value), note, skipped))
+            case Done(skipped=True):
+                return Succeeded(_NULL, skipped=True)
+            case Done(value, error):
+                policy = definition.settings.retry
+                if error is not None:
+                    return self._not_stored(task, policy, error.exception())
+                return await self._succeeded(task, policy, Raw(value))
             case Mismatched(reason):
                 return Mismatch(reason)
             case Failed(error=error):

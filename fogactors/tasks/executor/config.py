@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.clock import utc_now
+from fogactors.payloads.config import PayloadConfig
 from fogactors.store import RESULT_TTL_S
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.routes import TaskRoutes
@@ -58,7 +59,8 @@ class ExecutorConfig:
     step_ttl_s: float = STEP_TTL_S
     result_ttl_s: float = RESULT_TTL_S
     result_inline_bytes: int = 65_536
-    """The maximum size of a stored result, in bytes."""
+    """The size in bytes above which a result or a step's result goes to the payload store."""
+    payloads: PayloadConfig = field(default_factory=PayloadConfig)
     publish_timeout_s: float = PUBLISH_TIMEOUT_S
     max_body_bytes: int = MAX_BODY
     consumer_timeout_s: float = CONSUMER_TIMEOUT_S

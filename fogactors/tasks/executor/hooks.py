@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from fogactors.bus.base import Bus
+from fogactors.payloads.client import Payloads
 from fogactors.store import Store
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryWriter
@@ -33,7 +34,7 @@ class ExecutorContext:
         emit: Receives log events.
         changed: Schedules the next step of the state machine, after an event has been reported to it.
         is_cancelled: Returns whether the task or flow with a given ID is known to be cancelled.
-        wake: Prepares a task again after `acquire` has made it wait for a permit.
+        wake: Prepares a task again after `acquire` has made it wait for a permit or a download.
         stop: Stops a task, and settles it with the given outcome.
     """
 
@@ -41,6 +42,7 @@ class ExecutorContext:
     bus: Bus
     store: Store
     guarded: GuardedStore
+    payloads: Payloads
     registry: Registry
     tiers: Tiers
     jobs: Jobs

@@ -12,7 +12,7 @@ from fogactors.wire.messages import ErrorInfo, Reason
 class Succeeded(Struct, frozen=True):
     """The attempt succeeded.
 
-    If its return value cannot be stored, `note` explains why. If it returned a flow, `flow_id` identifies that flow.
+    If it has no value to store, `note` explains why. If it returned a flow, `flow_id` identifies that flow.
     """
 
     value: Raw

@@ -42,6 +42,7 @@ Stage = Literal[
     "received",
     "queued",
     "preparing",
+    "downloading",
     "limited",
     "isolated",
     "running",
@@ -56,6 +57,7 @@ Stage = Literal[
 * `received`: The task has just been delivered.
 * `queued`: The task is waiting for capacity.
 * `preparing`: The executor is reading a flow step's input, acquiring a permit or checking for earlier runs.
+* `downloading`: The task is waiting for its payloads.
 * `limited`: The task is waiting for a permit.
 * `isolated`: The task is suspected of crashing workers, and is waiting until it can run alone.
 * `running`: The task's function is running.
@@ -78,6 +80,7 @@ TRANSITIONS: Final[Mapping[Stage, Mapping[str, Stage]]] = {
     "queued": {"start": "running", "prepare": "preparing", **_WAITING},
     "preparing": {
         "start": "running",
+        "download": "downloading",
         "await permit": "limited",
         "isolate": "isolated",
         "finish": "settling",
@@ -85,6 +88,7 @@ TRANSITIONS: Final[Mapping[Stage, Mapping[str, Stage]]] = {
         "stop": "preparing",
         "lose delivery": "preparing",
     },
+    "downloading": {"wake": "queued", **_WAITING},
     "limited": {"wake": "queued", **_WAITING},
     "isolated": {"prepare": "preparing", **_WAITING},
     "running": {"suspend": "suspended", **_started("running")},
@@ -96,7 +100,7 @@ TRANSITIONS: Final[Mapping[Stage, Mapping[str, Stage]]] = {
 }
 """The transition table. `TRANSITIONS[stage][trigger]` is the next stage. Any other transition is a bug."""
 
-WAITING: Final = ("queued", "limited", "isolated")
+WAITING: Final = ("queued", "downloading", "limited", "isolated")
 STARTED: Final = ("running", "suspended", "resuming")
 
 HOLD_S: Final = 0.02
@@ -108,6 +112,8 @@ within that time.
 """
 MAX_HOLD_S: Final = 1.0
 """The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""
+QUICK_DOWNLOAD_S: Final = 0.1
+"""The time in seconds for which a download is expected to finish, so that no other task is requested in its place."""
 RECHECK_S: Final = 0.5
 """The time in seconds for which the executor assumes that a task it requeued is still queued, before checking again."""
 RATE_WINDOW_S: Final = 0.25
@@ -184,7 +190,7 @@ Action = Literal["prepare", "run", "interrupt", "resume", "detach", "rejoin", "s
 
 Instruction = tuple[Action, T] | ConsumerInstruction[T]
 
-Verdict = Literal["start", "await permit", "isolate"]
+Verdict = Literal["start", "download", "await permit", "isolate"]
 """The result of preparing a task that has no outcome yet."""
 
 
@@ -229,6 +235,7 @@ class WorkerState(Generic[T]):
         self._blocks: list[str] = []
         self._attempts: dict[Hashable, T] = {}
         self._resuming: dict[T, None] = {}
+        self._downloading: dict[T, None] = {}
         self._orphans: dict[T, None] = {}
         self._connected_at = 0.0
         self._measured_at = self._stepped_at = 0.0
@@ -368,17 +375,22 @@ class WorkerState(Generic[T]):
         else:
             self._release(task)
             self._move(task, verdict)
+            if verdict == "download":
+                self._downloading[task] = None
+                task.subscription.source.starts -= 1  # It will start again, and must count only once toward the rate.
             if verdict == "isolate":
                 self.suspect = task
                 self.block(ISOLATING)
             else:
                 self._end_isolation(task)
 
-    def permit_may_be_free(self, task: T, now: float) -> None:
-        """Let a task in the `limited` state request its permit again, ahead of the other tasks from its queue."""
-        if task.stage == "limited":
+    def wake(self, task: T, now: float) -> None:
+        """Prepare a task that is `downloading` or `limited` again, ahead of the other tasks from its queue."""
+        if task.stage in ("downloading", "limited"):
+            # Another worker would have to repeat a download, so the task may wait here for as long as that took.
+            task.queued_at = now + (now - task.dequeued_at + MAX_HOLD_S if task.stage == "downloading" else 0)
+            self._downloading.pop(task, None)
             self._move(task, "wake")
-            task.queued_at = now
             task.subscription.source.waiting.appendleft(task)
 
     def regroup_limited(self, now: float) -> None:
@@ -590,6 +602,8 @@ class WorkerState(Generic[T]):
     def _request(self, source: Source[T], free: Amount, now: float) -> Amount:
         """Request the tasks that are presumed to be in a broker queue. Return the capacity left for other queues."""
         room = min(free.count(source.need), self._policy.starts_due(source) or MAX_SLOTS)
+        if self._downloading:
+            room -= self._awaited_downloads(source, room, now)
         if source.credit <= 0 and room > source.settling and source.can_subscribe(now):
             # Grow geometrically, so that thousands of suspended tasks do not need thousands of channels.
             growth = sum(each.unsettled for each in source.subscriptions) // 16
@@ -599,6 +613,16 @@ class WorkerState(Generic[T]):
             return free
         self._wake_by(source.expected_until)
         return free - source.need * min(room, source.credit + source.settling)
+
+    def _awaited_downloads(self, source: Source[T], room: int, now: float) -> int:
+        """Return the number of free slots that wait for a queue's downloads instead of requesting more of its tasks.
+
+        Small tasks may overtake a slow download, but a worker must not take a whole queue of tasks that need one.
+        """
+        ends = [task.dequeued_at + QUICK_DOWNLOAD_S for task in self._downloading if task.subscription.source is source]
+        if quick := [end for end in ends if end > now]:
+            self._wake_by(min(quick))
+        return room if len(ends) > self._slots_for(source) else min(room, len(quick))
 
     def _recheck(self, sources: list[Source[T]], blockers: list[Source[T]], free: Amount, now: float) -> None:
         """Recheck each queue for which capacity is kept idle because the queue's next task is presumed too large.
@@ -691,8 +715,9 @@ class WorkerState(Generic[T]):
             self._settle(source.waiting.popleft(), "stop", Returned(reason or ""), now)
         source.waiting.extend(kept)
         for task in tuple(self.tasks) if reason else ():
-            is_unwanted = task.stage == "limited" or (task.stage == "isolated" and reason != ISOLATING)
+            is_unwanted = task.stage in ("downloading", "limited") or (task.stage == "isolated" and reason != ISOLATING)
             if is_unwanted and task.subscription.source is source:
+                self._dequeue(task)
                 self._settle(task, "stop", Returned(reason or ""), now)
 
     def _adjust_prefetch(self, now: float) -> None:
@@ -706,6 +731,8 @@ class WorkerState(Generic[T]):
                 wanted = adjust_remote_lookahead(source, slots, utilization, self._refill_s)
             else:
                 wanted = adjust_lookahead(source, slots, utilization, self._utilization)
+            if any(task.subscription.source is source for task in self._downloading):
+                wanted = min(wanted, source.lookahead)  # More prefetched tasks would only wait for their downloads.
             source.ran_out = False
             if (
                 wanted != source.lookahead
@@ -776,6 +803,7 @@ class WorkerState(Generic[T]):
             del self._attempts[task.key]
 
     def _dequeue(self, task: T) -> None:
+        self._downloading.pop(task, None)
         if task.stage == "queued":
             task.subscription.source.waiting.remove(task)
 

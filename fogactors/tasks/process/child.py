@@ -28,7 +28,14 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import psutil
 
 from fogactors.clock import utc_now
-from fogactors.errors import SoftTimeLimitExceeded, StartFailed, TaskArgumentError, TaskResultError, UnknownTask
+from fogactors.errors import (
+    SoftTimeLimitExceeded,
+    StartFailed,
+    StoreError,
+    TaskArgumentError,
+    TaskResultError,
+    UnknownTask,
+)
 from fogactors.logs.records import configure_logging
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.middleware import Execution, installed
@@ -45,6 +52,7 @@ from fogactors.tasks.process.frames import (
     Mismatched,
     OpenResource,
     Outcome,
+    RelayedError,
     Reply,
     ResourceFailed,
     Response,
@@ -93,9 +101,8 @@ def main() -> None:
                 os._exit(0)
             try:
                 frame = encode(reply)
-            except (ValueError, MemoryError) as error:  # The task succeeded, but its result is too large.
-                info, is_flow = error_info(error), isinstance(reply, Done) and reply.nodes is not None
-                frame = encode(Failed(info, retryable=False) if is_flow else Done(note=info.message))
+            except (ValueError, MemoryError) as error:  # The task has returned a flow that is too large.
+                frame = encode(Failed(error_info(error), retryable=False))
             channel.send(frame)
 
 
@@ -234,7 +241,7 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
         try:
             args, kwargs = definition.fill(job.args, job.about, partial(channel.report, job.about.id))
         except TaskArgumentError:
-            if (reason := definition.mismatch(job.args)) is None:
+            if (reason := definition.mismatch(job.args, is_fetched=True)) is None:
                 raise
             return Mismatched(reason)
         try:
@@ -254,8 +261,8 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
         return _failed(error, policy, interceptor)
     try:
         return Done(bytes(definition.encode_result(returned)))
-    except TaskResultError as error:
-        return Done(note=str(error))
+    except (TaskResultError, StoreError) as error:
+        return Done(error=RelayedError.of(error))
 
 
 def _call(definition: TaskDef[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -77,7 +77,6 @@ class RunTask(Struct, frozen=True, array_like=True, tag="run"):
     Attributes:
         args: The arguments as JSON, in the format of `TaskMessage.args`.
         traceparent: The trace context of the attempt.
-        step_bytes: The maximum size of a step's result.
         delivery: The details for middleware, or `None` if the caller is not an executor.
     """
 
@@ -86,7 +85,6 @@ class RunTask(Struct, frozen=True, array_like=True, tag="run"):
     args: bytes
     about: AttemptInfo = AttemptInfo()
     traceparent: str | None = None
-    step_bytes: int = MAX_FRAME
     delivery: DeliveryInfo | None = None
 
 
@@ -95,13 +93,13 @@ class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
 
 
 class Done(Struct, frozen=True, array_like=True, tag="done"):
-    """The reply when a task returns or raises `Skip`. `value` is JSON, and `note` becomes `TaskResult.note`.
+    """The reply when a task returns or raises `Skip`. `value` is JSON, unless `error` explains why it is missing.
 
     If the task returned a flow, `nodes` holds its `Outline`.
     """
 
     value: bytes = b"null"
-    note: str | None = None
+    error: RelayedError | None = None
     skipped: bool = False
     nodes: list[bytes] | None = None
 
@@ -232,6 +230,13 @@ class WaitForTask(Struct, frozen=True, array_like=True, tag="wait"):
     timeout_s: float
 
 
+class FetchPayloads(Struct, frozen=True, array_like=True, tag="fetch"):
+    """The operation that downloads the payloads that JSON refers to, and keeps them until the task finishes."""
+
+    service: str
+    references: bytes
+
+
 class ReserveFlow(Struct, frozen=True, array_like=True, tag="reserve flow"):
     """The operation that returns an ID for a flow."""
 
@@ -258,7 +263,7 @@ class QueryFlow(Struct, frozen=True, array_like=True, tag="query flow"):
 
 
 FlowOperation = ReserveFlow | SubmitFlow | QueryFlow
-TaskOperation = ReserveTasks | SubmitTasks | CancelTask | GetTaskStatus | WaitForTask
+TaskOperation = ReserveTasks | SubmitTasks | CancelTask | GetTaskStatus | WaitForTask | FetchPayloads
 ServiceOperation = TaskOperation | FlowOperation | PublishEvent | SendToActor
 Operation = GetStep | PutStep | ServiceOperation
 

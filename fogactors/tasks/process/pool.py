@@ -31,7 +31,6 @@ from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.process import RECYCLE_AFTER, START_TIMEOUT_S, is_child_process
 from fogactors.tasks.process.forked import ForkedProcess, current_deadline
 from fogactors.tasks.process.frames import (
-    MAX_FRAME,
     Command,
     DeliveryInfo,
     Failed,
@@ -271,7 +270,7 @@ class ProcessPool:
             TaskError: The pool is closed.
         """
         steps = current_steps.get()
-        job = RunTask(module, name, args, about, traceparent(), steps.max_bytes if steps else MAX_FRAME, delivery)
+        job = RunTask(module, name, args, about, traceparent(), delivery)
         async with self._slots:
             child = await self._lease(name, resources, memory_mb) or await self._start(module, memory_mb)
             try:

@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 from fogactors.errors import ConfigError, TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo, ProgressReporter, keep
 from fogactors.tasks.process.frames import (
+    FetchPayloads,
     GetStep,
     Operation,
     Progress,
@@ -27,9 +28,7 @@ T = TypeVar("T")
 
 
 class StepClient(Protocol):
-    """The interface through which a running task reads and stores step results of up to `max_bytes` bytes."""
-
-    max_bytes: int
+    """The interface through which a running task reads and stores step results."""
 
     async def get(self, task_id: str, name: str) -> str | None: ...
 
@@ -68,8 +67,8 @@ class RequestRelay:
         self._service = service
         self._steps = steps
         self._reporter = ProgressReporter()
-        self._handles: list[object] = []
-        """The handles of the submitted tasks. The executor keeps a task's result for as long as its handle exists."""
+        self._kept: list[object] = []
+        """The handles of submitted tasks and the pins of fetched payloads, which keep both available."""
 
     def report(self, progress: Progress) -> None:
         """Make the task's progress available to status queries."""
@@ -97,6 +96,6 @@ class RequestRelay:
         if (service := own if own is not None and own.name == name else services.get(name)) is None:
             raise ConfigError(f"the worker has not imported service {name}; import it at the top of the task's module")
         result = await service.perform(operation)
-        if isinstance(operation, SubmitTasks):
-            self._handles.append(result)
-        return result
+        if isinstance(operation, SubmitTasks | FetchPayloads):
+            self._kept.append(result)
+        return None if isinstance(operation, FetchPayloads) else result

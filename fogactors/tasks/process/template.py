@@ -17,6 +17,7 @@ import anyio
 
 from fogactors.errors import MemoryLimitExceeded, StartFailed
 from fogactors.logs.records import log_style
+from fogactors.payloads.cache import CACHE_DIR
 from fogactors.tasks.process.forked import ForkedProcess, Pipe
 from fogactors.tasks.process.forkserver import ProcessGroup
 from fogactors.tasks.process.frames import Failed, Initialize, decode_reply, encode
@@ -84,7 +85,7 @@ class Template:
         await self.close()
         # An empty entry means the current directory, which may change later.
         path = [os.path.abspath(entry) for entry in sys.path]  # noqa: ASYNC240, PTH100 - `Path` does not remove "..".
-        env = {name: value for name, value in os.environ.items() if not name.startswith("FOGACTORS_")}
+        env = {key: it for key, it in os.environ.items() if key == CACHE_DIR or not key.startswith("FOGACTORS_")}
         ours, theirs = socket.socketpair()
         self._pipe = pipe = Pipe(ours)
         with theirs, ExitStack() as on_error:

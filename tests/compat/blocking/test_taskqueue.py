@@ -358,7 +358,7 @@ def test_invalid_usage_is_rejected_immediately():
         with raises(WireError, "JSON"):
             queue.submit("work", object())
         with pytest.raises(MessageTooLarge):
-            queue.submit("work", "x" * 2_000_000)
+            queue.submit("work", "x " * 20_000_000)
         with pytest.raises(ConfigError, match="durable=True"):
             queue.declare_queue("other.tasks", durable=False)
         with raises(ConfigError, code="invalid_name"):

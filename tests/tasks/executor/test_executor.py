@@ -7,7 +7,7 @@ import anyio
 import msgspec
 import pytest
 
-from fogactors.errors import TaskFailed, TaskResultError, WorkerLost
+from fogactors.errors import TaskFailed, WorkerLost
 from fogactors.tasks.events import (
     TaskDeadLettered,
     TaskFinished,
@@ -93,18 +93,18 @@ async def test_failing_task_does_not_affect_others(task, how, kind, text):
     [
         (tasks.bad, "object", ("object", "JSON")),
         (tasks.bad, "nan", ("NaN", "JSON")),
-        (tasks.bad_thread, "large", (70002, 65536)),
-        pytest.param(tasks.bad_process, "large", (70002, 65536), marks=pytest.mark.system),
+        (tasks.bad_thread, "object", ("object", "JSON")),
+        pytest.param(tasks.bad_process, "object", ("object", "JSON"), marks=pytest.mark.system),
     ],
 )
-async def test_task_succeeds_even_if_return_value_cannot_be_stored(task, how, why):
+async def test_task_fails_if_its_return_value_cannot_be_encoded(task, how, why):
     async with fog() as system:
-        handle = await system.submit(task, how)
-        with raises(TaskResultError, why):
+        handle = await system.submit(task.options(retry=3), how)
+        with raises(TaskFailed, "TaskResultError", why):
             await handle.result(10)
-        assert (await handle.outcome(1)).state == "succeeded"
+        assert (await handle.outcome(1)).attempts == 1
         await settled(system)
-        assert not system.recorder.of(TaskDeadLettered)
+        assert len(system.recorder.of(TaskDeadLettered)) == 1
 
 
 async def test_task_delayed_by_thousand_years_is_dead_lettered():

@@ -142,7 +142,7 @@ class Workers(RuleBasedStateMachine):
     @event(at=INDEX)
     def free_permit(self, at):
         for worker, task in pick(self.tasks("limited"), at):
-            worker.state.permit_may_be_free(task, self.cluster.now)
+            worker.state.wake(task, self.cluster.now)
             worker.wake()
 
     @event(at=INDEX, outcome=[Cancelled(), NotRun("the drain timed out")])

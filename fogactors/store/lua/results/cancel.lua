@@ -36,6 +36,7 @@ if not keep then
 end
 hooks.flow_on_recorded(result_key, stored)
 hooks.unique_on_recorded(task_id, stored)
+hooks.payloads_on_recorded(task_id, stored)
 local kind, now = redis.call('TYPE', cancelled).ok, now_ms()
 if kind ~= 'zset' and kind ~= 'none' then redis.call('DEL', cancelled) end
 redis.call('ZADD', cancelled, now + keep_ms, generation .. ':' .. task_id)

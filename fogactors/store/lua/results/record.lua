@@ -22,6 +22,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
     -- Redis has no rollback, and an earlier call may have failed after its SET.
     hooks.flow_on_recorded(result_key, known)
     hooks.unique_on_recorded(task_id, known)
+    hooks.payloads_on_recorded(task_id, known)
     return known == body and 1 or 0
   end
 end
@@ -40,5 +41,6 @@ redis.call('UNLINK', starts_key)
 if not is_provisional then retain(task_id, keys_of(result_key, attempt_key), #body, ttl_ms) end
 hooks.flow_on_recorded(result_key, body)
 hooks.unique_on_recorded(task_id, body)
+hooks.payloads_on_recorded(task_id, body)
 announce(notification)
 return 1

@@ -28,6 +28,7 @@ for i = 1, count do
       keys[#keys + 1], bytes = result_keys[i], bytes + #body
     end
     hooks.flow_on_recorded(result_keys[i], body)
+    hooks.payloads_on_recorded(id_of(i), body)
   else
     others[#others + 1] = i
   end

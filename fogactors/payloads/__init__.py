@@ -1,0 +1,19 @@
+"""Large values and files, which travel through a payload store while their messages carry references.
+
+This is the claim check pattern (Hohpe and Woolf, *Enterprise Integration Patterns*). As in Git LFS, encoding and
+decoding use only a local cache, and separate steps transfer payloads between that cache and the payload store::
+
+    value --encode--> cache --Payloads.put--> payload store --Payloads.fetch--> cache --decode--> value
+
+Encoding and decoding are therefore synchronous, and work in child processes, which have no connections.
+
+| Module | Purpose |
+|---|---|
+| `references` | The JSON form of a reference |
+| `cache` | The directory that the processes of a node share |
+| `file`, `values` | Encoding and decoding |
+| `client`, `backends` | Uploads and downloads, and the places where payloads are stored |
+| `index`, `reaper` | The holders of each payload, the memory budget, and deletion |
+
+Tasks, flows, steps, events and calls all depend on this package, so it is below the task kernel.
+"""

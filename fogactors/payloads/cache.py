@@ -1,0 +1,219 @@
+"""The local copies of payloads, which all of a user's processes on one machine share.
+
+Each payload has a directory that is named after its ID:
+
+| Name | Content |
+|---|---|
+| `data` | The complete payload |
+| `partial` | The start of the payload, from which an interrupted download resumes |
+| `source-<hash>`, `snapshot` | The path of a `File` that is uploaded from its own location, and a hard link to it |
+| `named/<name>` | A hard link to `data`, for `File.path` |
+
+The directory's modification time is the time of its last use. `Cache.trim` skips an entry that has a `Pin`, or whose
+time is in the future because it has not been uploaded yet. Pins are byte-range locks, so they end with their process.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import tempfile
+import threading
+from collections import Counter
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from time import time  # noqa: TID251 - file times are real even if the clock is simulated
+from typing import Final
+
+from fogactors.errors import PayloadLost, StoreFull
+from fogactors.payloads.references import Kind, Reference
+from fogactors.util.files import lock_byte
+
+CACHE_DIR: Final = "FOGACTORS_CACHE_DIR"
+"""The environment variable that moves the cache. It is not a setting, because values are encoded without settings."""
+LEASE_S: Final = 3600.0
+"""The time in seconds for which an encoded value is kept for its upload, even if the cache exceeds its budget."""
+MAX_IDLE_S: Final = 86_400.0
+"""The time in seconds after which an unused entry is removed, even if the cache is within its budget."""
+ENTRY_BYTES: Final = 16_384
+"""The disk space that an entry is assumed to need in addition to its files."""
+
+
+def content_id(data: bytes | memoryview) -> str:
+    """Return the ID of a payload that has this content."""
+    return hashlib.sha256(data).hexdigest()[:32]
+
+
+def local_cache() -> Cache:
+    """Return the cache in `FOGACTORS_CACHE_DIR`, the user's cache directory, or else the temporary directory."""
+    default = os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "fogactors", "payloads")  # noqa: PTH118
+    return _open(os.getpid(), os.environ.get(CACHE_DIR) or default)
+
+
+@cache
+def _open(_pid: int, directory: str) -> Cache:
+    with suppress(OSError, RuntimeError):
+        return Cache(Path(directory).expanduser().absolute())
+    user = os.getuid() if hasattr(os, "getuid") else 0
+    root = Path(tempfile.gettempdir(), f"fogactors-cache-{user}")
+    with writing(root):
+        root.mkdir(0o700, exist_ok=True)
+        if root.lstat().st_uid != user:
+            raise PermissionError("it belongs to another user")
+        return Cache(root)
+
+
+@contextmanager
+def writing(root: Path) -> Generator[None]:
+    """Convert an `OSError` to a `StoreFull` error that names the cache."""
+    try:
+        yield
+    except OSError as error:
+        raise StoreFull(
+            f"cannot write to the payload cache in {root}: {error.strerror or error}; "
+            f"free disk space, or set {CACHE_DIR} to another directory"
+        ) from error
+
+
+class Cache:
+    """A cache directory. A process must open it only once, because closing its lock file would release every pin."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        root.mkdir(0o700, parents=True, exist_ok=True)
+        self._locks = os.open(root / "locks", os.O_RDWR | os.O_CREAT, 0o600)
+        self._mutex = threading.RLock()  # The garbage collector may release a pin while the mutex is held.
+        self._pins = Counter[str]()
+        self._claims: set[str] = set()
+
+    def entry(self, payload_id: str, lease_s: float = 0.0) -> Path:
+        """Create a payload's directory if necessary, mark it as used, and return it."""
+        path, used = self.root / payload_id, time() + lease_s
+        self.root.mkdir(0o700, parents=True, exist_ok=True)
+        path.mkdir(exist_ok=True)
+        if lease_s or path.stat().st_mtime < used:
+            os.utime(path, (used, used))
+        return path
+
+    def end_lease(self, payload_id: str) -> None:
+        """Allow the eviction of an entry that has been uploaded."""
+        with suppress(OSError):
+            os.utime(self.root / payload_id)
+
+    def find(self, reference: Reference) -> Path | None:
+        """Return the path of a payload's complete copy, if there is one."""
+        path = self.root / reference.id / "data"
+        with suppress(OSError):
+            return path if path.stat().st_size == reference.size else None
+        return None
+
+    def require(self, reference: Reference) -> Path:
+        """Return the path of a payload's complete copy. Raises `PayloadLost` if there is none."""
+        if (path := self.find(reference)) is None:
+            raise PayloadLost(f"the payload ({reference}) is no longer in the cache in {self.root}")
+        return path
+
+    def add(self, kind: Kind, data: bytes | memoryview, name: str = "") -> Reference:
+        """Keep data until it is uploaded, and return its reference. Raises `StoreFull`."""
+        reference = Reference(kind, content_id(data), len(data), name)
+        with self.staging(reference) as entry:
+            if self.find(reference) is None:
+                with self.replacing(entry / "data") as draft:
+                    draft.write_bytes(data)
+                    draft.chmod(0o444)
+        return reference
+
+    @contextmanager
+    def staging(self, reference: Reference) -> Generator[Path]:
+        """Yield the directory of a payload that will be uploaded, and lease it afterward. Raises `StoreFull`."""
+        with writing(self.root), Pin(self, reference.id):
+            yield self.entry(reference.id)
+            self.entry(reference.id, LEASE_S)  # Adding a file has reset the directory's time.
+
+    @contextmanager
+    def replacing(self, path: Path) -> Generator[Path]:
+        """Yield a temporary path, and then rename it to `path`."""
+        draft = path.with_name(f".draft-{os.getpid()}-{threading.get_ident()}")
+        try:
+            yield draft
+            draft.replace(path)
+        finally:
+            draft.unlink(missing_ok=True)
+
+    def pin(self, payload_id: str, change: int) -> None:
+        """Add 1 or -1 to the number of pins that this process has on an entry."""
+        with self._mutex:
+            self._pins[payload_id] += change
+            lock_byte(self._locks, _offset(payload_id), "shared" if self._pins[payload_id] else "unlock")
+            if not self._pins[payload_id]:
+                del self._pins[payload_id]
+
+    @contextmanager
+    def claim(self, payload_id: str) -> Generator[bool]:
+        """Try to become the only downloader of a payload on this machine, and yield whether that succeeded."""
+        offset = _offset(payload_id) + 1
+        with self._mutex:
+            if is_claimed := payload_id not in self._claims and lock_byte(self._locks, offset, "exclusive"):
+                self._claims.add(payload_id)
+        try:
+            yield is_claimed
+        finally:
+            if is_claimed:
+                lock_byte(self._locks, offset, "unlock")
+                self._claims.remove(payload_id)
+
+    def trim(self, budget: int) -> int:
+        """Remove the least recently used entries until the rest fit in `budget` bytes. Return their size."""
+        entries, now = list[tuple[float, int, Path]](), time()
+        for path in self.root.glob("[0-9a-f]" * 32 + "*"):
+            with suppress(OSError):
+                files = {(info := each.stat()).st_ino: info.st_size for each in path.iterdir()}
+                used, size = path.stat().st_mtime, sum(files.values())
+                entries.append((used if used <= now + LEASE_S else 0.0, size + ENTRY_BYTES, path))
+        total = sum(size for _, size, _ in entries)
+        for used, size, path in sorted(entries):
+            if used <= now and (total > budget or used < now - MAX_IDLE_S) and self._remove(path, used):
+                total -= size
+        return total
+
+    def _remove(self, path: Path, used: float) -> bool:
+        payload_id = path.name[:32]
+        trash = path.with_name(f"{payload_id}.{os.getpid()}.removed")  # The next trim finds it if this process dies.
+        with self._mutex:
+            if payload_id in self._pins or not lock_byte(self._locks, _offset(payload_id), "exclusive"):
+                return False
+            try:
+                if used and path.stat().st_mtime != used:
+                    return False
+                path.rename(trash)
+            except OSError:
+                return False
+            finally:
+                lock_byte(self._locks, _offset(payload_id), "unlock")
+        shutil.rmtree(trash, ignore_errors=True)
+        return True
+
+
+class Pin:
+    """A guard that keeps a cache entry for as long as the guard is referenced."""
+
+    def __init__(self, cache: Cache, payload_id: str) -> None:
+        self._cache, self._id = cache, payload_id
+        cache.pin(payload_id, 1)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def __del__(self) -> None:
+        with suppress(Exception):  # The interpreter may be shutting down.
+            self._cache.pin(self._id, -1)
+
+
+def _offset(payload_id: str) -> int:
+    return 2 * int(payload_id[:12], 16)

@@ -1,0 +1,33 @@
+"""The settings in the `[payloads]` section."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from fogactors.util.ranges import Seconds
+
+MAX_AGE_S: Final = 7 * 86_400.0
+
+
+class PayloadConfig(Struct, frozen=True, kw_only=True):
+    """The location and the limits of payloads.
+
+    Attributes:
+        url: The object store or shared folder for new payloads. By default, they are kept by the store.
+        max_age_s: The time in seconds for which the payloads of an event or an undelivered task are kept.
+        cache_mb: The size of each machine's cache in MiB. Payloads that are in use may exceed it.
+    """
+
+    url: Annotated[
+        str, Meta(pattern=r"^((s3|gs|az)://[^/]|file:///|\Z)", description="an s3://, gs://, az:// or file:/// URL")
+    ] = ""
+    max_age_s: Seconds = MAX_AGE_S
+    cache_mb: Annotated[int, Meta(ge=0, le=1 << 30)] = 2048
+
+    def __rich_repr__(self) -> list[tuple[str, object]]:
+        return [("max_age_s", self.max_age_s), ("cache_mb", self.cache_mb)]  # The URL may contain credentials.
+
+    def __repr__(self) -> str:
+        return f"PayloadConfig(max_age_s={self.max_age_s}, cache_mb={self.cache_mb})"

@@ -1,0 +1,18 @@
+-- Adds payloads to a holder. Returns 1 if all of them are complete, or -1 for an event at an edge site, whose
+-- subscribers may be in the center.
+
+--- @include payloads/_index
+--- @args name, kind, generation:number, keys, ttl_ms:number, is_forced:boolean, ids:list
+
+if kind == 'event' and has_extension('UPLINK') then return -1 end
+local entries, is_complete = {}, true
+for _, id in ipairs(ids) do
+  local entry = read_entry(id)
+  entries[#entries + 1] = entry
+  is_complete = is_complete and entry ~= nil and entry.state == 'complete'
+end
+if is_complete or is_forced then
+  extend(name, kind, ttl_ms, generation, keys)
+  for _, entry in ipairs(entries) do attach(name, entry) end
+end
+return is_complete and 1 or 0

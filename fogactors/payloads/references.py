@@ -1,0 +1,89 @@
+r"""The references that stand for payloads in JSON.
+
+A reference is a JSON string such as `"\u0024payload:file:<id>:<size>:<name>"`. Encoders never escape a dollar sign, so
+no string of the application can be mistaken for a reference. Code that changes JSON must keep its strings as `Raw`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final, Literal, cast
+from urllib.parse import quote, unquote
+
+from msgspec import Raw, Struct, json
+
+from fogactors.wire.binary import format_size
+
+Kind = Literal["json", "bytes", "file"]
+"""The content of a payload: a JSON value, the data of a Base64 string, or a `File`."""
+
+MAX_NAME_BYTES: Final = 200
+_BODY: Final = r"payload:(json|bytes|file):([0-9a-f]{32}):([0-9]{1,15}):([A-Za-z0-9%_.~-]{0,600})"
+_ENCODED: Final = re.compile(rb'"\\u0024%b"' % _BODY.encode())
+_DECODED: Final = re.compile(rf"\${_BODY}")
+_UNSAFE: Final = re.compile(r"[/\\:\x00-\x1f\x7f]")
+
+has_references: Final = cast("Callable[[Raw | bytes], object | None]", _ENCODED.search)
+"""Return a match if JSON contains a reference, and otherwise `None`."""
+
+
+class Reference(Struct, frozen=True):
+    """The identity of a payload.
+
+    Attributes:
+        id: 32 hexadecimal digits. For a value, this is a hash of the content, so equal values are stored once.
+        size: The size of the content in bytes.
+        name: The name of a file, which is safe to use in any directory.
+    """
+
+    kind: Kind
+    id: str
+    size: int
+    name: str = ""
+
+    def __str__(self) -> str:
+        label = {"file": f"file {self.name}", "bytes": "binary", "json": "large value"}[self.kind]
+        return f"{label}, {format_size(self.size)}"
+
+    def encode(self) -> bytes:
+        """Return the reference as JSON."""
+        return f'"\\u0024payload:{self.kind}:{self.id}:{self.size}:{quote(self.name, safe="")}"'.encode()
+
+    @classmethod
+    def parse(cls, text: str) -> Reference | None:
+        """Return the reference in a decoded JSON string, if it is one."""
+        if (found := _DECODED.fullmatch(text)) is None:
+            return None
+        kind = cast("Kind", found[1])
+        return cls(kind, found[2], int(found[3]), safe_name(unquote(found[4])) if kind == "file" else "")
+
+
+def may_need_payloads(raw: Raw, limit: int) -> bool:
+    """Return whether a message that contains this JSON, and may have `limit` bytes, needs `Payloads.attach`."""
+    return 2 * len(raw) > limit or has_references(raw) is not None
+
+
+def find_references(raw: Raw | bytes) -> list[Reference]:
+    """Return the distinct references in JSON, in order."""
+    return list(dict.fromkeys(map(_parsed, _ENCODED.finditer(cast("bytes", raw)))))
+
+
+def substitute(raw: Raw | bytes, replacement: Callable[[Reference], bytes]) -> bytes:
+    """Replace each reference with other JSON."""
+    return _ENCODED.sub(lambda found: replacement(_parsed(found)), bytes(raw))
+
+
+def describe(raw: Raw | bytes) -> bytes:
+    """Replace each reference with a description, such as `(file cat.jpg, 3.0 MiB)`."""
+    return substitute(raw, lambda reference: json.encode(f"({reference})"))
+
+
+def safe_name(name: str) -> str:
+    """Return a file name that cannot refer to another directory. A long name loses its start, and keeps its suffix."""
+    name = _UNSAFE.sub("_", name).encode(errors="replace")[-MAX_NAME_BYTES:].decode(errors="ignore")
+    return name if name.strip(". ") else "file"
+
+
+def _parsed(found: re.Match[bytes]) -> Reference:
+    return cast("Reference", Reference.parse(json.decode(found[0])))
