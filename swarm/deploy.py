@@ -34,6 +34,7 @@ from swarm.secrets import (
     in_use,
     of_certs,
     of_hashes,
+    of_payloads,
     of_values,
     variable,
 )
@@ -73,7 +74,7 @@ def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], 
             would split the cluster, or a single Redis would replace a replicated one.
         DockerFailed: A Docker command failed.
     """
-    wanted = of_values(name, values) + of_hashes(name, values)
+    wanted = of_values(name, values) + of_hashes(name, values) + of_payloads(name, values)
     if set(stack.secrets) & CERTIFICATES.keys():
         wanted += of_certs(name, certs, values)
         if stack.is_replicated:

@@ -17,6 +17,7 @@ from typing import Any, Final
 from fogactors.errors import ConfigError
 from swarm.docker import NAMESPACE, Docker, DockerFailed
 from swarm.env import COOKIE, PASSWORDS, PEER_PASSWORD, generated
+from swarm.stack import PAYLOADS_URL
 
 CERTIFICATES: Final[Mapping[str, str]] = {"tls_ca": "ca.crt", "tls_cert": "server.crt", "tls_key": "server.key"}
 """The file in `certs/` for each secret key."""
@@ -70,6 +71,15 @@ def of_certs(stack: str, folder: Path, values: Mapping[str, str]) -> list[Secret
             raise ConfigError(f"{folder / file}: {reason}; run `make certs` to create it") from None
         found.append(_secret(stack, key, content, values))
     return found
+
+
+def of_payloads(stack: str, values: Mapping[str, str]) -> list[Secret]:
+    """Return the secret with the URL of the object store, if there is one. Raises `ConfigError` if it is invalid."""
+    if not (url := values.get(PAYLOADS_URL)):
+        return []
+    if not url.startswith(("s3://", "gs://", "az://")):
+        raise ConfigError(f"{PAYLOADS_URL}: expected an s3://, gs:// or az:// URL; the containers share no folder")
+    return [_secret(stack, "payloads_url", url.encode(), values)]
 
 
 def _secret(stack: str, key: str, content: bytes, values: Mapping[str, str]) -> Secret:

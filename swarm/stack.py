@@ -20,6 +20,8 @@ from fogactors.errors import ConfigError
 
 OVERRIDES: Final[Mapping[str, str]] = {"FOG_TLS": "tls.yml", "FOG_NETWORK_ENCRYPTED": "encrypted.yml"}
 """The override file that each variable enables."""
+PAYLOADS_URL: Final = "FOG_PAYLOADS_URL"
+"""The variable with the URL of an object store. It enables `payloads.yml`."""
 REPLICATED: Final = "FOG_REDIS_REPLICATED"
 """The variable that replaces the service `redis` with the services in `replicated.yml`."""
 SINGLE: Final = "redis"
@@ -156,6 +158,7 @@ def switched_on(values: Mapping[str, str], name: str) -> bool:
 def read_stack(file: Path, values: Mapping[str, str]) -> Stack:
     """Read `file` and the override files in its directory that `values` enables. Raises `ConfigError`."""
     files = (file, *(file.parent / name for variable, name in OVERRIDES.items() if switched_on(values, variable)))
+    files += (file.parent / "payloads.yml",) if values.get(PAYLOADS_URL) else ()
     documents = [_read(path) for path in files]
     if switched_on(values, REPLICATED):
         replicated = _read(file.parent / "replicated.yml")

@@ -2,7 +2,8 @@
 # metrics sink and the console. Deploy it with `make up`. See docs/swarm.md for the host requirements and the variables.
 #
 # `make up` adds the override files tls.yml if FOG_TLS=on, and encrypted.yml if FOG_NETWORK_ENCRYPTED=on. If
-# FOG_REDIS_REPLICATED=on, it replaces the service `redis` with those in replicated.yml, and sets FOG_STORE_URL.
+# FOG_REDIS_REPLICATED=on, it replaces the service `redis` with those in replicated.yml, and sets FOG_STORE_URL. If
+# FOG_PAYLOADS_URL is set, it adds payloads.yml.
 version: "3.9"
 
 x-roles: &roles
@@ -174,6 +175,9 @@ services:
     image: &tasks ${FOG_REGISTRY:-}${FOG_TASKS_IMAGE:-fogactors}:${FOG_TASKS_VERSION:-latest}
     hostname: fog-node-1-{{.Task.Slot}}
     command: [run, tier-executor, --tier, light]
+    volumes: &executor-volumes
+      - {type: volume, target: /var/tmp} # This holds the cache of large values and files.
+      - *tmp
     secrets: [{source: worker1_password, uid: "10001", gid: "10001", mode: 0400}]
     environment:
       <<: *where
@@ -193,6 +197,7 @@ services:
     image: *tasks
     hostname: fog-node-2-{{.Task.Slot}}
     command: [run, tier-executor, --tier, medium]
+    volumes: *executor-volumes
     secrets: [{source: worker2_password, uid: "10001", gid: "10001", mode: 0400}]
     environment:
       <<: *where
@@ -212,6 +217,7 @@ services:
     image: *tasks
     hostname: fog-node-3-{{.Task.Slot}}
     command: [run, tier-executor, --tier, heavy]
+    volumes: *executor-volumes
     secrets: [{source: worker3_password, uid: "10001", gid: "10001", mode: 0400}]
     environment:
       <<: *where

@@ -7,7 +7,7 @@ COPY constraints.txt fogactors-*.whl /tmp/fogactors/
 RUN set -eu \
  && python3 -m venv /opt/fogactors \
  && /opt/fogactors/bin/pip install --disable-pip-version-check --no-cache-dir \
-        -c /tmp/fogactors/constraints.txt "$(echo /tmp/fogactors/fogactors-*.whl)[web]" \
+        -c /tmp/fogactors/constraints.txt "$(echo /tmp/fogactors/fogactors-*.whl)[cloud,web]" \
  && rm -rf /tmp/fogactors \
  && mkdir -p /srv/fogactors \
  && install -d -o 10001 -g 10001 -m 0700 /data
@@ -21,6 +21,7 @@ ENV PATH=/opt/fogactors/bin:${PATH} \
     # respond, the default timeout blocks one of the few resolver threads for ten seconds, even if the name reappears
     # meanwhile.
     RES_OPTIONS="timeout:1 attempts:2" \
+    FOGACTORS_CACHE_DIR=/var/tmp/fogactors \
     FOGACTORS_BUS__BOOT_WAIT_S=120 \
     FOGACTORS_BUS__SETUP_WAIT_S=120 \
     FOGACTORS_PROBE__HOST=0.0.0.0 \
