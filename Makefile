@@ -4,7 +4,7 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv demo shop kitt edge failover screenshots fmt services services-stop images clean
+.PHONY: help venv demo shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
 .PHONY: check docs prepare-tests test test-system test-python test-lowest test-compatibility test-full simulate
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
@@ -70,6 +70,10 @@ kitt: $(RUNTIME) ## Run the example in examples/kitt, on the embedded broker or 
 
 edge: $(RUNTIME) ## Run the example in examples/edge: two sites, a center and an uplink outage
 	@cd examples/edge && ../../$(PY) run.py
+
+photos: $(RUNTIME) ## Run the example in examples/photos: upload images, and get a contact sheet
+	@$(PIP) install -c constraints.txt pillow
+	@$(PY) examples/photos/web.py $(ARGS)
 
 check: $(DEV) ## Check formatting, lint, import rules and types
 	@echo "== format"
