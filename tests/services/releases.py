@@ -71,6 +71,7 @@ OLD_REDIS = Release("Redis", "6.2", "redis:6.2")
 
 POSTGRESQL = Release("PostgreSQL", "18", "postgres:18", package="postgresql")
 MOSQUITTO = Release("Mosquitto", "2.0", "eclipse-mosquitto:2.0", package="mosquitto")
+SEAWEEDFS = Release("SeaweedFS", "4.18", "chrislusf/seaweedfs:4.18", package="seaweedfs")
 
 # Read this at import time, because some tests remove the FOGACTORS_ variables.
 _STORE = os.environ.get("FOGACTORS_TEST_STORE") or REDIS.name

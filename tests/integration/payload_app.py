@@ -1,0 +1,69 @@
+"""A service whose tasks take and return large values and files."""
+
+import hashlib
+import os
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+
+from fogactors import Context, Event, File, Service
+
+service = Service(__name__.replace("_", "-"))
+
+
+@service.task(name="reverse")
+def reverse(blob: bytes) -> bytes:
+    return blob[::-1]
+
+
+@service.task(name="digest")
+def digest(source: File, seconds: float = 0.0) -> str:
+    time.sleep(seconds)
+    with source.open() as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()
+
+
+@service.task(name="flip")
+def flip(source: File) -> File:
+    """Reverse each MiB of a file, so that applying this task twice restores the file."""
+    with TemporaryDirectory() as folder:
+        with source.open() as stream, Path(folder, source.name).open("wb") as flipped:
+            while chunk := stream.read(1 << 20):
+                flipped.write(chunk[::-1])
+        return File(Path(folder, source.name))
+
+
+@service.task(name="pick")
+def pick(table: bytes, at: int) -> tuple[int, str]:
+    time.sleep(0.02)
+    return table[at], os.environ["FOGACTORS_CACHE_DIR"]
+
+
+def double(values: np.ndarray) -> np.ndarray:
+    return 2 * values
+
+
+@service.task(name="in_child", process=True)
+def in_child(values: np.ndarray, source: File, ctx: Context = Context()) -> tuple[np.ndarray, File]:
+    doubled = ctx.blocking_step("double", double, values)
+    service.blocking.publish("camera.frame", source)
+    return doubled, service.blocking.submit(flip, source).result(60)
+
+
+@service.task(name="fail")
+def fail(source: File, password: File | None = None, is_fixed: bool = False) -> int:
+    if not is_fixed:
+        raise ValueError("not fixed")
+    return source.size
+
+
+@service.on("camera.frame")
+def on_frame(event: Event[File]) -> None:
+    event.data.save(Path(__file__).with_name("frame"))
+
+
+@service.rpc
+def mirror(blob: bytes) -> bytes:
+    return blob[::-1]
