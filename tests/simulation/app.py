@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Collection
 from types import SimpleNamespace
 
-from fogactors import Context, Durable, Event, FlowFailure, RetryPolicy, Service
+from fogactors import Context, Durable, Event, File, FlowFailure, RetryPolicy, Service
 from tests.simulation.history import History
 from tests.simulation.world import since_start_s
 
@@ -112,6 +112,16 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
     async def tick(ctx: Context = Context()) -> None:
         with history.running("tick", "schedule", ctx.id) as run:
             run.notes["due_s"] = since_start_s(ctx.due)
+
+    @task(retry=retry)
+    async def render(source: File, job: str, size: int, failures: int = 0, ctx: Context = Context()) -> File:
+        await sleep("render", job, 0.05, ctx, failures)
+        return File.from_bytes(source.path.read_bytes().ljust(size, b".")[::-1], source.name)
+
+    @task()
+    async def unpack(source: File, job: str, ctx: Context = Context()) -> bytes:
+        await sleep("unpack", job, 0.05, ctx)
+        return source.path.read_bytes()
 
     if version == 1:
 

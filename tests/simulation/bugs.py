@@ -45,6 +45,7 @@ BUGS = {
         "if known == body or (old_generation and old_generation >= generation and not is_redirect) then",
         "if known == body then",
     ),
+    "delete-shared-payload": Bug("entry.count = math.max(0, entry.count - 1)", "entry.count = 0"),
     "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
     "repeat-batch": Bug("elseif not take_skipped(key, number) then", "elseif false then"),
     "release-permit-twice": Bug(

@@ -54,6 +54,8 @@ class Guarantee(StrEnum):
     ATOMIC_TURN = "A turn's state, timers, messages, tasks, events and reply are committed together or not at all."
     TIMER = "Timers survive the loss of all workers."
     CANCELLED_TIMER = "A replaced or cancelled timer never runs, even if it was already due."
+    PAYLOAD = "A payload is stored before its message is confirmed, and is kept for as long as anything needs it."
+    PAYLOAD_CLEANUP = "The payload store is empty once everything has expired, even if processes were killed."
     DRAINS = "On SIGTERM, a worker stops taking tasks, finishes as many as it can, and requeues the rest."
     NO_INTERNAL_ERROR = "No fault causes an internal error"
 

@@ -10,16 +10,19 @@ from contextlib import nullcontext
 from contextvars import Context
 from dataclasses import dataclass
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import anyio
 
+from fogactors import Settings
 from fogactors.errors import FogError
 from fogactors.testing import DeadLetters
+from fogactors.timings import Timings
 from tests.simulation.faults import Nemesis
 from tests.simulation.history import Violation
 from tests.simulation.invariants import Guarantee, check_history
 from tests.simulation.plan import Plan
-from tests.simulation.system import CLIENTS, System
+from tests.simulation.system import CLIENTS, REAPER, Role, System
 from tests.simulation.workload import ACCOUNTS, FEATURES, ChangedTask, Client, FinalState, Operation, retry
 from tests.simulation.world import Process
 
@@ -58,7 +61,13 @@ def simulate(plan: Plan, *, has_timeline: bool = False) -> Report:
     logger.setLevel(logging.INFO)
     main = run.system.spawn("simulation").start(run.main())
     violations = history.violations
-    with run.system.up.directory if run.system.up else nullcontext():
+    with (
+        run.system.up.directory if run.system.up else nullcontext(),
+        run.system.caches,
+        patch("fogactors.payloads.cache._open", run.system.local_cache),
+        # Delete idle payloads at once, so that deletions race with faults and with new uploads of the same payloads.
+        patch.object(Settings, "timings", Timings(payload_idle_s=0.0)),
+    ):
         world.run_until(lambda: violations or main.done())
     if not violations:
         main.result()
@@ -92,6 +101,22 @@ class _Run:
             await self._settle_and_verify()
             orchestrator.cancel()
         await asyncio.gather(*(role.terminate() for role in system.roles.values()))
+        if "payloads" in self.plan.features and not history.violations:
+            await self._expire_payloads()
+
+    async def _expire_payloads(self) -> None:
+        """Skip a month in the store, and check that the reaper removes every payload.
+
+        The first round makes the reaper adopt the copies of interrupted deletions, and the second lets them expire.
+        """
+        reaper = Role(self.system, REAPER)
+        for _ in range(2):
+            await asyncio.sleep(25)
+            self.system.keyspace._epoch += 30 * 86_400
+        await asyncio.sleep(25)
+        await reaper.terminate()
+        left = self.system.stored_payloads()
+        self.history.require(not left, Guarantee.PAYLOAD_CLEANUP, "", f"{len(left)} remain, such as {left[:3]}")
 
     async def _start(self) -> None:
         """Wait until the workers have declared their queues and the schedule, and then connect the clients."""

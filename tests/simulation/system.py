@@ -6,7 +6,9 @@ import asyncio
 import traceback
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, nullcontext
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
 import anyio
@@ -19,6 +21,9 @@ from fogactors.config.topology import topology_of
 from fogactors.core import ActorExited, ChildStuck, Events, RestartFailed, SubscriberFailed
 from fogactors.errors import FogError, StartFailed, leaves
 from fogactors.logs.events import Log
+from fogactors.payloads.backends import FOLDER
+from fogactors.payloads.cache import Cache
+from fogactors.payloads.index import STATE
 from fogactors.runtime.boot import retry_start
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
@@ -64,6 +69,8 @@ class System:
         self.roles: dict[str, Role] = {}
         self.worker_exits: list[float] = []
         self.up = Up(self, self._serve) if plan.uses_up else None
+        self.caches = TemporaryDirectory(prefix="fogactors-simulation-")
+        self._open_cache = cache(lambda process: Cache(Path(self.caches.name, process.node)))
         self._rng = self.world.rng("system")
         self._skews = {node: self._rng.uniform(-plan.skew_s, plan.skew_s) for node in self.nodes}
 
@@ -87,6 +94,15 @@ class System:
             "FOGACTORS_PROBE__PORT": "0",
         }
         return load(None, env, default_ok=True)
+
+    def local_cache(self, *_: object) -> Cache:
+        """Return the payload cache of the current process. Each node has a separate directory."""
+        return self._open_cache(self.world.current)
+
+    def stored_payloads(self) -> list[str]:
+        """Return the keys and the files that hold payloads or describe them."""
+        keys = [key.decode() for key in self.keyspace.execute("KEYS", "fog:payload:*") if key != STATE.encode()]
+        return keys + ([each.name for each in Path(self.up.directory.name, FOLDER).iterdir()] if self.up else [])
 
     def application(self, version: int, **urls: str) -> SimpleNamespace:
         return build(self.history, self.plan.features, version, **urls)

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from msgspec import json
 
-from fogactors import Handle, chain, gather
+from fogactors import File, Handle, chain, gather
 from fogactors.errors import FlowNotResumable, FogError
 from fogactors.wire.messages import DeadLetter, TaskResult
 from tests.simulation.app import ATTEMPTS, TIMER_S
@@ -597,6 +597,43 @@ class Timer(Operation):
             self.require(run.started > self.started + TIMER_S, Guarantee.TIMER, f"{run} started early")
 
 
+# -- payloads
+
+
+class TaskWithFile(PlainTask):
+    """A task that takes a file and returns one. Many operations send the same file, so they share its payload."""
+
+    attempts = ATTEMPTS
+    content: bytes | None = None
+
+    def call(self, failures: int) -> Any:
+        self.source, self.size = b"photo %d" % self.rng.randrange(3), self.rng.choice((0, 70_000, 70_000, 1_100_000))
+        self.source += self.job.encode() * self.rng.randrange(2)
+        return self.app.render.call(File.from_bytes(self.source, "photo.jpg"), self.job, self.size, failures)
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return self.app.service.submit(self.call(self.rng.randrange(2)))
+
+    async def verify(self, state: FinalState) -> None:
+        if self.result is not None and self.result.state == "succeeded":
+            value = await self.handle.result(timeout=30)
+            self.content = value if isinstance(value, bytes) else value.path.read_bytes()
+        await super().verify(state)
+
+    def check_outcome(self) -> None:
+        self.require(self.content == self.source.ljust(self.size, b".")[::-1], Guarantee.PAYLOAD, self.outcome)
+
+
+class FlowWithFile(TaskWithFile):
+    """A chain whose first step passes a file to the second, which returns a large value."""
+
+    def submit(self) -> Awaitable[Handle[Any]]:
+        return chain(self.call(0), self.app.unpack.partial(job=self.job)).submit()
+
+    def check_runs(self) -> None:
+        pass
+
+
 FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "tasks": (PlainTask, CollectedTask, DelayedTask, TaskWithDeadline),
     "retries": (RetriedTask,),
@@ -610,5 +647,6 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "calls": (Call,),
     "actors": (Tell, Tell, Payment, Ask),
     "timers": (Timer,),
+    "payloads": (TaskWithFile, FlowWithFile),
 }
 """The operations of each feature. An operation that is listed twice is chosen twice as often."""
