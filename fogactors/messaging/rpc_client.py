@@ -12,7 +12,8 @@ lost, all pending calls immediately raise `CallLost`.
 from __future__ import annotations
 
 import math
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Generator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, TypeVar, cast, overload
 
@@ -184,21 +185,21 @@ class RPCClient(Connected):
             causation_id=causation_id(),
         )
         async with sending(wire, service):
-            if not may_need_payloads(args, self.session.max_body):
-                return await self._value(wire, await self._ask(wire), returns)
-            with anyio.move_on_after(timeout) as upload:
-                await self.session.attach(wire, "args", Holder(f"call {wire.id}", ttl_s=timeout))
-            if upload.cancelled_caught:
-                raise CallTimeout(
-                    f"call to {service}: the upload took more than {timeout:g} s; the request was not sent"
-                )
-            wire.timeout_s = max(upload.deadline - loop_time(), 0.001)
-            return await self._value(wire, await self._ask(wire), returns)
+            deadline = loop_time() + timeout
+            if may_need_payloads(args, self.session.max_body):
+                with _transferring(wire, deadline, "the request was not sent"):
+                    await self.session.attach(wire, "args", Holder(f"call {wire.id}", ttl_s=timeout))
+                wire.timeout_s = max(deadline - loop_time(), 0.001)
+            return await self._value(wire, await self._ask(wire), deadline, returns)
 
-    async def _value(self, request: RpcRequest, delivery: Delivery, returns: type[T] | None) -> T | Any:
+    async def _value(
+        self, request: RpcRequest, delivery: Delivery, deadline: float, returns: type[T] | None
+    ) -> T | Any:
         """Return the value of a reply, and release the payloads of the call."""
-        reply, session = decode(delivery.body, RpcReply, delivery.content_type), self.session
-        pins = has_references(reply.value or b"") and await session.fetch(reply.value or Raw())
+        reply, session, pins = decode(delivery.body, RpcReply, delivery.content_type), self.session, None
+        if reply.value is not None and has_references(reply.value):
+            with _transferring(request, deadline, "the handler has run"):
+                pins = await session.fetch(reply.value)
         if session.payloads is not None and (pins or has_references(request.args)):
             await session.payloads.release(f"call {request.id}")
         return _value(request.service, reply, returns)
@@ -303,6 +304,15 @@ async def _missing(session: Session, service: str) -> ErrorCode | None:
 def _no_server_error(service: str, code: ErrorCode) -> NoSuchService:
     reason = "it has no queue" if code == "no_queue" else "its queue has no consumer"
     return NoSuchService(f"call to {service}: the service is not running ({reason}); start a server for it", code=code)
+
+
+@contextmanager
+def _transferring(request: RpcRequest, deadline: float, state: str) -> Generator[None]:
+    """Raise `CallTimeout` if the transfer of a call's payloads has not finished by the deadline."""
+    with anyio.CancelScope(deadline=deadline) as scope:
+        yield
+    if scope.cancelled_caught:
+        raise CallTimeout(f"call to {request.service}: the transfer of a large value or a file timed out; {state}")
 
 
 def _value(service: str, reply: RpcReply, returns: type[T] | None) -> T | Any:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import os
-import platform
 import shutil
+import socket
 import stat
 import tempfile
 from contextlib import suppress
@@ -209,7 +209,7 @@ def _identify(path: Path) -> str:
         while stream.tell() < HASHED_BYTES and (chunk := stream.read(HASHED_BYTES // 32)):
             digest.update(chunk)
     if info.st_size > HASHED_BYTES:
-        digest.update(repr((platform.node(), info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns)).encode())
+        digest.update(repr((socket.gethostname(), info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns)).encode())
     return digest.hexdigest()[:32]
 
 

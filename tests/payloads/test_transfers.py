@@ -23,9 +23,10 @@ from fogactors import (
     gather,
     track_transfers,
 )
-from fogactors.errors import RemoteError
+from fogactors.errors import CallTimeout, RemoteError
 from fogactors.payloads.backends import Memory
 from fogactors.payloads.cache import local_cache
+from fogactors.payloads.client import Payloads
 from fogactors.tasks.tiers import Tier
 from tests.payloads.support import MIB, clear_cache, data, parts, settings, stored_bytes
 from tests.support.polling import eventually
@@ -267,6 +268,22 @@ async def test_call_may_have_a_large_request_and_reply(service):
 
     async with service.testing():
         assert await mirror.call(data(3)) == data(3)[::-1]
+
+
+async def test_call_times_out_during_the_download_of_its_reply(service, downloads, monkeypatch):
+    async def fetch(self, raw):
+        clear_cache()
+        return await original(self, raw)
+
+    @service.rpc
+    async def render() -> bytes:
+        return data(2)
+
+    downloads.delay_s, original = 100, Payloads.fetch
+    monkeypatch.setattr(Payloads, "fetch", fetch)
+    async with service.testing():
+        with pytest.raises(CallTimeout, match="the handler has run"):
+            await render.options(timeout=10).call()
 
 
 @pytest.mark.real_time

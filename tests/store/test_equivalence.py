@@ -28,6 +28,8 @@ from fogactors.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTu
 from fogactors.flows.store import FlowStore
 from fogactors.limits.store import LimitStore, Permit, limit_backlogs
 from fogactors.limits.unique_store import UniqueStore
+from fogactors.payloads.index import Holder, PayloadIndex, Shortage, StoredCopy
+from fogactors.payloads.references import Reference
 from fogactors.schedules.store import ScheduleStore
 from fogactors.steps.store import StepStore
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, Store
@@ -109,6 +111,13 @@ def results(ids, *states):
 
 
 result = results(task, "succeeded", "failed")
+payload, copy_token = one("a" * 32, "b" * 32), one("0" * 8, "1" * 8)
+reference = st.builds(Reference, one("bytes"), payload, one(0, 300_000, 2_000_000))
+stored_copy = st.builds(StoredCopy, one("memory"), st.tuples(payload, copy_token).map("-".join))
+payload_holder = st.builds(
+    Holder, task | one("result a-1"), one("task", "result", "dead"), one((), ("fog:result:a-1",))
+)
+shortage = one(None, Shortage(800_000, "task"), Shortage(2_000_000, "result"))
 step = one(*(f"{FLOW}.{number}" for number in (1, 2, 3)))
 start = st.builds(AttemptStart, task, one(0, 1), one(1, 2), one("", "m"), one(0, 1), name)
 lease = st.builds(Lease, one("lease"), name, one(1, 2), seconds)
@@ -345,6 +354,21 @@ FEATURES = [
         call("dlq.sweep", date),
     ],
     [
+        call("payloads.start", reference, payload_holder, seconds, copy_token, has_url=one(False, False, True)),
+        call("payloads.write_part", stored_copy.map(attrgetter("name")), small, one(b"\x00\xff")),
+        call("payloads.read_part", stored_copy.map(attrgetter("name")), small),
+        call("payloads.mark", stored_copy, is_complete=one(True, True, False)),
+        call("payloads.hold", payload_holder, seconds, st.lists(payload, max_size=2), is_forced=one(False, True)),
+        call("payloads.release", task),
+        call("payloads.find", payload),
+        call("payloads.adopt", one("url"), st.lists(stored_copy.map(attrgetter("name")), max_size=2), seconds),
+        call("payloads.sweep", shortage, idle_s=seconds, max_age_s=seconds, dead_s=seconds),
+        call("payloads.report", one("", "é")),
+        call("payloads.has_folder"),
+        call("record", result),
+        call("dlq.mark", update),
+    ],
+    [
         call("schedules.swap", schedule_id, one("", "a"), st.builds(stored, schedule_id, name, seconds) | st.none()),
         call("schedules.get", schedule_id),
         call("schedules.upcoming", one("s"), seconds.map(lambda at: stored("", "", at).wake.timestamp()), count),
@@ -368,6 +392,7 @@ def add_features(store: Store) -> None:
     store.limits = LimitStore(store)
     store.unique = UniqueStore(store)
     store.steps = StepStore(store)
+    store.payloads = PayloadIndex(store)
     store.schedules = ScheduleStore(store)
     store.dlq = DeadLetterIndex(store)
     store.actors = ActorStore(store)

@@ -16,6 +16,9 @@ from fogactors.errors import StoreRejected
 from fogactors.flows.store import FlowStore
 from fogactors.limits.store import LimitStore, Permit, limit_backlogs
 from fogactors.limits.unique_store import UniqueStore
+from fogactors.payloads.cache import content_id
+from fogactors.payloads.index import Holder, PayloadIndex, Shortage
+from fogactors.payloads.references import Reference
 from fogactors.roles.sentinel.incarnation import incarnation_key
 from fogactors.schedules.store import ScheduleStore
 from fogactors.steps.store import StepStore
@@ -82,6 +85,8 @@ for operation, roles in {
     "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter"),
     "history_limit": ("dlq-reaper", "admin", "redis-admin"),
     "history_read": READERS,
+    "transfer_payload": set(ACCESS_ROLES) - {"metrics-sink", "node-sentinel", "heartbeat"},
+    "free_payloads": ("dlq-reaper", "admin", "redis-admin"),
     "limit_backlogs": (*READERS, "dlq-reaper"),
     "expire_steps": (*WORKERS, *READERS, "dlq-reaper"),
     "swap_schedule": (*READERS, "task-submitter", "task-worker"),
@@ -115,12 +120,29 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         assert await FlowStore(store).state(flows.ID)
         await FlowStore(store).close(flows.ID, 60)
 
+    async def transfer_payload() -> None:
+        reference = Reference("bytes", content_id(b"data"), 4)
+        copy = await PayloadIndex(store).start(reference, Holder("upload a"), 60, "0" * 8, has_url=False)
+        await PayloadIndex(store).write_part(copy.name, 0, b"data")
+        await PayloadIndex(store).mark(copy, is_complete=True)
+        assert await PayloadIndex(store).hold(Holder("me-1", generation=1), 60, [reference.id])
+        assert await PayloadIndex(store).read_part((await PayloadIndex(store).find(reference.id)).name, 0)
+        await PayloadIndex(store).release("upload a")
+        await PayloadIndex(store).report("an error")
+
+    async def free_payloads() -> None:
+        await store.record(replace(RESULT, state="failed", generation=1))
+        await PayloadIndex(store).sweep(Shortage(1 << 40, "result"), idle_s=0, max_age_s=60, dead_s=60)
+        assert not await PayloadIndex(store).find(content_id(b"data"))
+
     return {
+        "transfer_payload": transfer_payload,
         "flow": flow,
         "due_flows": lambda: FlowStore(store).due(1),
         "paused": lambda: store.members("fog:paused"),
         "pause": lambda: store.join("fog:paused", "work.shop"),
         "record": lambda: store.record(RESULT),
+        "free_payloads": free_payloads,
         "result": lambda: store.result("me-1"),
         "finished": lambda: store.finished(["me-1", "me-2"]),
         "write_status": lambda: store.statuses.update([StatusUpdate("me-3", 1, it) for it in (b"{}", b"")], 9),

@@ -18,6 +18,8 @@ pytestmark = pytest.mark.services
 EXECUTORS = "tier-executor task-worker site"
 SUBMITTERS = "submitter task-submitter operator site"
 RECORDERS = f"{EXECUTORS} {SUBMITTERS} dlq-reaper"
+TRANSFERRERS = f"{RECORDERS} event-publisher event-subscriber rpc-caller rpc-server"
+TRANSFER = "exists get hget hincrby hmget hset sadd set zadd zrem"
 EVICTORS = f"{EXECUTORS} dlq-reaper"
 PURGERS = "operator dlq-reaper"
 RELEASE = "exists lpop smembers srem unlink"
@@ -54,10 +56,10 @@ ALLOWED = {
     },
     "fog:loss:marks": {RECORDERS: LOSS},
     "fog:loss:survivors": {RECORDERS: LOSS, "dlq-reaper": "sadd"},
-    "fog:budget:usage": {f"{RECORDERS} event-subscriber": "hdel hget hincrby hmget hset", "dlq-reaper": "pexpire pttl"},
-    "fog:budget:buckets": {f"{RECORDERS} event-subscriber": "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:usage": {TRANSFERRERS: "hdel hget hincrby hmget hset", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:buckets": {TRANSFERRERS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
     "fog:budget:ledger": {RECORDERS: "zadd zrem zscore", "dlq-reaper": "pexpire pttl", PURGERS: "zrange"},
-    "fog:budget:probe": {f"{RECORDERS} event-subscriber": "set", "dlq-reaper": "pexpire pttl"},
+    "fog:budget:probe": {TRANSFERRERS: "set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:recent": {RECORDERS: "rpush", EVICTORS: "lindex lpop", "dlq-reaper": "pexpire pttl"},
     "fog:budget:lead": {EVICTORS: "get set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
@@ -86,6 +88,11 @@ ALLOWED = {
         EXECUTORS: "exists hdel hget hset hsetnx pexpire",
         EVICTORS: "pttl unlink",
         PURGERS: "hdel hget pexpire pttl",
+    },
+    "fog:payload:index": {TRANSFERRERS: TRANSFER, "dlq-reaper": "hdel smembers unlink zrange zrank"},
+    "fog:payload:shortages": {
+        TRANSFERRERS: f"{TRANSFER} publish",
+        "dlq-reaper": "hdel smembers subscribe unlink zrange zrank",
     },
     "fog:healthy:a:b": {EXECUTORS: "del get set"},
     "fog:limit:state:a": {
@@ -128,7 +135,7 @@ ALLOWED = {
     },
     "fog:history:log": {RECORDERS: "xadd xtrim", "operator": "xrange"},
     "fog:history:index:sizes": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush"},
-    "fog:history:index:state": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush", "event-subscriber": "hget"},
+    "fog:history:index:state": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush", TRANSFERRERS: "hget"},
     "fog:history:limits": {RECORDERS: "hmget", "dlq-reaper": "hset"},
     "fog:paused": {EXECUTORS: "smembers", "operator": "sadd smembers srem"},
     "fog:placements:a": {"task-worker task-submitter operator site": "sadd smembers"},
@@ -155,8 +162,8 @@ for shared in [key for key in ALLOWED if key.removeprefix("fog:").startswith((*S
 ALLOWED_EVERYWHERE = {
     " ".join(ACCESS_ROLES): "client|setname ping select time wait",
     PROCESSES: "exec multi",
-    f"{RECORDERS} event-subscriber": "info",
-    f"{RECORDERS} node-sentinel event-subscriber": "evalsha script|load",
+    TRANSFERRERS: "info",
+    f"{TRANSFERRERS} node-sentinel": "evalsha script|load",
     "admin redis-admin": " ".join(commands for rules in ALLOWED.values() for commands in rules.values())
     + " bgrewriteaof bgsave client|kill client|list dbsize evalsha exec hgetall hlen info keys lastsave latency|latest"
     " llen lrange memory|usage multi role save scan script|kill script|load slowlog|get ttl xlen",

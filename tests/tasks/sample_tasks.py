@@ -104,8 +104,6 @@ def fail(how: str) -> object:
             raise Skip("nothing new")
         case "result":
             return object()
-        case "huge":
-            return "x" * (65 * 1024 * 1024)
     raise AssertionError(how)
 
 

@@ -27,6 +27,7 @@ from fogactors.tasks.executor.outcomes import (
     Outcome,
     Recorded,
     RetryLater,
+    Returned,
     Succeeded,
 )
 from fogactors.tasks.executor.state import Verdict
@@ -82,7 +83,9 @@ class Downloads(ExecutorHooks):
 
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
         """Restart the maximum age of a task that is still needed. This also covers a step's input, for a replay."""
-        if not isinstance(outcome, Succeeded | Cancelled | Duplicate | Recorded) and has_references(held.task.args):
+        if not isinstance(outcome, Succeeded | Cancelled | Duplicate | Recorded | Returned) and has_references(
+            held.task.args
+        ):
             delay_s = (
                 outcome.delay_s
                 if isinstance(outcome, RetryLater)

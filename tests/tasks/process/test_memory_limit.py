@@ -213,7 +213,7 @@ async def attempt(number: int) -> Outcome:
         created=datetime.now(UTC),
     )
     async with ProcessPool(1) as pool:
-        attempts = Attempt(pool, ThreadPool(), TimeLimits(), ExecutorConfig(node="n"), random.Random(1), None)
+        attempts = Attempt(pool, ThreadPool(), TimeLimits(), None, ExecutorConfig(node="n"), random.Random(1), None)
         return await attempts.run(task, tasks.eat, lambda: pytest.fail("abandoned"), memory_mb=128)
 
 

@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
+from fogactors.payloads.values import inflate
 from fogactors.tasks.process.forked import PermitDeadline, current_deadline
 from fogactors.tasks.process.frames import Done, Failed, Outcome
 from fogactors.tasks.process.pool import ProcessPool
@@ -49,7 +50,7 @@ async def run(pool: ProcessPool, name: str, *, timeout: float | None = 20, **arg
 async def value(pool: ProcessPool, name: str, **args: object) -> Any:
     outcome = await run(pool, name, **args)
     assert isinstance(outcome, Done), outcome
-    return msgspec.json.decode(outcome.value)
+    return msgspec.json.decode(inflate(outcome.value))
 
 
 async def failure(pool: ProcessPool, name: str, **args: object) -> Failed:
@@ -107,12 +108,12 @@ async def test_failure_is_returned_as_data_and_process_survives() -> None:
         assert await value(pool, "pid") == before
 
 
-@pytest.mark.parametrize(("how", "note"), [("result", ("object", "JSON")), ("huge", "bytes")])
-async def test_task_succeeds_even_if_result_cannot_be_sent(how: str, note: str) -> None:
+async def test_result_that_cannot_be_encoded_is_reported() -> None:
     async with ProcessPool(1) as pool:
-        outcome = await run(pool, "fail", how=how)
+        outcome = await run(pool, "fail", how="result")
         assert isinstance(outcome, Done)
-        assert (outcome.note or "") == Mentions(note)
+        assert outcome.error is not None
+        assert outcome.error.message == Mentions("object", "JSON")
 
 
 async def test_traceback_starts_in_task() -> None:
