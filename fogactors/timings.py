@@ -106,11 +106,11 @@ class Timings:
     budget_s: float = 10.0
     """Interval at which the reaper frees memory in the store and reads its usage."""
     payload_idle_s: float = 60.0
-    """Time for which a payload is kept after its last holder has ended, so that another message can reuse it."""
+    """Time for which a payload is kept after its last holder has expired, so that another message can reuse it."""
     payload_lease_s: float = 120.0
-    """Time after which the upload of a process that has died is abandoned."""
+    """Time after which an upload is considered abandoned if its process has died."""
     payload_wait_s: float = 60.0
-    """Time for which an upload waits for memory, or a result for the payload store. This exceeds `MIN_RETENTION_S`."""
+    """Time for which an upload waits for memory, or a result waits out an outage. This exceeds `MIN_RETENTION_S`."""
     payload_retry_s: float = 20.0
     """Time for which a transfer retries one part."""
 

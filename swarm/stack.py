@@ -21,7 +21,7 @@ from fogactors.errors import ConfigError
 OVERRIDES: Final[Mapping[str, str]] = {"FOG_TLS": "tls.yml", "FOG_NETWORK_ENCRYPTED": "encrypted.yml"}
 """The override file that each variable enables."""
 PAYLOADS_URL: Final = "FOG_PAYLOADS_URL"
-"""The variable with the URL of an object store. It enables `payloads.yml`."""
+"""The variable that holds the URL of an object store. It enables `payloads.yml`."""
 REPLICATED: Final = "FOG_REDIS_REPLICATED"
 """The variable that replaces the service `redis` with the services in `replicated.yml`."""
 SINGLE: Final = "redis"

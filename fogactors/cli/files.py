@@ -42,7 +42,7 @@ def file_arguments(pairs: Iterable[str], task: TaskDef[..., Any] | None) -> dict
 
 
 def save_files(value: bytes, destination: str) -> bytes:
-    """Save the files in a result, and return the result with their paths. Several files go to a directory."""
+    """Save the files in a result, and replace their references with paths. Multiple files are saved in a directory."""
     references = [each for each in find_references(value) if each.kind == "file"]
     if not references:
         raise ConfigError("--save: the result contains no File; run the command without --save to print the result")

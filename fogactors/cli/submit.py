@@ -63,7 +63,7 @@ def submit(
     ] = None,
     save: Annotated[
         str | None,
-        typer.Option(metavar="PATH", help="Save the returned file here, or several files in this directory."),
+        typer.Option(metavar="PATH", help="Save the returned file to PATH (a directory for multiple files)."),
     ] = None,
     imports: Imports = None,
     service: ServiceTarget = None,

@@ -98,7 +98,7 @@ class Flow(Work[R]):
                 same service.
             StoreUnavailable: The store is unavailable. If it failed while the flow was being stored, and did not
                 recover within 20 seconds, the flow may still run. The message then contains the flow's ID.
-            MessageTooLarge: The arguments of a step can never fit in the payload store.
+            MessageTooLarge: The arguments of a step exceed the size limit of the payload store.
             Exception: Any exception that a generator of `gather` members raises is propagated.
         """
         if self.first is None:

@@ -148,7 +148,7 @@ class Submission(Generic[R]):
         await advancer.advance(head.id)
 
     async def _renew(self) -> None:
-        """Repeat the last batch periodically, so that the flow does not appear abandoned during a long upload."""
+        """Resend the last batch periodically, so that the flow does not appear abandoned during a long upload."""
         abandoned_s = self._advancer.timings.flow_abandoned_s
         while self._last_batch:
             await anyio.sleep(abandoned_s / 4)

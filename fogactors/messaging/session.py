@@ -154,7 +154,7 @@ class Session:
             yield cls(name, bus, actors, max_body, timings)
 
     async def attach(self, message: Struct, field: str, holder: Holder) -> None:
-        """Upload the files in a message's field, and its value if the message is too large. See `Payloads.put`.
+        """Upload the files in a message's field, and the field's value if the message is too large. See `Payloads.put`.
 
         :meta private:
         """

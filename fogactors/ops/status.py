@@ -87,7 +87,7 @@ class StoreStatus(Struct, kw_only=True):
         append_only: The Redis `appendonly` setting, which determines whether data is written to disk.
         sync: The Redis `appendfsync` setting.
         data_loss: The most recent data loss, regardless of its age.
-        payloads: The size and the problems of the payload store.
+        payloads: The size of the payload store, and its recent problems.
         damage: The damage that no operator has acknowledged.
     """
 

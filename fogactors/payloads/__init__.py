@@ -10,10 +10,10 @@ Encoding and decoding are therefore synchronous, and work in child processes, wh
 | Module | Purpose |
 |---|---|
 | `references` | The JSON form of a reference |
-| `cache` | The directory that the processes of a node share |
+| `cache` | The directory that the processes on a machine share |
 | `file`, `values` | Encoding and decoding |
-| `client`, `backends` | Uploads and downloads, and the places where payloads are stored |
-| `index`, `reaper` | The holders of each payload, the memory budget, and deletion |
+| `client`, `backends` | Uploads and downloads, and the storage backends |
+| `index`, `reaper` | The record of what needs each payload, the memory budget, and deletion |
 
 Tasks, flows, steps, events and calls all depend on this package, so it is below the task kernel.
 """

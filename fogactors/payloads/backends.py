@@ -1,6 +1,8 @@
-"""The places where payloads are stored. Each holds *copies*, named `<payload ID>-<token>`, that consist of parts.
+"""The storage backends for payloads.
 
-Every request raises `StoreUnavailable` if it can be retried, `PayloadStoreFull` if there is no space, and
+A backend holds *copies* of payloads. Each copy is named `<payload ID>-<token>`, and consists of numbered *parts*.
+
+A failed request raises `StoreUnavailable` if it can be retried, `PayloadStoreFull` if there is no space, or
 `StoreRejected` if the configuration is wrong.
 """
 
@@ -43,7 +45,7 @@ INLINE_BYTES: Final = 256 * 1024
 CHECKSUM_BYTES: Final = 4
 """The size of the checksum that follows the data of each part."""
 RESERVE_BYTES: Final = 256 << 20
-"""The disk space that payloads leave free for the journal, unless that is more than a tenth of the disk."""
+"""The disk space that payloads leave free for the journal. The reserve is capped at a tenth of the disk."""
 REQUEST_S: Final = 120.0
 """The timeout for one request to a folder or an object store, in seconds."""
 FOLDER: Final = "payloads"
@@ -54,14 +56,14 @@ _LOGINS: Final = {"s3": ("access_key_id", "secret_access_key"), "az": ("account_
 
 
 async def run_local(size: float, function: Callable[..., T], *args: object) -> T:
-    """Call a function that handles `size` bytes of local data, in a thread unless that is little."""
+    """Call a function that processes `size` bytes of local data. Use a thread if `size` exceeds `INLINE_BYTES`."""
     if size <= INLINE_BYTES or is_simulated():
         return function(*args)
     return await anyio.to_thread.run_sync(function, *args, abandon_on_cancel=True)
 
 
 class Backend(ABC):
-    """A place where payloads are stored."""
+    """A storage backend for payloads."""
 
     part_bytes: ClassVar[int] = PART_BYTES
     """The size of each part except the last, without its checksum."""
@@ -74,7 +76,7 @@ class Backend(ABC):
     async def read(self, copy: str, number: int) -> bytes | None:
         """Return a part, or `None` if it does not exist."""
 
-    async def delete(self, copy: str, size: int = 0) -> None:  # noqa: B027 - the index deletes the parts that are in memory
+    async def delete(self, copy: str, size: int = 0) -> None:  # noqa: B027 - the index deletes parts in memory
         """Delete all parts of a copy, if it has any. `size` is 0 if it is not known."""
 
     async def copies(self, prefix: str) -> list[str]:
@@ -83,7 +85,7 @@ class Backend(ABC):
 
 
 class Memory(Backend):
-    """The memory of the store."""
+    """The backend that keeps payloads in the store's memory."""
 
     def __init__(self, store: Store) -> None:
         self._index = PayloadIndex(store)
@@ -211,9 +213,10 @@ def serve_folder(keyspace: Keyspace, path: Path) -> None:
 
 @contextmanager
 def backing_up(data: Path, target: Path) -> Generator[None]:
-    """Copy the payloads of a data directory to a backup whose journal is copied inside the `with` block.
+    """Copy the payloads of a data directory to a backup. The caller copies the journal inside the `with` block.
 
-    Links keep the payloads that exist before and after that block, so the reaper cannot delete any that it refers to.
+    The payloads are hard-linked both before and after the block, so that the backup includes every payload that the
+    copied journal refers to, even if the reaper deletes it in the meantime.
     """
 
     def keep() -> None:
@@ -248,7 +251,7 @@ class ObjectStore(Backend):
             config |= dict(zip(_LOGINS.get(parts.scheme, ()), login, strict=False))
         options: Any = {"allow_http": True, "timeout": timedelta(seconds=REQUEST_S)}
         with self._explained(StoreRejected):
-            retries: Any = {"max_retries": 1}  # The client retries for longer.
+            retries: Any = {"max_retries": 1}  # `Payloads` has a separate, longer retry loop.
             self._bucket: Any = from_url(self._name, config=config, client_options=options, retry_config=retries)
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray) -> None:

@@ -5,12 +5,13 @@ Each payload has a directory that is named after its ID:
 | Name | Content |
 |---|---|
 | `data` | The complete payload |
-| `partial` | The start of the payload, from which an interrupted download resumes |
-| `source-<hash>`, `snapshot` | The path of a `File` that is uploaded from its own location, and a hard link to it |
+| `partial` | The data downloaded so far, which allows an interrupted download to resume |
+| `source-<hash>`, `snapshot` | The path of a `File` uploaded from its original location, and a hard link to it |
 | `named/<name>` | A hard link to `data`, for `File.path` |
 
-The directory's modification time is the time of its last use. `Cache.trim` skips an entry that has a `Pin`, or whose
-time is in the future because it has not been uploaded yet. Pins are byte-range locks, so they end with their process.
+Such a directory is an *entry*, and its modification time is the time of its last use. An entry that has not been
+uploaded yet has a *lease*: its modification time is set in the future. `Cache.trim` skips entries that have a lease or
+a `Pin`. Pins are byte-range locks, so they are released when their process exits.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from fogactors.payloads.references import Kind, Reference
 from fogactors.util.files import lock_byte
 
 CACHE_DIR: Final = "FOGACTORS_CACHE_DIR"
-"""The environment variable that moves the cache. It is not a setting, because values are encoded without settings."""
+"""The environment variable for the cache's location. It is not a setting, because encoders cannot read the settings."""
 LEASE_S: Final = 3600.0
 """The time in seconds for which an encoded value is kept for its upload, even if the cache exceeds its budget."""
 MAX_IDLE_S: Final = 86_400.0
@@ -131,7 +132,7 @@ class Cache:
         """Yield the directory of a payload that will be uploaded, and lease it afterward. Raises `StoreFull`."""
         with writing(self.root), Pin(self, reference.id):
             yield self.entry(reference.id)
-            self.entry(reference.id, LEASE_S)  # Adding a file has reset the directory's time.
+            self.entry(reference.id, LEASE_S)  # Adding a file has reset the directory's modification time.
 
     @contextmanager
     def replacing(self, path: Path) -> Generator[Path]:
@@ -166,7 +167,7 @@ class Cache:
                 self._claims.remove(payload_id)
 
     def trim(self, budget: int) -> int:
-        """Remove the least recently used entries until the rest fit in `budget` bytes. Return their size."""
+        """Remove the least recently used entries until the rest fit in `budget` bytes. Return the remaining size."""
         entries, now = list[tuple[float, int, Path]](), time()
         for path in self.root.glob("[0-9a-f]" * 32 + "*"):
             with suppress(OSError):
@@ -198,7 +199,7 @@ class Cache:
 
 
 class Pin:
-    """A guard that keeps a cache entry for as long as the guard is referenced."""
+    """A guard that prevents the eviction of a cache entry for as long as the guard is referenced."""
 
     def __init__(self, cache: Cache, payload_id: str) -> None:
         self._cache, self._id = cache, payload_id

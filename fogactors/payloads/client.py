@@ -43,7 +43,7 @@ POLL_S: Final = 0.05
 """The interval in seconds at which a waiting transfer checks whether it can start."""
 MAX_VERIFIED: Final = 4096
 ADVICE: Final = "set [payloads] url to an object store or a shared folder, or give the store more memory"
-NO_STORE: Final = "a file, or a message above the size limit, needs a store; use a Service, or pass store='redis://...'"
+NO_STORE: Final = "a file or an oversized message needs a store; use a Service, or pass store='redis://...'"
 MISSING: Final = (
     "is not in the payload store; it exceeded [payloads] max_age_s, was evicted for lack of memory, "
     "or was lost with the store's data"
@@ -109,7 +109,7 @@ class Payloads:
         self._verified: dict[str, list[Reference]] = {}
         """The references inside each value whose cached copy this client has checked."""
         self._cache_bytes = math.inf
-        """An estimate of the size of the cache, which omits what other processes have added since the last trim."""
+        """The estimated size of the cache. It omits the entries that other processes have added since the last trim."""
         self._untrimmed_bytes = 0
 
     @cached_property
@@ -123,10 +123,10 @@ class Payloads:
     # -- uploading
 
     async def put(self, raw: Raw, limit: int, holder: Holder) -> Raw:
-        """Return JSON of at most `limit` bytes for a message, after storing the payloads that it refers to.
+        """Reduce JSON to at most `limit` bytes, store the payloads that it then refers to, and return it.
 
         Raises:
-            MessageTooLarge: The payloads can never fit in the store.
+            MessageTooLarge: The payloads exceed the size limit of the payload store.
             PayloadStoreFull: There is no space for them, even after waiting for `Timings.payload_wait_s`.
             StoreError: The payload store is unavailable, or has rejected the request.
             PayloadLost: A file has changed since it was encoded.
@@ -138,7 +138,7 @@ class Payloads:
         return Raw(fitted)
 
     async def store_references(self, raw: Raw | bytes, holder: Holder) -> None:
-        """Store the payloads that JSON refers to, and add them to a holder. Raises the errors of `put`."""
+        """Store the payloads that `raw` refers to, and add them to a holder. Raises the same errors as `put`."""
         size = sum(each.size for each in find_references(raw) if each.kind == "json")
         if not (references := await run_local(size, _closure, raw)):
             return
@@ -165,12 +165,12 @@ class Payloads:
         setattr(message, field, await self.put(raw, limit - envelope, holder))
 
     async def renew(self, references: Iterable[Reference], holder: Holder) -> None:
-        """Add stored payloads to a holder, and extend its time. Store errors are ignored."""
+        """Add stored payloads to a holder, and extend its TTL. Store errors are ignored."""
         with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
             await self.index.hold(holder, self._ttl_s(holder), [each.id for each in references], is_forced=True)
 
     async def release(self, name: str) -> None:
-        """End a holder, even if the caller is cancelled. If the store is unavailable, the holder ends at its time."""
+        """Release a holder, even if the caller is cancelled. If the store is unavailable, it expires after its TTL."""
         timeout_s = self.store.round_trip.extend(self._timings.store_timeout_s)
         with anyio.move_on_after(timeout_s, shield=True), suppress(StoreError):
             await self.index.release(name)
@@ -222,7 +222,7 @@ class Payloads:
         started, kind, line = loop_time(), lease.kind, self._waiting_lines[lease.kind]
         if not line.locked() and isinstance(reply := await start(random_hex(4)), StoredCopy):
             return reply
-        # Only time frees the payloads of events, so a long wait would not help them.
+        # The payloads of events are freed only when they expire, so a long wait would not help an event.
         wait_s = self._timings.payload_wait_s / (20 if kind == "event" else 1)
         async with line:
             while isinstance(reply := await start(random_hex(4)), Shortage):
@@ -241,7 +241,7 @@ class Payloads:
             return reply
 
     async def _retried(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Retry a request during a short outage, so that a large transfer does not have to start again."""
+        """Retry a request during a short outage, so that a large transfer does not have to restart."""
         deadline = loop_time() + self._timings.payload_retry_s
         while True:
             try:
@@ -254,7 +254,7 @@ class Payloads:
     # -- downloading
 
     def pin(self, raw: Raw | bytes) -> dict[Reference, Pin]:
-        """Return what `fetch` would return. Raises `LookupError` if that needs a download or a check of the cache."""
+        """Pin cached payloads, as `fetch` does. Raises `LookupError` if any must first be downloaded or verified."""
         cache = local_cache()
         pins = {each: Pin(cache, each.id) for each in self.known(raw)}
         for each in pins:
@@ -265,14 +265,14 @@ class Payloads:
         return pins
 
     def known(self, raw: Raw | bytes) -> list[Reference]:
-        """Return the references in JSON, and those inside the values that this client has fetched."""
+        """Return the references in `raw`, and those inside the values that this client has fetched."""
         found = find_references(raw)
         for each in found:  # The loop also visits the references that it appends.
             found += self._verified.get(each.id, ()) if each.kind == "json" else ()
         return list(dict.fromkeys(found))
 
     async def fetch(self, raw: Raw | bytes) -> dict[Reference, Pin]:
-        """Copy the payloads that JSON refers to into the cache. They stay there while the result is referenced.
+        """Download the payloads that `raw` refers to, and return the pins that keep them in the cache.
 
         Raises:
             PayloadLost: A payload is missing or corrupt.
@@ -310,7 +310,7 @@ class Payloads:
                     if nested is None and (nested := await self._verify(reference)) is None:
                         raise PayloadLost(f"a payload ({reference}) is corrupt: its content does not match its ID")
                     return nested
-            await anyio.sleep(POLL_S)  # The download that holds the claim has deadlines.
+            await anyio.sleep(POLL_S)  # This wait is bounded, because the other download has timeouts.
 
     async def _verify(self, reference: Reference) -> list[Reference] | None:
         """Return the references in a cached payload, or `None` if the cache has no intact copy."""
@@ -365,7 +365,7 @@ class Payloads:
             draft.replace(draft.with_name("data"))
 
     async def _find(self, reference: Reference) -> StoredCopy:
-        """Look up a payload's copy. An external store is searched if the index is unavailable or has lost the entry."""
+        """Look up a payload's copy. If the index is unavailable or has lost the entry, search `[payloads] url`."""
         problem: Exception = PayloadLost(f"a payload ({reference}) {MISSING}")
         try:
             if (copy := await self.index.find(reference.id)) is not None:
@@ -443,7 +443,7 @@ def _progress(direction: Literal["upload", "download"], reference: Reference, do
 
 
 def _checksum(reference: Reference, number: int, data: bytes | memoryview) -> bytes:
-    """Return a part's checksum, which also detects a part of another payload or position."""
+    """Return a part's checksum. It includes the payload ID and the part number, so it also detects a misplaced part."""
     return zlib.crc32(data, zlib.crc32(f"{reference.id} {number}".encode())).to_bytes(CHECKSUM_BYTES)
 
 
@@ -489,7 +489,7 @@ def _check_value(path: Path, reference: Reference) -> list[Reference] | None:
 
 
 def _closure(raw: Raw | bytes) -> list[Reference]:
-    """Return the references in JSON, including those inside the cached values that it refers to."""
+    """Return the references in `raw`, including those inside the cached values that it refers to."""
     found = dict.fromkeys(find_references(raw))
     for each in list(found):
         if each.kind == "json" and (path := local_cache().find(each)) is not None:

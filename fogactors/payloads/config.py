@@ -15,9 +15,10 @@ class PayloadConfig(Struct, frozen=True, kw_only=True):
     """The location and the limits of payloads.
 
     Attributes:
-        url: The object store or shared folder for new payloads. By default, they are kept by the store.
+        url: The URL of the object store or shared folder for new payloads. By default, they are stored in Redis or in
+            the data directory of `fogactors up`.
         max_age_s: The time in seconds for which the payloads of an event or an undelivered task are kept.
-        cache_mb: The size of each machine's cache in MiB. Payloads that are in use may exceed it.
+        cache_mb: The size limit of each machine's cache, in MiB. Payloads that are in use may exceed it.
     """
 
     url: Annotated[

@@ -20,7 +20,7 @@ from fogactors.payloads.references import Reference, safe_name
 from fogactors.util.files import link_or_copy
 
 HASHED_BYTES: Final = 8 << 20
-"""The size up to which a file is identified by its content. Hashing a larger file would block its caller too long."""
+"""The size up to which a file is identified by its content. Hashing a larger file would block the caller too long."""
 
 
 class File:
@@ -42,8 +42,8 @@ class File:
     path-like object, so you can pass it to `open` and to most libraries.
 
     Args:
-        path: The path of an existing regular file. It must not change until it has been submitted. A file in the
-            system's temporary directory may be deleted as soon as the `File` has been created.
+        path: The path of an existing regular file. The file must not change until it has been submitted. A file in
+            the system's temporary directory may be deleted as soon as the `File` has been created.
         name: The name that the receiver sees. Defaults to the last part of `path`.
 
     Attributes:
@@ -101,7 +101,7 @@ class File:
 
     @property
     def path(self) -> Path:
-        """The local path. For a received file, it ends with `name`, and is valid while this object is referenced."""
+        """The local path. For a received file, it ends with `name`, and is valid for the lifetime of this object."""
         if self._reference is None or (self._source is not None and self._source.exists()):
             return self._source or Path()
         cache, data = local_cache(), locate(self._reference)
@@ -126,7 +126,7 @@ class File:
 
         Args:
             destination: The path of the copy. If it is an existing directory or ends with a slash, the copy is created
-                in that directory and gets the file's `name`.
+                in that directory under the file's `name`.
 
         Returns:
             The path of the copy.
@@ -143,7 +143,7 @@ class File:
         return target
 
     def _stage(self, source: Path) -> Reference:
-        """Record in the cache where the file is, so that any process on this machine can upload it."""
+        """Record the file's location in the cache, so that any process on this machine can upload it."""
         cache = local_cache()
         self._reference = reference = Reference("file", _identify(source), source.stat().st_size, self.name)
         self._pin = Pin(cache, reference.id)
@@ -190,12 +190,12 @@ def locate(reference: Reference) -> Path:
             if _identify(path) == reference.id:
                 return path
     if sources:
-        raise PayloadLost(f"{sources[0]} was changed or deleted before it had been uploaded")
+        raise PayloadLost(f"{sources[0]} was changed or deleted before it was uploaded")
     return cache.require(reference)
 
 
 def reuse_snapshot(reference: Reference) -> None:
-    """Turn the link to a deleted temporary file into the cached copy, so that its machine need not download it."""
+    """Use the hard link to a deleted temporary file as the cached copy, so that this machine need not download it."""
     snapshot = local_cache().root / reference.id / "snapshot"
     with suppress(OSError):
         if snapshot.stat().st_nlink == 1 and _identify(snapshot) == reference.id:

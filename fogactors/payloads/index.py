@@ -1,7 +1,9 @@
 """The index of payloads, which records where each one is and what still needs it.
 
-A payload is kept while it has a *holder*. A holder lasts until a time, and after that for as long as any of its keys
-exists. A result's payloads thus follow the result, whether it expires, is evicted or is held by another task.
+A payload is kept while it has a *holder*, which represents a message, a result or an upload that needs it. A holder has
+a TTL and, optionally, a list of store keys. It lasts until its TTL has elapsed and none of those keys exists. A
+result's payloads therefore have the same lifetime as the result, whether it expires, is evicted or is held by another
+task. The *maximum age* is `[payloads] max_age_s`.
 
 | Holder | Kind | Lasts |
 |---|---|---|
@@ -11,14 +13,15 @@ exists. A result's payloads thus follow the result, whether it expires, is evict
 | `result <task id>` | `result` | As long as the result, and the flow that it belongs to |
 | `steps <task id>` | `result` | As long as the task's steps |
 | `event <event id>` | `event` | For the maximum age |
-| `call <request id>` | `task` | Until the reply has been read, or the call's timeout |
+| `call <request id>` | `task` | Until the reply has been read, or the call times out |
 | `upload <token>` | `task` | While an upload renews it |
 
 A payload without holders is *idle*. The reaper deletes it after `Timings.payload_idle_s`, which lets consecutive tasks
-share one upload. Each upload after a deletion creates a copy with a new name, so a late deletion cannot remove it.
+share one upload. If a deleted payload is uploaded again, its new copy has a different name, so a delayed request to
+delete the old copy cannot remove it.
 
 **Memory.** In the store's memory, payloads are one kind of live data (see `fogactors.store.budget`). The payloads of
-messages may use half of its share, and those of events a quarter, so that results can always be stored eventually.
+messages may use half of that share, and those of events a quarter, so that results can always be stored eventually.
 An upload that does not fit notifies the reaper and waits. The reaper then deletes idle payloads, evicts the payloads of
 dead letters, and finally evicts the oldest results that have payloads.
 
@@ -28,9 +31,9 @@ dead letters, and finally evicts the oldest results that have payloads.
 | `fog:payload:holders` | hash | `<kind> <until> <since> <generation> <keys>` by holder |
 | `fog:payload:held:<holder>` | set | The IDs of a holder's payloads |
 | `fog:payload:due` | sorted set | Holders, scored by the time of their next check |
-| `fog:payload:evictable` | sorted set | Holders that may be evicted, in order |
-| `fog:payload:idle` | sorted set | Idle payloads, scored by the time since which they are idle |
-| `fog:payload:state` | hash | The bytes by location and by kind, and the latest problems |
+| `fog:payload:evictable` | sorted set | Holders that may be evicted, in eviction order |
+| `fog:payload:idle` | sorted set | Idle payloads, scored by the time at which they became idle |
+| `fog:payload:state` | hash | The total sizes by location and by kind, and the most recent problems |
 | `fog:payload:part:<copy>:<n>` | string | A part of a payload that is in memory |
 
 Only the reaper may list payloads. Other roles can read a payload only if a message has given them its ID.
@@ -91,9 +94,9 @@ class Holder(Struct, frozen=True):
     """A message, a result or an upload that needs payloads.
 
     Attributes:
-        keys: The store keys whose existence keeps the payloads after the holder's time has passed.
+        keys: Store keys. After the TTL has elapsed, the payloads are kept for as long as any of these keys exists.
         generation: The generation of the task, so that the outcome of an earlier one does not release the payloads.
-        ttl_s: The holder's time in seconds, or `None` for the maximum age.
+        ttl_s: The holder's TTL in seconds, or `None` for the maximum age.
         delay_s: The time in seconds for which the message is delayed, which does not count toward its age.
     """
 
@@ -106,7 +109,7 @@ class Holder(Struct, frozen=True):
 
 
 class StoredCopy(Struct, frozen=True):
-    """The place where a payload is stored, and whether all of its parts have been written."""
+    """The location of a stored payload, and whether all of its parts have been written."""
 
     location: Location
     name: str
@@ -117,7 +120,8 @@ class StoredCopy(Struct, frozen=True):
 class Shortage(Struct, frozen=True):
     """The notification that an upload of `size` bytes is waiting for memory.
 
-    `limit` is the memory that payloads of its kind may use, and `largest` is the most that one message may refer to.
+    `limit` is the memory that payloads of this kind may use, and `largest` is the maximum total size of one message's
+    payloads. Both are in bytes.
     """
 
     size: int
@@ -147,9 +151,10 @@ class PayloadUsage(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         size: The size of all payloads in bytes.
-        error: The error with which a worker or the reaper failed to use the payload store within the last minutes.
+        error: The most recent payload store error that a worker or the reaper reported in the last two minutes.
         is_short: Whether an upload had to wait for memory in the last minute.
-        evicted_dead_letters: The number of dead letters whose payloads were evicted. It is reset a day after the last.
+        evicted_dead_letters: The number of dead letters whose payloads were evicted. It is reset after a day without
+            such an eviction.
         evicts_results: Whether results were evicted in the last minute.
     """
 
@@ -164,9 +169,9 @@ class PayloadIndex(FeatureStore):
     """The store operations for payloads."""
 
     async def hold(self, holder: Holder, ttl_s: float, ids: Sequence[str], *, is_forced: bool = False) -> bool:
-        """Add payloads to a holder, and extend its time. Return whether all of them are completely stored.
+        """Add payloads to a holder, and extend its TTL. Return whether all of them are completely stored.
 
-        If any is not, nothing changes unless `is_forced` is true.
+        If any payload is missing or incomplete, nothing changes unless `is_forced` is true.
         """
         fields = {"name": holder.name, "kind": holder.kind, "generation": holder.generation, "ids": ids}
         fields |= {"keys": " ".join(holder.keys), "ttl_ms": ttl_ms(ttl_s), "is_forced": is_forced}
@@ -175,7 +180,7 @@ class PayloadIndex(FeatureStore):
         return bool(reply)
 
     async def release(self, name: str) -> None:
-        """End a holder."""
+        """Release a holder, so that it no longer keeps its payloads."""
         await _RELEASE.run(self.transport, "release payloads", durable=False, name=name)
 
     async def start(
@@ -209,19 +214,19 @@ class PayloadIndex(FeatureStore):
         return _copy(payload_id, entry) if entry and _ENTRY.fullmatch(entry) else None
 
     async def has_folder(self) -> bool:
-        """Return whether the store is that of `fogactors up`, which keeps payloads in its data directory."""
+        """Return whether the store belongs to `fogactors up`, which keeps payloads in its data directory."""
         transport = self.transport
         return transport.is_embedded and b"PAYLOAD" in await transport.command(
             "inspect the store", "INFO", durable=False
         )
 
     async def adopt(self, location: Location, copies: Sequence[str], ttl_s: float) -> list[str]:
-        """Keep copies whose payloads are not in the index for `ttl_s`. Return those that a newer copy has replaced."""
+        """Add unknown copies to the index, and keep them for `ttl_s`. Return those that a newer copy has replaced."""
         fields = {"location": location, "copies": copies, "ttl_ms": ttl_ms(ttl_s)}
         return [each.decode() for each in await _ADOPT.run(self.transport, "adopt payloads", durable=True, **fields)]
 
     async def sweep(self, shortage: Shortage | None, *, idle_s: float, max_age_s: float, dead_s: float) -> Swept:
-        """End the holders that are over, and remove idle payloads. Evict others until `shortage` is resolved."""
+        """Remove expired holders and idle payloads. Then evict other payloads until `shortage` is resolved."""
         fields = {"idle_ms": ttl_ms(idle_s), "max_age_ms": ttl_ms(max_age_s), "dead_ms": ttl_ms(dead_s)}
         fields |= {"wanted": shortage and shortage.size, "wanted_kind": shortage and shortage.kind}
         unused, dead_letters, results, has_more = await _SWEEP.run(

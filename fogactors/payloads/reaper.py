@@ -18,7 +18,7 @@ from fogactors.payloads.index import BATCH, SHORTAGES, Location, Shortage, Store
 from fogactors.timings import Timings
 
 AUDIT_S: Final = 3600.0
-"""The interval at which the reaper lists the payload store to find copies that the index does not know, in seconds."""
+"""The interval in seconds at which the reaper searches the payload store for copies that are missing from the index."""
 
 
 class DeadLetterPayloadEvicted(Struct, frozen=True, kw_only=True):
@@ -43,7 +43,7 @@ class PayloadReaper(Actor[None]):
     Args:
         payloads: The client for the payload store.
         dead_s: The retention time of dead letters, in seconds.
-        timings: The intervals.
+        timings: Internal timeouts and intervals, which tests can override.
     """
 
     def __init__(self, payloads: Payloads, dead_s: float, timings: Timings) -> None:
@@ -91,7 +91,7 @@ class PayloadReaper(Actor[None]):
         await self._payloads.backend(copy.location).delete(copy.name, copy.size)
 
     async def _audit(self) -> bool:
-        """Give the maximum age to copies that an interrupted deletion or a loss of the index has left behind."""
+        """Find copies left by an interrupted deletion or a loss of the index, and keep them for the maximum age."""
         payloads = self._payloads
         locations: list[Location] = ["url"] if payloads.config.url else []
         try:

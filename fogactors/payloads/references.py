@@ -1,7 +1,8 @@
 r"""The references that stand for payloads in JSON.
 
 A reference is a JSON string such as `"\u0024payload:file:<id>:<size>:<name>"`. Encoders never escape a dollar sign, so
-no string of the application can be mistaken for a reference. Code that changes JSON must keep its strings as `Raw`.
+an application's strings cannot be mistaken for references. Code that modifies JSON must keep its strings as `Raw`,
+because decoding and encoding them again would remove the escape.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _DECODED: Final = re.compile(rf"\${_BODY}")
 _UNSAFE: Final = re.compile(r"[/\\:\x00-\x1f\x7f]")
 
 has_references: Final = cast("Callable[[Raw | bytes], object | None]", _ENCODED.search)
-"""Return a match if JSON contains a reference, and otherwise `None`."""
+"""Return a match if the given JSON contains a reference, and otherwise `None`."""
 
 
 class Reference(Struct, frozen=True):
@@ -60,12 +61,12 @@ class Reference(Struct, frozen=True):
 
 
 def may_need_payloads(raw: Raw, limit: int) -> bool:
-    """Return whether a message that contains this JSON, and may have `limit` bytes, needs `Payloads.attach`."""
+    """Return whether a message that contains `raw` and is limited to `limit` bytes may need `Payloads.attach`."""
     return 2 * len(raw) > limit or has_references(raw) is not None
 
 
 def find_references(raw: Raw | bytes) -> list[Reference]:
-    """Return the distinct references in JSON, in order."""
+    """Return the distinct references in `raw`, in order."""
     return list(dict.fromkeys(map(_parsed, _ENCODED.finditer(cast("bytes", raw)))))
 
 
@@ -80,7 +81,7 @@ def describe(raw: Raw | bytes) -> bytes:
 
 
 def safe_name(name: str) -> str:
-    """Return a file name that cannot refer to another directory. A long name loses its start, and keeps its suffix."""
+    """Return a file name that cannot refer to another directory. A long name is truncated from the left."""
     name = _UNSAFE.sub("_", name).encode(errors="replace")[-MAX_NAME_BYTES:].decode(errors="ignore")
     return name if name.strip(". ") else "file"
 

@@ -28,18 +28,20 @@ LARGE_BYTES: Final = 1 << 20
 The limit that applies to a message may be lower or higher. `fit` applies it later.
 """
 MAX_MEMBERS: Final = 256
-"""The largest object whose members become separate payloads. Arguments must remain an object, for flows to extend."""
+"""The maximum number of members that an object can have for them to become separate payloads.
+
+Arguments must remain a JSON object, so that a flow can add a step's input to them."""
 MIN_MEMBER_BYTES: Final = 256
 _BASE64: Final = re.compile(rb'"(?<!\\")[A-Za-z0-9+/]{65536,}+={0,2}"(?!\s*:)')
 """A long Base64 string that is neither a key nor a part of another string."""
 _BINARY_TYPES: Final = ("bytes", "ndarray")
 
 _recent: Final[dict[tuple[int, int, int], Reference]] = {}
-"""The references of recently encoded `bytes` objects. Such an object computes its hash only once."""
+"""The references of recently encoded `bytes` objects. Lookups are fast, because a `bytes` object caches its hash."""
 
 
 def shrink(raw: bytes, limit: int) -> bytes:
-    """Replace parts of JSON with references until it has at most `limit` bytes. Raises `StoreFull`."""
+    """Replace parts of `raw` with references until it has at most `limit` bytes. Raises `StoreFull`."""
     if len(raw) > limit:
         raw = _BASE64.sub(_detach_base64, raw)
     if len(raw) > limit and raw.startswith(b"{") and len(members := split_json(raw)) <= MAX_MEMBERS:
@@ -65,7 +67,7 @@ def inflate(raw: Raw | bytes) -> bytes:
 
 
 def fit(raw: bytes, limit: int) -> bytes:
-    """Return JSON of at most `limit` bytes. It refers to no values if it can hold all of them itself."""
+    """Return JSON of at most `limit` bytes. Referenced values are inlined if all of them fit within the limit."""
     size = 0
 
     def measure(reference: Reference) -> bytes:
@@ -132,7 +134,7 @@ def decode_value(raw: Raw | bytes, kind: Any, decode: Callable[[Raw | bytes], An
 
 
 def _detach_base64(found: re.Match[bytes]) -> bytes:
-    """Replace a Base64 string with its data. This is lossless even if the string was text that resembles Base64."""
+    """Replace a Base64 string with a reference to its data. This is lossless even for text that resembles Base64."""
     with suppress(ValueError):
         data = json.decode(text := found[0], type=bytes)
         if text[:-1].endswith(base64.b64encode(data[-(len(data) % 3 or 3) :])):
@@ -174,7 +176,7 @@ def _detach_binary(value: Any) -> bytes:
 
 
 def _attach_binary(raw: bytes, annotation: Any) -> Any:
-    """Return the value of JSON that is a single reference to binary data of this type, and otherwise `None`."""
+    """Return the value if `raw` is a single reference to binary data of the annotated type, and otherwise `None`."""
     found, name = find_references(raw) if raw.startswith(b'"') else [], _binary_type(annotation)
     if not (found and name and found[0].kind == "bytes"):
         return None

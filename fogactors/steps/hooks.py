@@ -160,7 +160,7 @@ class StepHooks(ExecutorHooks):
 
 @contextmanager
 def _transferring(name: str) -> Generator[None]:
-    """Convert the errors of the payload store to those of a step. An outage does not use up an attempt."""
+    """Convert payload store errors to step errors. An outage does not use up an attempt."""
     try:
         yield
     except (MessageTooLarge, PayloadStoreFull) as error:

@@ -35,7 +35,8 @@ def lock(file: IO[Any], *, shared: bool = False) -> bool:
 def lock_byte(descriptor: int, offset: int, mode: Literal["shared", "exclusive", "unlock"]) -> bool:
     """Change this process's lock on one byte of a file. Return `False` if an exclusive lock is not available.
 
-    A shared lock waits for an exclusive one. Without support for locks, every request succeeds.
+    A request for a shared lock blocks while another process holds an exclusive lock. If locks are not supported, every
+    request succeeds.
     """
     if fcntl is not None:
         flags = {"shared": fcntl.LOCK_SH, "exclusive": fcntl.LOCK_EX | fcntl.LOCK_NB, "unlock": fcntl.LOCK_UN}[mode]
@@ -63,7 +64,7 @@ def sync_directory(path: Path) -> None:
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Create a hard link, or a copy if the file system has no hard links."""
+    """Create a hard link, or a copy if the file system does not support hard links."""
     try:
         os.link(source, target)
     except OSError:

@@ -186,7 +186,7 @@ class ConsoleApp:
         return self._render(request, view.__name__, await view(self._monitor, request.query_params))
 
     async def _download(self, request: Request) -> Response:
-        """Send a file or a binary value that the page of its task shows."""
+        """Send a file or a binary value that is listed on a task's page."""
         query = request.query_params
         offered = pages.downloads_of(await self._monitor.index.task(query.get("id", "")))
         wanted = (query.get("payload"), query.get("name", ""))
@@ -195,7 +195,7 @@ class ConsoleApp:
         try:
             parts = await self._monitor.payloads.stream(reference)
         except PayloadLost:
-            raise HTTPException(410, "the file has been deleted, because no task or result needs it any more") from None
+            raise HTTPException(410, "the file has been deleted, because no task or result needs it anymore") from None
         disposition = f"attachment; filename*=UTF-8''{quote(reference.name or 'value.bin', safe='')}"
         headers = {"content-disposition": disposition, "content-length": str(reference.size)}
         return StreamingResponse(parts, media_type="application/octet-stream", headers=headers)

@@ -228,7 +228,7 @@ class Function:
             coroutine, for example if it is a lambda that wraps an async function. That coroutine is awaited in the
             event loop.
         parameters: The parameters by name.
-        allows_files: Whether `typed` accepts `File`. Clear it if the values are sent without their payloads.
+        allows_files: Whether `typed` accepts `File`. Set it to `False` if values are sent without their payloads.
 
     Raises:
         ConfigError: `fn` is not callable or is a generator function. The `error` argument sets the exception class.
@@ -303,7 +303,7 @@ class Function:
         except (TypeError, ValueError) as error:
             raise self.definition_error(f"{what}: {reason(error)}") from error
         if foreign is not None and _is_file(foreign):
-            raise self.definition_error(f"{what}: an actor cannot keep or receive a File; pass the file to a task")
+            raise self.definition_error(f"{what}: an actor cannot store or receive a File; pass the file to a task")
         if foreign is not None:
             raise self.definition_error(f"{what}: {foreign.__qualname__} is not JSON serializable; {JSON_TYPES}")
         return hint

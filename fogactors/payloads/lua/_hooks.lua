@@ -1,4 +1,4 @@
--- The hook that updates a task's holders when its result is stored. The reaper does the rest.
+-- The hook that updates a task's holders when its result is stored. The reaper later releases their payloads.
 
 local has_payloads
 

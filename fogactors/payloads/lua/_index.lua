@@ -1,11 +1,11 @@
--- Functions that read and write the entries of payloads. See `fogactors.payloads.index`.
+-- Functions that read and write the entries in the payload index. See `fogactors.payloads.index`.
 
 --- @include payloads/_holders
 --- @import fogactors.store.budget: LIVE_SHARE, RESERVE
 
 local INDEX, IDLE, COUNTERS = 'fog:payload:index', 'fog:payload:idle', 'fog:payload:state'
 
--- Returns whether the store is embedded, and has an additional command.
+-- Returns whether the store is embedded and supports the additional command `name`.
 local function has_extension(name)
   local info = redis.pcall('INFO', 'memory')
   return type(info) == 'string' and string.find(info, '\nextensions:[^\r]*' .. name) ~= nil
@@ -64,7 +64,7 @@ local function extend(name, kind, ttl, generation, keys)
   write_holder(holder, kind == 'dead' and now or holder.ends)
 end
 
--- Returns the limit that a new payload in memory would exceed, if any, and whether that is the limit of all payloads.
+-- Returns the limit that a new payload in memory would exceed, if any, and whether it is the total limit for payloads.
 -- `freed` is the number of bytes that this script has deleted.
 local function exceeded_limit(size, kind, freed)
   local share, events = share_of('payloads'), counter('event')

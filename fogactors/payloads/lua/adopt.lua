@@ -1,5 +1,5 @@
--- Adds the copies that the index does not know, because the store may have lost the holders that need them. Returns the
--- copies that have been replaced.
+-- Adds the copies that are missing from the index. They are kept because the store may have lost the holders that need
+-- them. Returns the copies that a newer copy has replaced.
 
 --- @include payloads/_index
 --- @args location, ttl_ms:number, copies:list

@@ -1,5 +1,5 @@
--- Adds payloads to a holder. Returns 1 if all of them are complete, or -1 for an event at an edge site, whose
--- subscribers may be in the center.
+-- Adds payloads to a holder. Returns 1 if all of them are complete, and otherwise 0. Returns -1 for an event at an edge
+-- site, which cannot have payloads because its subscribers may be in the center.
 
 --- @include payloads/_index
 --- @args name, kind, generation:number, keys, ttl_ms:number, is_forced:boolean, ids:list

@@ -1,4 +1,4 @@
--- Ends a holder. The reaper then releases its payloads.
+-- Marks a holder as expired. The reaper then releases its payloads.
 
 --- @include payloads/_holders
 --- @args name

@@ -1,5 +1,5 @@
 -- Adds a payload to an upload, and returns its entry. If there is no memory for it, returns the limit that it would
--- exceed and the size of the largest payload.
+-- exceed and the maximum size of a payload.
 
 --- @include payloads/_index
 --- @import fogactors.payloads.index: SHORTAGES

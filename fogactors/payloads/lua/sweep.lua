@@ -1,5 +1,5 @@
--- Ends the holders that are over, and removes idle payloads. If an upload is waiting for `wanted` bytes of memory,
--- also evicts holders until it fits. Returns the fields of a `Swept`.
+-- Removes expired holders and idle payloads. If an upload is waiting for `wanted` bytes of memory, also evicts holders
+-- until the upload fits. Returns the fields of a `Swept`.
 
 --- @include payloads/_index
 --- @import fogactors.payloads.index: BATCH, PART_BYTES
@@ -90,13 +90,13 @@ local function check(name)
   if not is_evictable then
     checked('ZREM', CANDIDATES, name)
   elseif not checked('ZRANK', CANDIDATES, name) then
-    -- Dead letters have the lowest scores. A result has the time from which it may be evicted.
+    -- Dead letters have the lowest scores. A result's score is the earliest time at which it may be evicted.
     redis.call('ZADD', CANDIDATES, holder.kind == 'dead' and holder.since - 2^50 or now + MIN_RETENTION_S * 1000, name)
   end
   return is_evictable and holder
 end
 
--- Evicts a holder if that can reduce the shortage. Its keys are deleted, so that no result lacks its payloads.
+-- Evicts a holder if that can reduce the shortage. Its keys are deleted, so that no result outlives its payloads.
 local function evict(holder, is_total)
   local helps, has_memory = false, false
   for _, entry in ipairs(entries_of(holder.name)) do

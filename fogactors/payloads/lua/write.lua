@@ -1,4 +1,4 @@
--- Stores a part in memory. An upload that has lost its copy must not leave parts that the index does not know.
+-- Stores a part in memory. If the copy has been deleted, the part is discarded, because the index would not track it.
 
 --- @include payloads/_index
 --- @args copy, number, data

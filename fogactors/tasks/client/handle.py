@@ -157,7 +157,7 @@ class Handle(str, Generic[R]):
             WorkerLost: The task failed permanently because its worker crashed too many times.
             TaskExpired: The task's deadline passed before it started.
             TaskCancelled: The task was cancelled.
-            PayloadLost: A large value or a file of the result is missing or corrupt.
+            PayloadLost: A large value or a file in the result is missing or corrupt.
             StoreError: A large value or a file cannot be downloaded. Call this method again to resume the download.
             WireError: The value does not match the expected type.
             ResultTimeout: The task did not finish within the timeout, or the store was unreachable.

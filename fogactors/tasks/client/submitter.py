@@ -131,7 +131,7 @@ class Submitter:
         now: A function that returns the current time. Defaults to the store's clock.
         routes: The queues to submit to. Defaults to the tier queues. `routes.name` is also used as the namespace for
             idempotency keys.
-        max_body: The size of an encoded task in bytes above which its arguments go to the payload store.
+        max_body: The maximum size of an encoded task, in bytes. The arguments of a larger task go to the payload store.
         payloads: The settings of the payload store.
         history: Whether to add a `queued` record to the task history for each submission. Defaults to `False`.
         timings: Internal timeouts and intervals, which tests can override.
@@ -674,7 +674,7 @@ class Submitter:
     def _check_size(self, task: TaskMessage, message: Message) -> None:
         if (size := len(message.body)) > self._max_body:
             text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
-            raise MessageTooLarge(f"{text}; reduce its headers", unsent=message)
+            raise MessageTooLarge(f"{text}; reduce the size of its headers", unsent=message)
 
     async def _read_clock(self, is_checked: bool) -> None:
         """Read the store's clock periodically.

@@ -59,7 +59,7 @@ class ExecutorConfig:
     step_ttl_s: float = STEP_TTL_S
     result_ttl_s: float = RESULT_TTL_S
     result_inline_bytes: int = 65_536
-    """The size in bytes above which a result or a step's result goes to the payload store."""
+    """The size in bytes above which a task's or a step's result goes to the payload store."""
     payloads: PayloadConfig = field(default_factory=PayloadConfig)
     publish_timeout_s: float = PUBLISH_TIMEOUT_S
     max_body_bytes: int = MAX_BODY

@@ -113,7 +113,7 @@ within that time.
 MAX_HOLD_S: Final = 1.0
 """The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""
 QUICK_DOWNLOAD_S: Final = 0.1
-"""The time in seconds for which a download is expected to finish, so that no other task is requested in its place."""
+"""The time in seconds within which a download is expected to finish. Until then, its task's slot is not refilled."""
 RECHECK_S: Final = 0.5
 """The time in seconds for which the executor assumes that a task it requeued is still queued, before checking again."""
 RATE_WINDOW_S: Final = 0.25
@@ -377,7 +377,7 @@ class WorkerState(Generic[T]):
             self._move(task, verdict)
             if verdict == "download":
                 self._downloading[task] = None
-                task.subscription.source.starts -= 1  # It will start again, and must count only once toward the rate.
+                task.subscription.source.starts -= 1  # The task starts again later, and must be counted only once.
             if verdict == "isolate":
                 self.suspect = task
                 self.block(ISOLATING)
@@ -385,9 +385,9 @@ class WorkerState(Generic[T]):
                 self._end_isolation(task)
 
     def wake(self, task: T, now: float) -> None:
-        """Prepare a task that is `downloading` or `limited` again, ahead of the other tasks from its queue."""
+        """Let a `downloading` or `limited` task be prepared again, ahead of the other tasks from its queue."""
         if task.stage in ("downloading", "limited"):
-            # Another worker would have to repeat a download, so the task may wait here for as long as that took.
+            # Another worker would have to repeat the download, so the task may wait here as long as the download took.
             task.queued_at = now + (now - task.dequeued_at + MAX_HOLD_S if task.stage == "downloading" else 0)
             self._downloading.pop(task, None)
             self._move(task, "wake")
@@ -615,9 +615,9 @@ class WorkerState(Generic[T]):
         return free - source.need * min(room, source.credit + source.settling)
 
     def _awaited_downloads(self, source: Source[T], room: int, now: float) -> int:
-        """Return the number of free slots that wait for a queue's downloads instead of requesting more of its tasks.
+        """Return the number of free slots to keep for a queue's downloading tasks instead of requesting more tasks.
 
-        Small tasks may overtake a slow download, but a worker must not take a whole queue of tasks that need one.
+        Small tasks may overtake a slow download, but a worker must not take a whole queue of tasks that need downloads.
         """
         ends = [task.dequeued_at + QUICK_DOWNLOAD_S for task in self._downloading if task.subscription.source is source]
         if quick := [end for end in ends if end > now]:

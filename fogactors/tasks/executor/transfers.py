@@ -1,4 +1,4 @@
-"""The executor's transfers of payloads: the download before an attempt, and the upload of its result."""
+"""The executor's payload transfers: downloading the arguments before an attempt, and uploading the result after it."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Downloads(ExecutorHooks):
             self._executor.wake(held)
 
     async def _without_payload(self, task: TaskMessage, error: PayloadLost) -> Outcome:
-        """Return the outcome of a task whose payload is lost. Another copy of the task may have finished with it."""
+        """Return the outcome of a task whose payload is lost. A duplicate of the task may have released it."""
         store = self._executor.store
         if outcome := await self._executor.guarded.earlier_outcome(task):
             return outcome
@@ -82,10 +82,9 @@ class Downloads(ExecutorHooks):
         return FailedPermanently("bad_arguments", error_info(error))
 
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
-        """Restart the maximum age of a task that is still needed. This also covers a step's input, for a replay."""
-        if not isinstance(outcome, Succeeded | Cancelled | Duplicate | Recorded | Returned) and has_references(
-            held.task.args
-        ):
+        """Renew the payloads of a task that may run again. This includes a step's input, which a replay needs."""
+        is_over = isinstance(outcome, Succeeded | Cancelled | Duplicate | Recorded | Returned)
+        if not is_over and has_references(held.task.args):
             delay_s = (
                 outcome.delay_s
                 if isinstance(outcome, RetryLater)

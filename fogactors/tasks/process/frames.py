@@ -231,7 +231,7 @@ class WaitForTask(Struct, frozen=True, array_like=True, tag="wait"):
 
 
 class FetchPayloads(Struct, frozen=True, array_like=True, tag="fetch"):
-    """The operation that downloads the payloads that JSON refers to, and keeps them until the task finishes."""
+    """The operation that downloads the payloads in `references`, and keeps them cached until the task finishes."""
 
     service: str
     references: bytes

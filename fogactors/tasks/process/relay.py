@@ -68,7 +68,7 @@ class RequestRelay:
         self._steps = steps
         self._reporter = ProgressReporter()
         self._kept: list[object] = []
-        """The handles of submitted tasks and the pins of fetched payloads, which keep both available."""
+        """Task handles and payload pins. Results and cached payloads are kept for as long as these objects exist."""
 
     def report(self, progress: Progress) -> None:
         """Make the task's progress available to status queries."""
