@@ -38,7 +38,7 @@ from swarm.secrets import (
     of_values,
     variable,
 )
-from swarm.stack import REPLICATED, SENTINEL_URL, SINGLE, Stack, switched_on
+from swarm.stack import PAYLOADS_URL, REPLICATED, SENTINEL_URL, SINGLE, Stack, switched_on
 
 _DEPLOY_S: Final = 300.0
 """The timeout for a deployment. It is long because Docker queries the registry for the digest of each image."""
@@ -95,7 +95,7 @@ def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], 
         _reject_former_replication(docker, name)
     created = create(docker, wanted)
     passed = {key: value for key, value in values.items() if key in LOGINS or key.startswith(PREFIX)}
-    variables = {key: value for key, value in passed.items() if key not in PASSWORDS}
+    variables = {key: value for key, value in passed.items() if key not in PASSWORDS and key != PAYLOADS_URL}
     variables |= {variable(key): secret for key, secret in names.items()}
     variables |= stack.config_hashes()
     if switched_on(values, "FOG_TLS"):

@@ -62,6 +62,20 @@ def test_deploy_creates_secrets_without_exposing_passwords(fog, client, env):
     assert not any(value in text for value in env.values() for text in shown)
 
 
+def test_deploy_passes_the_payload_url_as_a_secret(fog, client, env):
+    url = "s3://key:bucket-password@bucket/fog"
+    Path(".env").write_text(f"{Path('.env').read_text()}FOG_PAYLOADS_URL={url}\n")
+    empty_swarm(client)
+    on_services(client, ([], []), is_converged(*NAMES))
+    code, out, err = fog("deploy", "--file", STACK)
+    assert (code, err) == (0, "")
+    (call,) = client.calls("stack deploy")
+    assert str(Path(STACK).with_name("payloads.yml")) in call.words
+    made = {each.words[-2]: each.stdin for each in client.calls("secret create")}
+    assert made[call.environment["FOG_SECRET_PAYLOADS_URL"]] == url
+    assert not any("bucket-password" in text for text in (out, *call.words, *call.environment.values()))
+
+
 def test_first_deploy_rejects_unsuitable_nodes(fog, client, env):
     empty_swarm(client)
     on_nodes(client, node("m1", manager=True, labels={"manager-master": "true"}, engine="19.3.1"))
