@@ -5,7 +5,7 @@
 The file passes through a chain of two tasks. Each task copies it to a new file, so it is uploaded three times, and is
 downloaded twice. The client and the worker have separate caches.
 
-* upload, download: The throughput of the client's transfers, including their checksums and `fsync`.
+* upload, download: The throughput of the client's transfers, including their hashes, checksums and `fsync`.
 * direct: The throughput of a plain copy with `fsync` for `up`, and of obstore's streaming transfers for S3.
 * growth: The largest increase of any process's resident memory during the chain.
 """
@@ -76,7 +76,7 @@ def direct_s(source: Path, url: str) -> tuple[float, float]:
 
 
 async def run_chain(source: Path, processes: list[psutil.Process]) -> dict[str, float]:
-    times: dict[str, float] = {}
+    times, size = dict[str, float](), source.stat().st_size  # noqa: ASYNC240
 
     def report(each: Transfer) -> None:
         times[each.direction] = time.perf_counter()
@@ -87,7 +87,7 @@ async def run_chain(source: Path, processes: list[psutil.Process]) -> dict[str, 
             handle = await chain(copy.call(File(source)), copy).submit()
             await handle.outcome(1000)
             times["finished"] = time.perf_counter()
-            assert (await handle.result(1000)).size == File(source).size
+            assert (await handle.result(1000)).size == size
 
     before = peaks = [each.memory_info().rss for each in processes]
     task = asyncio.create_task(run())

@@ -286,7 +286,7 @@ class TaskArgumentError(TaskError):
 
 
 class TaskResultError(TaskError):
-    """The task succeeded, but its return value could not be stored; do not submit it again."""
+    """The task's function returned, but its value could not be encoded or stored; do not submit it again."""
 
 
 class NoTierFits(TaskError):

@@ -4,9 +4,10 @@ from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory  # noqa: F401 - used by examples
 from types import SimpleNamespace
 
-from fogactors import Event, FlowFailure, Results, Service, SupervisorSpec
+from fogactors import Event, File, FlowFailure, Results, Service, SupervisorSpec
 from fogactors.testing import Script
 
 shop = Service("shop")
@@ -102,3 +103,8 @@ async def archive(image: str) -> None:
 
 @shop.task
 async def alert(failure: FlowFailure) -> None: ...
+
+
+@shop.task
+def count_lines(text: File) -> int:
+    return len(text.path.read_text().splitlines())

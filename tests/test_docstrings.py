@@ -191,6 +191,7 @@ def isolate(monkeypatch, tmp_path):
         return nullcontext(stopped)
 
     monkeypatch.chdir(tmp_path)
+    Path("letter.txt").write_text("Dear reader,\n")
     monkeypatch.setattr("fogactors.messaging.rpc_server.stop_signal", stop_signal)
 
 

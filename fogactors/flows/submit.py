@@ -241,7 +241,7 @@ def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
 async def store_payloads(direct: DirectRoute, flow_id: str, nodes: Iterable[FlowNode], prefix: str = "") -> None:
     """Upload the payloads of steps and error handlers. Their holders are named after their task IDs and `prefix`."""
     for node in nodes:
-        # The flow keeps the payloads once it is stored. A handler may still be queued after the flow has expired.
-        ttl_s = None if node.handles else 2 * direct.timings.flow_abandoned_s
+        # The flow keeps the payloads once it is stored. A part's handler may be queued after the flow has expired.
+        ttl_s = None if node.handles == "part" else 2 * direct.timings.flow_abandoned_s
         holder = Holder(f"{prefix}{flow_id}.{node.number}", keys=[flow_key(flow_id)], ttl_s=ttl_s)
         await direct.payloads.store_references(node.task, holder)

@@ -192,9 +192,7 @@ class RPCClient(Connected):
                 wire.timeout_s = max(deadline - loop_time(), 0.001)
             return await self._value(wire, await self._ask(wire), deadline, returns)
 
-    async def _value(
-        self, request: RpcRequest, delivery: Delivery, deadline: float, returns: type[T] | None
-    ) -> T | Any:
+    async def _value(self, request: RpcRequest, delivery: Delivery, deadline: float, returns: type[T] | None) -> T:
         """Return the value of a reply, and release the payloads of the call."""
         reply, session, pins = decode(delivery.body, RpcReply, delivery.content_type), self.session, None
         if reply.value is not None and has_references(reply.value):

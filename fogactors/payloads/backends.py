@@ -98,10 +98,11 @@ class Memory(Backend):
 
 
 class Folder(Backend):
-    """A directory with one file for each copy."""
+    """A directory with one file for each copy. A shared folder has a marker file, which shows that it is mounted."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, is_shared: bool = False) -> None:
         self._path = path
+        self._marker = path / ".fogactors" if is_shared else path
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray | memoryview) -> None:
         def write() -> None:
@@ -116,6 +117,8 @@ class Folder(Backend):
                 stream.flush()
                 os.fsync(stream.fileno())
             if number == 0:
+                if not self._marker.exists():
+                    self._marker.touch()
                 sync_directory(self._path)
 
         await self._run(write)
@@ -125,7 +128,7 @@ class Folder(Backend):
             with suppress(FileNotFoundError), self._file(copy).open("rb") as stream:
                 stream.seek(number * (self.part_bytes + CHECKSUM_BYTES))
                 return stream.read(self.part_bytes + CHECKSUM_BYTES)
-            self._path.stat()  # A share that is not mounted is unavailable rather than empty.
+            self._check_mounted()
             return None
 
         return await self._run(read)
@@ -136,6 +139,10 @@ class Folder(Backend):
     async def copies(self, prefix: str) -> list[str]:
         names = await self._run(partial(os.listdir, self._path))
         return [name for name in names if name.startswith(prefix) and COPY.fullmatch(name)]
+
+    def _check_mounted(self) -> None:
+        if not self._marker.exists():
+            raise OSError(errno.ENOENT, "no payload has been written to it; check its path, and that it is mounted")
 
     def _file(self, copy: str) -> Path:
         if not COPY.fullmatch(copy):
@@ -237,6 +244,8 @@ class ObjectStore(Backend):
     """A bucket in S3, Google Cloud Storage or Azure Blob Storage, with one object for each part."""
 
     part_bytes = 4 << 20
+    _first_pid: ClassVar[int] = 0
+    """The process in which obstore started its threads. In a fork of that process, every request would hang."""
 
     def __init__(self, url: str) -> None:
         try:
@@ -287,6 +296,10 @@ class ObjectStore(Backend):
 
     @contextmanager
     def _explained(self, kind: type[StoreError] = StoreUnavailable) -> Generator[None]:
+        ObjectStore._first_pid = ObjectStore._first_pid or os.getpid()
+        if ObjectStore._first_pid != os.getpid():
+            text = "this process was forked after its parent had used an object store, which obstore does not support"
+            raise StoreRejected(f"{text}; transfer payloads only after the fork, or use the spawn start method")
         try:
             yield
         except Exception as error:
@@ -304,4 +317,4 @@ def open_url(url: str) -> Backend:
     """Return the backend for `[payloads] url`."""
     if not url:
         raise StoreRejected("a payload is in an external store, but this process has no [payloads] url")
-    return Folder(Path(unquote(urlsplit(url).path))) if url.startswith("file:") else ObjectStore(url)
+    return Folder(Path(unquote(urlsplit(url).path)), is_shared=True) if url.startswith("file:") else ObjectStore(url)

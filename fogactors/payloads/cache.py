@@ -4,9 +4,10 @@ Each payload has a directory that is named after its ID:
 
 | Name | Content |
 |---|---|
-| `data` | The complete payload |
+| `data` | The complete payload. It is *sealed*: its modification time is fixed, so that any change is noticed. |
 | `partial` | The data downloaded so far, which allows an interrupted download to resume |
-| `source-<hash>`, `snapshot` | The path of a `File` uploaded from its original location, and a hard link to it |
+| `source-<hash>` | The path and `stamp` of a `File` that is uploaded from its original location |
+| `snapshot` | A hard link to a temporary `File`, which is used if the original is deleted |
 | `named/<name>` | A hard link to `data`, for `File.path` |
 
 Such a directory is an *entry*, and its modification time is the time of its last use. An entry that has not been
@@ -23,6 +24,7 @@ import tempfile
 import threading
 from collections import Counter
 from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
@@ -41,11 +43,51 @@ MAX_IDLE_S: Final = 86_400.0
 """The time in seconds after which an unused entry is removed, even if the cache is within its budget."""
 ENTRY_BYTES: Final = 16_384
 """The disk space that an entry is assumed to need in addition to its files."""
+SEALED_AT: Final = 946_684_800
+"""The modification time of a complete copy, as a Unix timestamp. Every file system can represent it exactly."""
+REHASHED_BYTES: Final = 16 << 20
+"""The size up to which a file is hashed again to detect a change. For a larger file, its `stamp` is sufficient, because
+hashing it has taken longer than a tick of the file system's clock."""
+_CHUNK_BYTES: Final = 1 << 20
 
 
-def content_id(data: bytes | memoryview) -> str:
-    """Return the ID of a payload that has this content."""
-    return hashlib.sha256(data).hexdigest()[:32]
+def content_id(content: bytes | memoryview | Path) -> str:
+    """Return the ID of a payload that has this content. Its chunks are hashed separately, and in parallel."""
+
+    def digest(start: int) -> bytes:
+        if not isinstance(content, Path):
+            return hashlib.sha256(memoryview(content)[start : start + _CHUNK_BYTES]).digest()
+        with content.open("rb", buffering=0) as stream:
+            stream.seek(start)
+            return hashlib.sha256(stream.read(_CHUNK_BYTES)).digest()
+
+    size = content.stat().st_size if isinstance(content, Path) else len(content)
+    with ThreadPoolExecutor(4) as pool:
+        digests = (pool.map if size > REHASHED_BYTES else map)(digest, range(0, size, _CHUNK_BYTES))
+        return hashlib.sha256(b"".join(digests)).hexdigest()[:32]
+
+
+def stamp(path: Path) -> bytes:
+    """Return a value that changes when a file is modified or replaced."""
+    info = path.stat()
+    return b"%d %d %d" % (info.st_ino, info.st_size, info.st_mtime_ns)
+
+
+def has_content(path: Path, reference: Reference, hashed_stamp: bytes) -> bool:
+    """Return whether a file still has a payload's content, given its stamp from the time when it was hashed."""
+    with suppress(OSError):
+        is_unchanged = reference.size > REHASHED_BYTES and stamp(path) == hashed_stamp
+        return is_unchanged or (path.stat().st_size == reference.size and content_id(path) == reference.id)
+    return False
+
+
+def seal(path: Path) -> None:
+    """Mark a file as a complete copy. A large one is flushed to disk, because it will not be hashed again."""
+    if path.stat().st_size > REHASHED_BYTES:
+        with path.open("rb+" if os.name == "nt" else "rb") as stream:
+            os.fsync(stream.fileno())
+    os.utime(path, (SEALED_AT, SEALED_AT))
+    path.chmod(0o444)
 
 
 def local_cache() -> Cache:
@@ -108,23 +150,23 @@ class Cache:
         """Return the path of a payload's complete copy, if there is one."""
         path = self.root / reference.id / "data"
         with suppress(OSError):
-            return path if path.stat().st_size == reference.size else None
+            return path if ((info := path.stat()).st_size, info.st_mtime) == (reference.size, SEALED_AT) else None
         return None
 
     def require(self, reference: Reference) -> Path:
         """Return the path of a payload's complete copy. Raises `PayloadLost` if there is none."""
         if (path := self.find(reference)) is None:
-            raise PayloadLost(f"the payload ({reference}) is no longer in the cache in {self.root}")
+            raise PayloadLost(f"the payload ({reference}) has been modified or removed in the cache in {self.root}")
         return path
 
     def add(self, kind: Kind, data: bytes | memoryview, name: str = "") -> Reference:
         """Keep data until it is uploaded, and return its reference. Raises `StoreFull`."""
         reference = Reference(kind, content_id(data), len(data), name)
         with self.staging(reference) as entry:
-            if self.find(reference) is None:
+            if (path := self.find(reference)) is None or not has_content(path, reference, stamp(path)):
                 with self.replacing(entry / "data") as draft:
                     draft.write_bytes(data)
-                    draft.chmod(0o444)
+                    seal(draft)
         return reference
 
     @contextmanager

@@ -22,12 +22,12 @@ from fogactors.clock import loop_time
 from fogactors.entropy import random_hex
 from fogactors.errors import MessageTooLarge, PayloadLost, PayloadStoreFull, StoreError, StoreFull, StoreUnavailable
 from fogactors.payloads.backends import CHECKSUM_BYTES, Backend, Memory, ServedFolder, open_url, run_local
-from fogactors.payloads.cache import Pin, content_id, local_cache, writing
+from fogactors.payloads.cache import REHASHED_BYTES, Pin, content_id, has_content, local_cache, seal, writing
 from fogactors.payloads.config import PayloadConfig
 from fogactors.payloads.file import locate, reuse_snapshot
 from fogactors.payloads.index import Holder, Location, PayloadIndex, Shortage, StoredCopy
 from fogactors.payloads.references import Reference, find_references, has_references
-from fogactors.payloads.values import fit
+from fogactors.payloads.values import all_references, fit
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.binary import format_size
 from fogactors.wire.codec import encode
@@ -46,7 +46,7 @@ ADVICE: Final = "set [payloads] url to an object store or a shared folder, or gi
 NO_STORE: Final = "a file or an oversized message needs a store; use a Service, or pass store='redis://...'"
 MISSING: Final = (
     "is not in the payload store; it exceeded [payloads] max_age_s, was evicted for lack of memory, "
-    "or was lost with the store's data"
+    "was lost with the store's data, or was sent with a different [payloads] url"
 )
 
 
@@ -78,7 +78,7 @@ def track_transfers(report: Callable[[Transfer], object]) -> Generator[None]:
     For example::
 
         with track_transfers(lambda each: print(each.name, each.done, "of", each.size)):
-            handle = await convert.submit(File("holiday.mov"))
+            handle = await count_lines.submit(File("letter.txt"))
 
     Args:
         report: A function that receives a `Transfer` after each part of about 1 to 4 MiB. It runs in the client's event
@@ -140,7 +140,7 @@ class Payloads:
     async def store_references(self, raw: Raw | bytes, holder: Holder) -> None:
         """Store the payloads that `raw` refers to, and add them to a holder. Raises the same errors as `put`."""
         size = sum(each.size for each in find_references(raw) if each.kind == "json")
-        if not (references := await run_local(size, _closure, raw)):
+        if not (references := await run_local(size, all_references, raw)):
             return
         if not self.store.is_shared:
             raise MessageTooLarge(NO_STORE)
@@ -175,6 +175,11 @@ class Payloads:
         with anyio.move_on_after(timeout_s, shield=True), suppress(StoreError):
             await self.index.release(name)
 
+    async def finish(self, task_id: str) -> None:
+        """Release the payloads of a task whose result was recorded before they were stored. Errors are ignored."""
+        with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
+            await self.index.finish(task_id)
+
     async def report(self, error: Exception) -> None:
         """Record an error for `fogactors status`, if the store is available."""
         with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
@@ -203,7 +208,7 @@ class Payloads:
         async with self._uploading.setdefault(reference.id, asyncio.Lock()):
             if (copy := await self._admit(reference, lease, total)).is_complete:
                 return
-            backend, path = self.backend(copy.location), await run_local(reference.size, locate, reference)
+            backend, (path, hashed) = self.backend(copy.location), await run_local(reference.size, locate, reference)
             size, advance = backend.part_bytes, _progress("upload", reference, 0)
 
             async def send(number: int) -> None:
@@ -213,8 +218,10 @@ class Payloads:
                 advance(len(data) - CHECKSUM_BYTES)
 
             await for_each(_numbers(reference, size), send)
-            await run_local(reference.size, locate, reference)  # This fails if a file has changed in the meantime.
-            await self._retried(partial(self.index.mark, copy, is_complete=True))
+            is_intact = await run_local(reference.size, has_content, path, reference, hashed)
+            await self._retried(partial(self.index.mark, copy, is_complete=is_intact))
+            if not is_intact:
+                raise PayloadLost(f"{path} was changed or deleted during its upload")
 
     async def _admit(self, reference: Reference, lease: Holder, total: int) -> StoredCopy:
         """Start an upload. If memory is short, wait in line for as long as the uploads ahead make progress."""
@@ -258,7 +265,7 @@ class Payloads:
         cache = local_cache()
         pins = {each: Pin(cache, each.id) for each in self.known(raw)}
         for each in pins:
-            if cache.find(each) is None or not (each.kind == "file" or each.id in self._verified):
+            if cache.find(each) is None or not (_is_trusted(each) or each.id in self._verified):
                 raise LookupError(each)
             with writing(cache.root):
                 cache.entry(each.id)
@@ -305,11 +312,8 @@ class Payloads:
                 if is_claimed:
                     if reference.kind == "file":
                         await run_local(reference.size, reuse_snapshot, reference)
-                    if (nested := await self._verify(reference)) is None:
-                        await self._download(reference)
-                    if nested is None and (nested := await self._verify(reference)) is None:
-                        raise PayloadLost(f"a payload ({reference}) is corrupt: its content does not match its ID")
-                    return nested
+                    nested = await self._verify(reference)
+                    return await self._download(reference) if nested is None else nested
             await anyio.sleep(POLL_S)  # This wait is bounded, because the other download has timeouts.
 
     async def _verify(self, reference: Reference) -> list[Reference] | None:
@@ -319,7 +323,7 @@ class Payloads:
             return None
         with writing(cache.root):
             cache.entry(reference.id)
-            if reference.kind != "file" and reference.id not in self._verified:
+            if not _is_trusted(reference) and reference.id not in self._verified:
                 if (nested := await run_local(reference.size, _check_value, path, reference)) is None:
                     return path.unlink()
                 if len(self._verified) >= MAX_VERIFIED:
@@ -327,7 +331,7 @@ class Payloads:
                 self._verified[reference.id] = nested
         return self._verified[reference.id] if reference.kind == "json" else []
 
-    async def _download(self, reference: Reference) -> None:
+    async def _download(self, reference: Reference) -> list[Reference]:
         cache, copy = local_cache(), await self._find(reference)
         backend = self.backend(copy.location)
         await self.trim(reference.size)
@@ -356,25 +360,34 @@ class Payloads:
 
         try:
             await for_each(numbers, receive)
+            with writing(cache.root):
+                await run_local(reference.size, seal, draft)
+                draft.replace(draft.with_name("data"))
+            self._verified.pop(reference.id, None)
+            if (nested := await self._verify(reference)) is None:
+                raise PayloadLost(f"a payload ({reference}) is corrupt: its content does not match its ID")
         except PayloadLost:
             with suppress(StoreError):
                 await self.index.mark(copy, is_complete=False)  # Let the next submission of the value repair the copy.
             raise
-        with writing(cache.root):
-            draft.chmod(0o444)
-            draft.replace(draft.with_name("data"))
+        return nested
 
     async def _find(self, reference: Reference) -> StoredCopy:
         """Look up a payload's copy. If the index is unavailable or has lost the entry, search `[payloads] url`."""
         problem: Exception = PayloadLost(f"a payload ({reference}) {MISSING}")
+        copy = None
         try:
-            if (copy := await self.index.find(reference.id)) is not None:
-                return copy
+            copy = await self.index.find(reference.id)
         except StoreUnavailable as error:
             problem = error
-        for name in await self._external.copies(reference.id) if self.config.url else ():
-            return StoredCopy("url", name)
-        raise problem
+        # After a loss of the index, an unfinished upload may hide an older copy.
+        if self.config.url and not (copy and (copy.is_complete or not copy.size)):
+            for name in await self._external.copies(reference.id):
+                if copy is None or name != copy.name:
+                    return StoredCopy("url", name)
+        if copy is None:
+            raise problem
+        return copy
 
     @property
     def is_cache_over_budget(self) -> bool:
@@ -476,9 +489,11 @@ def _write_part(path: Path, reference: Reference, number: int, part_bytes: int, 
     with path.open("r+b") as stream:
         stream.seek(start)
         stream.write(data)
-        if reference.kind == "file" and start + len(data) == reference.size:  # A cached file is not checked again.
-            stream.flush()
-            os.fsync(stream.fileno())
+
+
+def _is_trusted(reference: Reference) -> bool:
+    """Return whether a payload is too large to hash again. Its parts have checksums, and its cached copy is sealed."""
+    return reference.kind == "file" and reference.size > REHASHED_BYTES
 
 
 def _check_value(path: Path, reference: Reference) -> list[Reference] | None:
@@ -486,12 +501,3 @@ def _check_value(path: Path, reference: Reference) -> list[Reference] | None:
     if content_id(data) != reference.id:
         return None
     return find_references(data) if reference.kind == "json" else []
-
-
-def _closure(raw: Raw | bytes) -> list[Reference]:
-    """Return the references in `raw`, including those inside the cached values that it refers to."""
-    found = dict.fromkeys(find_references(raw))
-    for each in list(found):
-        if each.kind == "json" and (path := local_cache().find(each)) is not None:
-            found |= dict.fromkeys(_closure(path.read_bytes()))
-    return list(found)

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
-import socket
 import stat
 import tempfile
+import weakref
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Final, Self
+from typing import Any, BinaryIO, Final, Self
 
 from msgspec import Raw
 
 from fogactors.errors import PayloadLost
-from fogactors.payloads.cache import Pin, content_id, local_cache, writing
+from fogactors.payloads.cache import SEALED_AT, Pin, content_id, has_content, local_cache, seal, stamp, writing
 from fogactors.payloads.references import Reference, safe_name
 from fogactors.util.files import link_or_copy
 
-HASHED_BYTES: Final = 8 << 20
-"""The size up to which a file is identified by its content. Hashing a larger file would block the caller too long."""
+CHANGED: Final = "was changed after its File was created; close or flush the file first, and then create the File"
 
 
 class File:
@@ -28,22 +26,27 @@ class File:
 
     The file is streamed through the payload store, and is never loaded into memory as a whole::
 
-        @media.task
-        def convert(video: File) -> File:
-            with TemporaryDirectory() as folder:
-                subprocess.run(["ffmpeg", "-i", video.path, f"{folder}/small.mp4"], check=True)
-                return File(f"{folder}/small.mp4")
+        @shop.task
+        def uppercase(text: File) -> File:
+            with TemporaryDirectory() as folder, text.open() as source:
+                with open(f"{folder}/upper.txt", "wb") as target:
+                    target.writelines(line.upper() for line in source)
+                return File(target.name)
 
-        handle = await convert.submit(File("holiday.mov"))
-        (await handle.result(timeout=600)).save("small.mp4")
+        handle = await uppercase.submit(File("letter.txt"))
+        (await handle.result(timeout=60)).save("LETTER.txt")
 
-    The parameter or the return value must be annotated as `File`, or as a type that contains it. A received file has
-    already been downloaded. It is read-only, because other tasks on the same machine may share it. A `File` is a
-    path-like object, so you can pass it to `open` and to most libraries.
+    Annotate the parameter or the return value as `File`, or as a type that contains it. A received file has already
+    been downloaded. It is read-only, because other tasks on the same machine may share it. A `File` is a path-like
+    object, so you can pass it to `open` and to most libraries.
+
+    Creating a `File` hashes its content, which takes about a second per gigabyte. Reuse the object to pass the same
+    file to many tasks. In async code, create a very large `File` in a thread.
 
     Args:
-        path: The path of an existing regular file. The file must not change until it has been submitted. A file in
-            the system's temporary directory may be deleted as soon as the `File` has been created.
+        path: The path of an existing regular file. It must be complete, so close or flush it first, and it must not
+            change until it has been submitted. A file in the system's temporary directory may be deleted as soon as the
+            `File` has been created.
         name: The name that the receiver sees. Defaults to the last part of `path`.
 
     Attributes:
@@ -51,19 +54,24 @@ class File:
 
     Raises:
         OSError: The file does not exist, or is not a regular file.
+        StoreFull: The local cache cannot be written to.
     """
 
-    __slots__ = ("_pin", "_reference", "_source", "name")
+    __slots__ = ("__weakref__", "_named", "_pin", "_reference", "_source", "_stamp", "_watched", "name")
 
     def __init__(self, path: str | os.PathLike[str], name: str | None = None) -> None:
+        if hasattr(path, "read") or isinstance(path, bytes):
+            raise TypeError("File takes a path; for data in memory, use File.from_bytes(data, name)")
         source = Path(path).absolute()
-        if not stat.S_ISREG(source.stat().st_mode):
+        if not stat.S_ISREG((info := source.stat()).st_mode):
             raise OSError(f"{source} is not a regular file; to pass a directory, create an archive")
         self.name = safe_name(name or source.name)
         self._source: Path | None = source
-        self._reference: Reference | None = None
-        if _is_temporary(source):
-            self._stage(source)
+        self._named: Path | None = None
+        self._watched, self._stamp = source, stamp(source)
+        self._reference = Reference("file", content_id(source), info.st_size, self.name)
+        self._pin = Pin(local_cache(), self._reference.id)
+        self._stage(source)
 
     @classmethod
     def from_bytes(cls, data: bytes, name: str) -> Self:
@@ -84,7 +92,7 @@ class File:
     @classmethod
     def _of(cls, reference: Reference) -> Self:
         self = cls.__new__(cls)
-        self.name, self._source, self._reference = reference.name, None, reference
+        self.name, self._source, self._named, self._reference = reference.name, None, None, reference
         self._pin = Pin(local_cache(), reference.id)
         return self
 
@@ -97,24 +105,26 @@ class File:
     @property
     def size(self) -> int:
         """The size in bytes."""
-        return self._reference.size if self._reference and not self._source else self.path.stat().st_size
+        return self._reference.size
 
     @property
     def path(self) -> Path:
         """The local path. For a received file, it ends with `name`, and is valid for the lifetime of this object."""
-        if self._reference is None or (self._source is not None and self._source.exists()):
-            return self._source or Path()
-        cache, data = local_cache(), locate(self._reference)
+        if self._source is not None and self._source.exists():
+            return self._source
+        cache, data = local_cache(), local_cache().find(self._reference) or locate(self._reference)[0]
         named = cache.root / self._reference.id / "named" / safe_name(self.name)
+        self._named = None if self._source else named
         with writing(cache.root):
-            if not (named.exists() and named.samefile(data)):
+            if not (named.exists() and named.stat().st_mtime_ns == data.stat().st_mtime_ns):
                 named.parent.mkdir(exist_ok=True)
                 with cache.replacing(named) as draft:
                     link_or_copy(data, draft)
+                    shutil.copystat(data, draft)
         return named
 
     def open(self) -> BinaryIO:
-        """Open the file for reading.
+        """Open the file for reading in binary mode. For text, use `open(file)` instead.
 
         Returns:
             A binary stream, which the caller must close.
@@ -142,76 +152,85 @@ class File:
             shutil.copyfile(self.path, draft)
         return target
 
-    def _stage(self, source: Path) -> Reference:
+    def _stage(self, source: Path) -> None:
         """Record the file's location in the cache, so that any process on this machine can upload it."""
-        cache = local_cache()
-        self._reference = reference = Reference("file", _identify(source), source.stat().st_size, self.name)
-        self._pin = Pin(cache, reference.id)
-        with cache.staging(reference) as entry:
-            with cache.replacing(entry / f"source-{content_id(bytes(source))}") as draft:
-                draft.write_bytes(bytes(source))
-            if _is_temporary(source) and cache.find(reference) is None:
+        cache, temporary = local_cache(), Path(tempfile.gettempdir()).resolve()
+        with cache.staging(self._reference) as entry:
+            paths = [source]
+            if source.resolve().is_relative_to(temporary):
+                with suppress(OSError):  # This link reveals data that is flushed just before the file is deleted.
+                    os.link(source.resolve(), link := temporary / f".fogactors-{os.urandom(8).hex()}")
+                    weakref.finalize(self, link.unlink, missing_ok=True)
+                    self._watched = link
                 try:
                     with cache.replacing(entry / "snapshot") as draft:
                         os.link(source.resolve(), draft)
+                    paths.insert(0, entry / "snapshot")
                 except OSError:
-                    with cache.replacing(entry / "data") as draft:
-                        shutil.copyfile(source, draft)
-        return reference
+                    self._copy(source, entry)
+            for each in paths:
+                with cache.replacing(entry / f"source-{content_id(bytes(each))}") as draft:
+                    draft.write_bytes(b"%b\n%b" % (self._stamp, bytes(each)))
+
+    def _copy(self, source: Path, entry: Path) -> None:
+        if local_cache().find(self._reference) is None:
+            with local_cache().replacing(entry / "data") as draft:
+                shutil.copyfile(source, draft)
+                if stamp(source) != self._stamp:
+                    raise PayloadLost(f"{source} {CHANGED}")
+                seal(draft)
 
     def _to_wire(self) -> Raw:
         """Encode the file. `fogactors.wire.calls` calls this method and `_from_wire`."""
-        reference = self._reference
-        if self._source is not None and (reference is None or self._source.exists()):
-            try:
-                reference = self._stage(self._source)
-            except OSError as error:
-                raise ValueError(f"cannot read {self._source}: {error.strerror}") from error
-        assert reference is not None  # noqa: S101 - a file has a source or a reference
-        return Raw(Reference("file", reference.id, reference.size, safe_name(self.name)).encode())
+        reference, named = self._reference, self._named
+        if self._source and self._watched.exists() and not has_content(self._watched, reference, self._stamp):
+            raise ValueError(f"{self._source} {CHANGED}")
+        if named and named.exists() and named.stat().st_mtime != SEALED_AT:
+            raise ValueError(f"the received file {self.name} was modified; write to another path, and pass File(path)")
+        with local_cache().staging(reference):
+            return Raw(Reference("file", reference.id, reference.size, safe_name(self.name)).encode())
 
     @classmethod
     def _from_wire(cls, value: object) -> Self:
+        if isinstance(value, cls):
+            return value
         reference = Reference.parse(value) if isinstance(value, str) else None
         if reference is None or reference.kind != "file":
-            raise ValueError(f"Expected `File`, got `{type(value).__name__}`; pass File(path)")
+            raise ValueError("Expected `File`; use File(path), File.from_bytes(data, name) or the --file option")
         return cls._of(reference)
 
+    @classmethod
+    def __get_pydantic_core_schema__(cls, *_: object) -> dict[str, Any]:
+        return {"type": "function-plain", "function": {"type": "no-info", "function": cls._from_wire}}
 
-def locate(reference: Reference) -> Path:
-    """Return a local file that has a payload's content. Raises `PayloadLost` if there is none."""
+
+def locate(reference: Reference) -> tuple[Path, bytes]:
+    """Return a local file that has a payload's content, and its stamp. Raises `PayloadLost` if there is none."""
     cache = local_cache()
     if (path := cache.find(reference)) is not None:
-        return path
-    entry = cache.root / reference.id
-    sources = [Path(os.fsdecode(each.read_bytes())) for each in entry.glob("source-*")]
-    for path in (entry / "snapshot", *sources):
-        with suppress(OSError):
-            if _identify(path) == reference.id:
-                return path
-    if sources:
-        raise PayloadLost(f"{sources[0]} was changed or deleted before it was uploaded")
-    return cache.require(reference)
+        if has_content(path, reference, sealed := stamp(path)):
+            return path, sealed
+        path.unlink(missing_ok=True)
+    sources = _sources(reference)
+    for path, hashed in sources:
+        if has_content(path, reference, hashed):
+            return path, stamp(path)
+    if names := [path for path, _ in sources if not path.is_relative_to(cache.root)]:
+        raise PayloadLost(f"{names[0]} was changed or deleted before it was uploaded")
+    return (path := cache.require(reference)), stamp(path)
 
 
 def reuse_snapshot(reference: Reference) -> None:
     """Use the hard link to a deleted temporary file as the cached copy, so that this machine need not download it."""
     snapshot = local_cache().root / reference.id / "snapshot"
-    with suppress(OSError):
-        if snapshot.stat().st_nlink == 1 and _identify(snapshot) == reference.id:
-            snapshot.chmod(0o444)
+    with suppress(OSError, KeyError):
+        if snapshot.stat().st_nlink == 1 and has_content(snapshot, reference, dict(_sources(reference))[snapshot]):
+            seal(snapshot)
             os.link(snapshot, snapshot.with_name("data"))
 
 
-def _identify(path: Path) -> str:
-    with path.open("rb") as stream:
-        info, digest = os.fstat(stream.fileno()), hashlib.sha256()
-        while stream.tell() < HASHED_BYTES and (chunk := stream.read(HASHED_BYTES // 32)):
-            digest.update(chunk)
-    if info.st_size > HASHED_BYTES:
-        digest.update(repr((socket.gethostname(), info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns)).encode())
-    return digest.hexdigest()[:32]
-
-
-def _is_temporary(path: Path) -> bool:
-    return path.resolve().is_relative_to(Path(tempfile.gettempdir()).resolve())
+def _sources(reference: Reference) -> list[tuple[Path, bytes]]:
+    """Return the paths and stamps of the files that have had a payload's content, most recent first."""
+    records = sorted((local_cache().root / reference.id).glob("source-*"), key=lambda each: -each.stat().st_mtime_ns)
+    fields = (each.read_bytes().partition(b"\n") for each in records)
+    return [(Path(os.fsdecode(path)), hashed) for hashed, _, path in fields]

@@ -15,6 +15,7 @@ task. The *maximum age* is `[payloads] max_age_s`.
 | `event <event id>` | `event` | For the maximum age |
 | `call <request id>` | `task` | Until the reply has been read, or the call times out |
 | `upload <token>` | `task` | While an upload renews it |
+| `orphan <copy>` | `task` | For the maximum age, after the reaper has found a copy that the index does not list |
 
 A payload without holders is *idle*. The reaper deletes it after `Timings.payload_idle_s`, which lets consecutive tasks
 share one upload. If a deleted payload is uploaded again, its new copy has a different name, so a delayed request to
@@ -82,6 +83,7 @@ PAYLOAD_GRANTS: Final[RedisGrants] = {
 
 _HOLD: Final = LuaScript("payloads/hold")
 _RELEASE: Final = LuaScript("payloads/release")
+_FINISH: Final = LuaScript("payloads/finish")
 _START: Final = LuaScript("payloads/start")
 _WRITE: Final = LuaScript("payloads/write")
 _MARK: Final = LuaScript("payloads/mark")
@@ -182,6 +184,10 @@ class PayloadIndex(FeatureStore):
     async def release(self, name: str) -> None:
         """Release a holder, so that it no longer keeps its payloads."""
         await _RELEASE.run(self.transport, "release payloads", durable=False, name=name)
+
+    async def finish(self, task_id: str) -> None:
+        """Update a task's holders as if its existing result had just been recorded."""
+        await _FINISH.run(self.transport, "release payloads", durable=False, task_id=task_id)
 
     async def start(
         self, reference: Reference, upload: Holder, ttl_s: float, token: str, *, has_url: bool

@@ -54,6 +54,8 @@ class PayloadReaper(Actor[None]):
         self._shortages: dict[str, Shortage] = {}
         self._is_short = asyncio.Event()
         self._error = ""
+        self._unused: set[StoredCopy] = set()
+        """The copies that remain to be deleted. If this process stops first, the next audit finds them."""
 
     async def run(self) -> None:
         subscribe = partial(self._payloads.store.subscribe, SHORTAGES, Shortage, self._notice)
@@ -82,16 +84,20 @@ class PayloadReaper(Actor[None]):
             has_more = swept.has_more
             for each in swept.dead_letters:
                 self.ctx.emit(DeadLetterPayloadEvicted(dead_letter_id=each))
+            self._unused.update(swept.unused)
             try:
-                await for_each(swept.unused, self._delete)  # If this is interrupted, the next audit finds the rest.
+                await for_each(sorted(self._unused, key=lambda copy: copy.name), self._delete)
             except StoreError as error:
                 await self._failed(error)
 
     async def _delete(self, copy: StoredCopy) -> None:
         await self._payloads.backend(copy.location).delete(copy.name, copy.size)
+        self._unused.remove(copy)
 
     async def _audit(self) -> bool:
         """Find copies left by an interrupted deletion or a loss of the index, and keep them for the maximum age."""
+        if self._unused:  # These must not be adopted, because they are about to be deleted.
+            return False
         payloads = self._payloads
         locations: list[Location] = ["url"] if payloads.config.url else []
         try:

@@ -12,11 +12,12 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from types import NoneType, UnionType
-from typing import Any, Final, Union, get_args, get_origin
+from typing import Any, Final, Union, cast, get_args, get_origin
 
 from msgspec import Raw, json
 
-from fogactors.payloads.cache import local_cache
+from fogactors.payloads.cache import Pin, local_cache
+from fogactors.payloads.file import File
 from fogactors.payloads.references import Reference, find_references, has_references, substitute
 from fogactors.wire.arrays import array_from_bytes, array_to_bytes, is_array
 from fogactors.wire.binary import join_json, split_json
@@ -38,6 +39,21 @@ _BINARY_TYPES: Final = ("bytes", "ndarray")
 
 _recent: Final[dict[tuple[int, int, int], Reference]] = {}
 """The references of recently encoded `bytes` objects. Lookups are fast, because a `bytes` object caches its hash."""
+
+
+class _Pinned(bytes):
+    """JSON that keeps its payloads in the cache, so that a prepared call can be submitted at any later time."""
+
+    pins: list[Pin]
+
+
+def all_references(raw: Raw | bytes) -> list[Reference]:
+    """Return the references in `raw`, including those inside the cached values that it refers to."""
+    found = dict.fromkeys(find_references(raw))
+    for each in list(found):
+        if each.kind == "json" and (path := local_cache().find(each)) is not None:
+            found |= dict.fromkeys(all_references(path.read_bytes()))
+    return list(found)
 
 
 def shrink(raw: bytes, limit: int) -> bytes:
@@ -99,7 +115,11 @@ def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, 
     raw = codec.encode(args, kwargs)
     if detached:
         raw = Raw(join_json(split_json(bytes(raw)) | detached, b"{}"))
-    return raw if len(raw) <= LARGE_BYTES else Raw(shrink(bytes(raw), LARGE_BYTES))
+    if len(raw) <= LARGE_BYTES and not has_references(raw):
+        return raw
+    pinned = _Pinned(shrink(bytes(raw), LARGE_BYTES))
+    pinned.pins = [Pin(local_cache(), each.id) for each in all_references(pinned)]
+    return Raw(pinned)
 
 
 def decode_arguments(codec: Arguments, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -111,6 +131,8 @@ def decode_arguments(codec: Arguments, raw: Raw | bytes) -> tuple[tuple[Any, ...
     for name, parameter in codec.parameters.items():
         if (value := _attach_binary(members.get(name, b""), parameter.type)) is not None:
             attached[name], members[name] = value, to_json(_empty(type(value).__name__))
+        elif parameter.type is Any and has_references(members.get(name, b"")):
+            attached[name], members[name] = decode_value(members[name], Any), b"null"
     args, kwargs = codec.decode(inflate(join_json(members, bytes(raw))))
     return tuple(
         attached.pop(name, value) for name, value in zip(codec.parameters, args, strict=False)
@@ -130,7 +152,18 @@ def decode_value(raw: Raw | bytes, kind: Any, decode: Callable[[Raw | bytes], An
         if (value := _attach_binary(bytes(raw), kind)) is not None:
             return value
         raw = inflate(raw)
+        if kind is Any and has_references(raw):
+            return _with_files(from_json(raw), {json.decode(each.encode()) for each in find_references(raw)})
     return decode(raw) if decode else from_json(raw, kind)
+
+
+def _with_files(value: Any, references: set[str]) -> Any:
+    """Replace the references in an untyped value with files."""
+    if isinstance(value, dict):
+        return {key: _with_files(each, references) for key, each in cast("dict[str, Any]", value).items()}
+    if isinstance(value, list):
+        return [_with_files(each, references) for each in cast("list[Any]", value)]
+    return from_json(to_json(value), File) if value in references else value
 
 
 def _detach_base64(found: re.Match[bytes]) -> bytes:
@@ -142,7 +175,7 @@ def _detach_base64(found: re.Match[bytes]) -> bytes:
     return found[0]
 
 
-def _binary_type(annotation: Any) -> str:
+def binary_type(annotation: Any) -> str:
     """Return `bytes` or `ndarray` if an annotation allows only that type and `None`, and otherwise an empty string."""
     choices = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
     match [each for each in choices if each is not NoneType]:
@@ -153,7 +186,7 @@ def _binary_type(annotation: Any) -> str:
 
 
 def _is_large(value: Any, annotation: Any) -> bool:
-    name = _binary_type(annotation)
+    name = binary_type(annotation)
     return type(value).__name__ == name and 4 * (len(value) if name == "bytes" else value.nbytes) > 3 * LARGE_BYTES
 
 
@@ -177,7 +210,7 @@ def _detach_binary(value: Any) -> bytes:
 
 def _attach_binary(raw: bytes, annotation: Any) -> Any:
     """Return the value if `raw` is a single reference to binary data of the annotated type, and otherwise `None`."""
-    found, name = find_references(raw) if raw.startswith(b'"') else [], _binary_type(annotation)
+    found, name = find_references(raw) if raw.startswith(b'"') else [], binary_type(annotation)
     if not (found and name and found[0].kind == "bytes"):
         return None
     with local_cache().require(found[0]).open("rb") as stream:

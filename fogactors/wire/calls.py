@@ -15,7 +15,7 @@ import typing
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import lru_cache, partial
-from io import BytesIO
+from io import BytesIO, IOBase
 from pathlib import PurePath
 from types import SimpleNamespace, UnionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, Union, cast
@@ -125,14 +125,20 @@ def _to_wire(value: Any) -> Any:
         return str(value)
     kind = cast("type[Any]", type(value))
     if _is_model(kind):
-        return value.model_dump(mode="json")
+        try:
+            return value.model_dump(mode="json")
+        except ValueError as error:
+            if "payloads.file.File" not in str(error):
+                raise
+            return value.model_dump()  # pydantic cannot encode a reference, so leave the files to msgspec.
     if _is_file(kind):
         return value._to_wire()
     if is_array(kind):
         return array_to_bytes(value)
     if is_scalar(value):
         return value.item()
-    raise TypeError(f"{kind.__qualname__} is not JSON serializable")
+    advice = "; pass File(path) or File.from_bytes(data, name)" if isinstance(value, IOBase) else ""
+    raise TypeError(f"{kind.__qualname__} is not JSON serializable{advice}")
 
 
 def _from_wire(kind: type[Any], value: Any) -> Any:
@@ -395,7 +401,9 @@ class Decoder:
             return raw
         try:
             received = self.decode(raw)
-        except Exception:  # A user's validator may raise any error.
+        except Exception as error:  # A user's validator may raise any error.
+            if str(error).startswith("Expected `File`"):  # A path would be useless on the reader's machine.
+                raise
             return raw  # The reader may still be able to decode the value as a different type.
         check_unchanged("result", value, received, self._type)
         return raw

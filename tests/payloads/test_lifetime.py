@@ -4,7 +4,18 @@ import asyncio
 
 import pytest
 
-from fogactors import Context, Event, ResultExpired, RetryPolicy, StoreFull, TaskFailed, chain, gather
+from fogactors import (
+    Context,
+    Event,
+    FlowFailure,
+    QueueFull,
+    ResultExpired,
+    RetryPolicy,
+    StoreFull,
+    TaskFailed,
+    chain,
+    gather,
+)
 from fogactors.deadletters.policy import DlqConfig
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.payloads.backends import Memory
@@ -313,3 +324,61 @@ async def test_event_dead_letter_outlives_the_maximum_age(service):
         await eventually(lambda: len(fog.dead_letters) == 1, timeout=30)
         await pass_time(300)
         assert parts(fog)
+
+
+async def test_duplicate_of_a_finished_task_does_not_keep_its_argument(service, measure):
+    async with service.testing() as fog:
+        for _ in range(2):
+            await (await measure.options(id="order-1").submit(data(2))).result(30)
+            await asyncio.sleep(5)
+        await pass_time()
+        assert not parts(fog)
+
+
+async def test_task_that_the_broker_rejects_does_not_keep_its_argument(service, measure, monkeypatch):
+    async def reject(*_):
+        raise QueueFull
+
+    async with service.testing() as fog:
+        monkeypatch.setattr(type(fog.submitter), "_publish", reject)
+        with pytest.raises(QueueFull):
+            await measure.submit(data(2))
+        await pass_time()
+        assert not parts(fog)
+
+
+async def test_unused_error_handler_does_not_keep_its_argument(service, measure):
+    @service.task
+    async def alert(failure: FlowFailure, blob: bytes) -> None: ...
+
+    async with service.testing() as fog:
+        await (await chain(measure.call(b"x")).on_error(alert.partial(blob=data(2))).submit()).result(30)
+        await pass_time(3000)
+        assert not parts(fog)
+
+
+async def test_dead_letter_keeps_its_argument_when_its_id_is_reused(service, measure):
+    async with service.testing(result_ttl_s=200) as fog:
+        await (await measure.options(id="nightly").submit(data(2), fails=True)).outcome(3000)
+        await pass_time(1000)
+        assert await (await measure.options(id="nightly").submit(b"small")).result(30) == 5
+        await pass_time(1000)
+        assert stored_bytes(fog) > 2 * MIB
+
+
+async def test_results_that_become_arguments_leave_space_for_new_results(service, render, measure):
+    async with service.testing(settings=settings(memory_mb=32), **LATER):
+        first, second = [await (await render.submit(4, seed)).result(30) for seed in range(2)]
+        await measure.options(delay_s=1000).submit(first)
+        with pytest.raises(StoreFull, match="task payloads have reached their share"):
+            await measure.options(delay_s=1000).submit(second)
+
+
+async def test_prepared_call_keeps_its_argument_in_the_cache(service, measure):
+    async with service.testing(settings=settings(cache_mb=8)):
+        first, second = measure.call(data(2, 99)), measure.call(data(2, 99))
+        await (await service.submit(first)).result(30)
+        for seed in range(6):
+            await (await measure.submit(data(2, seed))).result(30)
+        await pass_time()
+        assert await (await service.submit(second)).result(30) == 2 * MIB

@@ -1,9 +1,12 @@
 """Large values and files in tasks, steps, flows, events and calls."""
 
 import asyncio
+import os
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
+import pydantic
 import pytest
 from msgspec import Raw
 
@@ -25,7 +28,7 @@ from fogactors import (
 )
 from fogactors.errors import CallTimeout, RemoteError
 from fogactors.payloads.backends import Memory
-from fogactors.payloads.cache import local_cache
+from fogactors.payloads.cache import SEALED_AT, local_cache
 from fogactors.payloads.client import Payloads
 from fogactors.tasks.tiers import Tier
 from tests.payloads.support import MIB, clear_cache, data, parts, settings, stored_bytes
@@ -279,9 +282,11 @@ async def test_call_times_out_during_the_download_of_its_reply(service, download
     async def render() -> bytes:
         return data(2)
 
-    downloads.delay_s, original = 100, Payloads.fetch
+    original = Payloads.fetch
     monkeypatch.setattr(Payloads, "fetch", fetch)
     async with service.testing():
+        await render.call()
+        downloads.delay_s = 100
         with pytest.raises(CallTimeout, match="the handler has run"):
             await render.options(timeout=10).call()
 
@@ -510,3 +515,61 @@ async def test_mismatched_large_argument_waits_for_another_worker(service, rever
         assert not (await handle.status()).is_finished
         with pytest.raises(TaskFailed, match="argument 'blob'"):
             await handle.result(120)
+
+
+class Scan(pydantic.BaseModel):
+    pages: list[File]
+
+
+async def test_pydantic_model_may_contain_files(service):
+    @service.task
+    async def reorder(scan: Scan) -> Scan:
+        return Scan(pages=scan.pages[::-1])
+
+    async with service.testing(**LATER):
+        handle = await submit_remotely(reorder, Scan(pages=[File.from_bytes(each, "page") for each in (b"1", b"2")]))
+        assert [each.path.read_bytes() for each in (await handle.result(30)).pages] == [b"2", b"1"]
+
+
+async def test_task_without_a_return_annotation_may_return_files(service):
+    @service.task
+    async def export():
+        return {"rows": 1, "files": [File.from_bytes(b"1,9.99", "report.csv")]}
+
+    async with service.testing():
+        result = await (await export.submit()).result(30)
+        assert (result["rows"], result["files"][0].path.read_bytes()) == (1, b"1,9.99")
+
+
+async def test_task_that_returns_a_path_instead_of_a_file_fails(service):
+    @service.task
+    async def export() -> File:
+        return Path("report.csv")
+
+    async with service.testing():
+        with pytest.raises(TaskFailed, match=r"use File\(path\)"):
+            await (await export.submit()).result(30)
+
+
+async def test_file_that_changes_during_its_upload_is_rejected(service, tmp_path):
+    @service.task
+    async def inspect(video: File) -> None: ...
+
+    (path := tmp_path / "video").write_bytes(data(7))
+    async with service.testing():
+        with track_transfers(lambda _: path.write_bytes(data(7, 1))), pytest.raises(PayloadLost, match="during its"):
+            await inspect.submit(File(path))
+
+
+async def test_damaged_file_in_the_cache_is_downloaded_again(service):
+    @service.task
+    async def read(note: File) -> str:
+        return note.path.read_text()
+
+    async with service.testing(**LATER):
+        handle = await read.options(delay_s=2).submit(File.from_bytes(b"hello", "note"))
+        (path,) = local_cache().root.glob("*/data")
+        path.chmod(0o644)
+        path.write_bytes(bytes(5))
+        os.utime(path, (SEALED_AT, SEALED_AT))  # A power failure changes the content without changing the time.
+        assert await handle.result(30) == "hello"

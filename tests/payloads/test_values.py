@@ -1,6 +1,7 @@
 """The encoding of large values, arrays and files, without a payload store."""
 
 import base64
+import io
 import json
 import os
 import tempfile
@@ -15,8 +16,8 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from fogactors import ConfigError, Durable, File, PayloadLost, TaskArgumentError
-from fogactors.payloads.cache import Pin, local_cache
-from fogactors.payloads.file import HASHED_BYTES, locate
+from fogactors.payloads.cache import REHASHED_BYTES, Pin, local_cache
+from fogactors.payloads.file import locate
 from fogactors.payloads.references import Reference, describe, find_references, has_references
 from fogactors.payloads.values import fit, inflate, shrink
 from fogactors.wire.calls import from_json, to_json
@@ -134,7 +135,7 @@ def test_path_is_not_accepted_as_a_file(service):
     @service.task
     def inspect(photo: File) -> None: ...
 
-    with pytest.raises(TaskArgumentError, match=r"pass File\(path\)"):
+    with pytest.raises(TaskArgumentError, match=r"use File\(path\)"):
         inspect.call(Path("cat.jpg"))
 
 
@@ -164,7 +165,7 @@ def test_directory_is_rejected(tmp_path):
         File(tmp_path)
 
 
-@pytest.mark.parametrize("size", [10, HASHED_BYTES + 1])
+@pytest.mark.parametrize("size", [10, REHASHED_BYTES + 1])
 @pytest.mark.parametrize("can_link", [True, False])
 def test_temporary_file_may_be_deleted_before_its_upload(size, can_link, monkeypatch):
     def reject(*_):
@@ -175,11 +176,11 @@ def test_temporary_file_may_be_deleted_before_its_upload(size, can_link, monkeyp
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "out.bin").write_bytes(bytes(size))
         file = File(f"{folder}/out.bin")
-    assert locate(find_references(to_json(file))[0]).read_bytes() == bytes(size)
+    assert locate(find_references(to_json(file))[0])[0].read_bytes() == bytes(size)
     assert file.size == size
 
 
-@pytest.mark.parametrize("size", [10, HASHED_BYTES + 1])
+@pytest.mark.parametrize("size", [10, REHASHED_BYTES + 1])
 def test_file_that_changes_before_its_upload_is_rejected(size, tmp_path):
     (path := tmp_path / "frame.jpg").write_bytes(bytes(size))
     (reference,) = find_references(to_json(File(path)))
@@ -188,12 +189,42 @@ def test_file_that_changes_before_its_upload_is_rejected(size, tmp_path):
         locate(reference)
 
 
-def test_reused_file_object_sends_the_current_content(tmp_path):
+def test_file_that_changes_before_it_is_encoded_is_rejected(tmp_path):
     (path := tmp_path / "frame.jpg").write_bytes(b"old")
     file = File(path)
-    to_json(file)
     path.write_bytes(b"new")
-    assert locate(find_references(to_json(file))[0]).read_bytes() == b"new"
+    with pytest.raises(ValueError, match="was changed after its File was created"):
+        to_json(file)
+
+
+def test_temporary_file_that_was_not_flushed_is_rejected():
+    with tempfile.NamedTemporaryFile("w") as stream:
+        stream.write("1,9.99")
+        file = File(stream.name)
+    with pytest.raises(ValueError, match="close or flush the file first"):
+        to_json(file)
+
+
+def test_large_files_with_equal_sizes_and_times_have_different_ids(tmp_path):
+    def encoded(tail: bytes) -> bytes:
+        (path := tmp_path / "disk.img").write_bytes(bytes(REHASHED_BYTES) + tail)
+        os.utime(path, (1e9, 1e9))
+        return to_json(File(path))
+
+    assert encoded(b"1") != encoded(b"2")
+
+
+def test_received_file_that_was_modified_is_rejected():
+    file = File.from_bytes(b"old", "note.txt")
+    file.path.chmod(0o644)
+    file.path.write_bytes(b"new")
+    with pytest.raises(ValueError, match=r"note\.txt was modified"):
+        to_json(file)
+
+
+def test_stream_is_rejected_with_advice():
+    with pytest.raises(TypeError, match=r"File\.from_bytes"):
+        File(io.BytesIO())
 
 
 def test_trim_removes_the_least_recently_used_entries():

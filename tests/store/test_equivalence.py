@@ -360,6 +360,7 @@ FEATURES = [
         call("payloads.mark", stored_copy, is_complete=one(True, True, False)),
         call("payloads.hold", payload_holder, seconds, st.lists(payload, max_size=2), is_forced=one(False, True)),
         call("payloads.release", task),
+        call("payloads.finish", task),
         call("payloads.find", payload),
         call("payloads.adopt", one("url"), st.lists(stored_copy.map(attrgetter("name")), max_size=2), seconds),
         call("payloads.sweep", shortage, idle_s=seconds, max_age_s=seconds, dead_s=seconds),

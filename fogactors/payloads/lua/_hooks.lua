@@ -17,7 +17,9 @@ function hooks.payloads_on_recorded(task_id, body)
     write_holder(value, now)
   end
   if arguments and generation >= arguments.generation then
-    local is_dead = result.state ~= 'succeeded' and result.state ~= 'cancelled'
+    -- A dead letter outlives its result, so a new task may reuse its ID while it still needs the payloads.
+    local is_reused = arguments.kind == 'dead' and generation == arguments.generation
+    local is_dead = is_reused or (result.state ~= 'succeeded' and result.state ~= 'cancelled')
     arguments.kind, arguments.generation = is_dead and 'dead' or 'task', generation
     arguments.ends, arguments.since = 0, now
     if result.state == 'succeeded' then arguments.keys = '' end

@@ -44,6 +44,11 @@ local function count(entry, sign)
   redis.call('HSET', USAGE, 'payloads', counter('memory'))
 end
 
+-- Returns whether a payload must move out of the memory that is reserved for results before a message can hold it.
+local function is_reserved(entry, kind)
+  return entry.location == 'memory' and entry.kind == 'result' and (kind == 'task' or kind == 'event')
+end
+
 -- Adds a payload to a holder. The caller must also call `extend`.
 local function attach(name, entry)
   if checked('SADD', 'fog:payload:held:' .. name, entry.id) == 0 then return end
@@ -59,17 +64,19 @@ local function extend(name, kind, ttl, generation, keys)
   if old then
     holder.ends, holder.generation = math.max(old.ends, holder.ends), math.max(old.generation, generation)
     holder.keys = keys == '' and old.keys or keys
+    if old.kind == 'dead' and generation <= old.generation then holder.kind = 'dead' end
     checked('ZREM', 'fog:payload:evictable', name)
   end
   write_holder(holder, kind == 'dead' and now or holder.ends)
 end
 
 -- Returns the limit that a new payload in memory would exceed, if any, and whether it is the total limit for payloads.
--- `freed` is the number of bytes that this script has deleted.
-local function exceeded_limit(size, kind, freed)
+-- `freed` is the number of bytes that this script has deleted, and `is_stored` is true if only its kind changes.
+local function exceeded_limit(size, kind, freed, is_stored)
   local share, events = share_of('payloads'), counter('event')
   if kind == 'event' and events + size > share / 4 then return share / 4, false end
   if kind ~= 'result' and counter('task') + events + size > share / 2 then return share / 2, false end
+  if is_stored then return end
   if counter('memory') + size > share or size > budget.free + freed - RESERVE * budget.limit then return share, true end
 end
 

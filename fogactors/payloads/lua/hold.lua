@@ -9,7 +9,7 @@ local entries, is_complete = {}, true
 for _, id in ipairs(ids) do
   local entry = read_entry(id)
   entries[#entries + 1] = entry
-  is_complete = is_complete and entry ~= nil and entry.state == 'complete'
+  is_complete = is_complete and entry ~= nil and entry.state == 'complete' and not is_reserved(entry, kind)
 end
 if is_complete or is_forced then
   extend(name, kind, ttl_ms, generation, keys)

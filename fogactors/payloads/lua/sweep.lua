@@ -59,14 +59,14 @@ local function follow_dead_letter(holder)
   if state == 'replayed' then
     holder.kind, holder.ends, holder.generation = 'task', now + max_age_ms, generation + 1
   elseif state == 'purged' or now >= holder.since + dead_ms then
-    holder.kind, holder.ends = 'task', 0
+    holder.kind = 'task'
   end
 end
 
 -- Returns whether a holder is still needed, and whether it may be evicted.
 local function examine(holder)
   if holder.kind == 'dead' then follow_dead_letter(holder) end
-  if holder.kind ~= 'dead' and now < holder.ends then return true, false end
+  if now < holder.ends then return true, false end
   local is_needed, is_evictable = holder.kind == 'dead', true
   for key in string.gmatch(holder.keys, '%S+') do
     local ttl, family, id = redis.pcall('PTTL', key), string.match(key, '^fog:(%a+):(.*)$')
@@ -85,7 +85,7 @@ local function check(name)
   if not holder then return drop(name) end
   local is_needed, is_evictable = examine(holder)
   if not is_needed then return drop(name) end
-  local is_timed = holder.kind ~= 'dead' and now < holder.ends
+  local is_timed = now < holder.ends
   write_holder(holder, is_timed and holder.ends or now + math.min(600000, math.max(2000, (now - holder.since) / 10)))
   if not is_evictable then
     checked('ZREM', CANDIDATES, name)

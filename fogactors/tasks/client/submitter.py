@@ -23,6 +23,7 @@ from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
     MessageTooLarge,
     PartiallySubmitted,
+    QueueFull,
     ResultExpired,
     ResultTimeout,
     StoreError,
@@ -31,6 +32,7 @@ from fogactors.errors import (
     StoreUnsupported,
     SubmitterClosed,
     TaskDefinitionError,
+    Unroutable,
     WireError,
 )
 from fogactors.payloads.client import Payloads
@@ -310,7 +312,12 @@ class Submitter:
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
         task, message = call.task, _correlate(self._message(call))
         self._unfinished = notification_of(message.id)[1]
-        task_id = await self._send(message, task.settings.deadline_s)
+        try:
+            task_id = await self._send(message, task.settings.deadline_s)
+        except (QueueFull, Unroutable):
+            if not (call.reserved_id or message.hops) and has_references(message.args):  # No other message has this ID.
+                await self.direct.payloads.release(message.id)
+            raise
         if task.settings.id is not None:  # The application may have saved the ID that it chose.
             await self._redirect(message, task_id)
         return Handle(task_id, task, self, name=task.name)

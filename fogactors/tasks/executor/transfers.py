@@ -83,8 +83,11 @@ class Downloads(ExecutorHooks):
 
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
         """Renew the payloads of a task that may run again. This includes a step's input, which a replay needs."""
-        is_over = isinstance(outcome, Succeeded | Cancelled | Duplicate | Recorded | Returned)
-        if not is_over and has_references(held.task.args):
+        if isinstance(outcome, Succeeded | Recorded | Returned) or not has_references(held.task.args):
+            return
+        if isinstance(outcome, Cancelled | Duplicate):
+            await self._payloads.finish(held.task.id)
+        else:
             delay_s = (
                 outcome.delay_s
                 if isinstance(outcome, RetryLater)

@@ -1,0 +1,76 @@
+"""Payloads in a shared folder, when the folder or the index fails."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from fogactors import StoreUnavailable, track_transfers
+from fogactors.payloads.backends import Folder
+from fogactors.payloads.client import Payloads
+from tests.payloads.support import MIB, clear_cache, data, pass_time
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time]
+
+
+@pytest.fixture
+def share(tmp_path, monkeypatch) -> Path:
+    """Make the test kit use a shared folder, although it ignores `[payloads] url`."""
+
+    def initialize(self, *args):
+        original(self, *args)
+        self.config = replace(self.config, url=path.as_uri())
+
+    (path := tmp_path / "share").mkdir()
+    original = Payloads.__init__
+    monkeypatch.setattr(Payloads, "__init__", initialize)
+    return path
+
+
+@pytest.fixture
+def measure(service):
+    @service.task(name="measure", retry=0)
+    async def measure(blob: bytes) -> int:
+        return len(blob)
+
+    return measure
+
+
+async def test_task_waits_while_the_folder_is_not_mounted(service, measure, share, tmp_path):
+    async with service.testing(skip_delays=False):
+        handle = await measure.options(delay_s=60).submit(data(2))
+        clear_cache()
+        share.rename(tmp_path / "server")
+        share.mkdir()
+        await asyncio.sleep(120)
+        (tmp_path / "server").replace(share)
+        assert await handle.result(300) == 2 * MIB
+
+
+async def test_interrupted_upload_does_not_hide_a_copy_that_the_index_has_lost(service, measure, share):
+    def interrupt(_):
+        raise InterruptedError
+
+    async with service.testing(skip_delays=False) as fog:
+        handle = await measure.options(delay_s=5000).submit(data(8))
+        fog.store.execute("DEL", *fog.store.execute("KEYS", "fog:payload:*"))
+        await asyncio.sleep(4000)
+        with track_transfers(interrupt), pytest.raises(InterruptedError):
+            await measure.submit(data(8))
+        clear_cache()
+        assert await handle.result(3000) == 8 * MIB
+
+
+async def test_failed_deletion_is_retried(service, measure, share, monkeypatch):
+    async def fail(*_):
+        raise StoreUnavailable
+
+    async with service.testing():
+        with monkeypatch.context() as patch:
+            patch.setattr(Folder, "delete", fail)
+            await (await measure.submit(data(2))).result(30)
+            await pass_time()
+            assert list(share.glob("*-*"))
+        await pass_time()
+        assert not list(share.glob("*-*"))
