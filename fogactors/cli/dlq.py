@@ -8,7 +8,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, cast, get_args
@@ -40,6 +40,7 @@ from fogactors.core.scopes import background
 from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError, UnknownTask
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
+from fogactors.payloads.references import has_references
 from fogactors.runtime.boot import Stopping, run_loop
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
@@ -178,7 +179,7 @@ def edit(
     args: ArgumentsJson = None,
     files: Annotated[
         list[str] | None,
-        typer.Option("--file", metavar="KEY=PATH", help="Set a bytes argument to the contents of a file; repeatable."),
+        typer.Option("--file", metavar="KEY=PATH", help="Set a File or bytes argument to a file; repeatable."),
     ] = None,
     unset: Annotated[list[str] | None, typer.Option(metavar="KEY", help="Remove an argument; repeatable.")] = None,
     replay: Annotated[bool, typer.Option("--replay", help="Replay the task after editing it.")] = False,
@@ -192,14 +193,15 @@ def edit(
     rejected and nothing is changed. A KEY can be a path to a nested value, such as order.items.0."""
     # The other commands start faster without these imports.
     from fogactors.cli.application import find_service
+    from fogactors.cli.files import file_arguments
     from fogactors.service.loading import services_in
 
-    values = task_arguments(arguments, args) | _file_arguments(files or ())
+    values = task_arguments(arguments, args)
     if args is not None:
         if unset:
             raise ConfigError("dlq edit: --args replaces all arguments, so it cannot be combined with --unset")
         change: Change = lambda task: msgspec.json.encode(values)  # noqa: E731
-    elif values or unset:
+    elif values or files or unset:
         change = lambda task: merged(task, values, unset or ())  # noqa: E731
     elif sys.stdin.isatty() and sys.stdout.isatty():
         change = in_editor
@@ -211,10 +213,12 @@ def edit(
     default_registry.import_modules(settings.tasks.modules)
     entry, dead_letter = run_loop(lambda: _read(settings, id))
     registries = {each.name: each.registry for each in ([found] if found else services_in(settings.tasks.modules))}
+    definition = definition_of(dead_letter, registries)
+    values |= file_arguments(files or (), definition)
     # Run the editor outside the event loop, which it would otherwise block. A thread is not suitable either, because
     # waiting for the thread would ignore Ctrl-C.
-    new = _changed(dead_letter, definition_of(dead_letter, registries), change)
-    run_main(lambda: _store(settings, entry, new, replay, json))
+    new = _changed(dead_letter, definition, change)
+    run_main(lambda: _store(settings, entry, new, msgspec.json.encode(values), replay, json))
 
 
 @dlq.command()
@@ -464,19 +468,6 @@ def definition_of(dead_letter: DeadLetter, services: Mapping[str, Registry]) -> 
         ) from None
 
 
-def _file_arguments(pairs: Iterable[str]) -> dict[str, bytes]:
-    contents: dict[str, bytes] = {}
-    for pair in pairs:
-        key, _, path = pair.partition("=")
-        if not key or not path:
-            raise ConfigError(f"--file must have the form KEY=PATH, got {pair!r}")
-        try:
-            contents[key] = Path(path).read_bytes()
-        except OSError as error:
-            raise ConfigError(f"--file {pair} cannot be read: {error.strerror or error}") from error
-    return contents
-
-
 def _changed(dead_letter: DeadLetter, definition: TaskDef[..., Any], change: Change) -> DeadLetter:
     task = task_of(dead_letter)
     while True:
@@ -493,8 +484,12 @@ def _changed(dead_letter: DeadLetter, definition: TaskDef[..., Any], change: Cha
             task = msgspec.structs.replace(task, args=msgspec.Raw(text))
 
 
-async def _store(settings: Settings, entry: DeadLetterEntry, new: DeadLetter, replay: bool, json: bool) -> int:
+async def _store(
+    settings: Settings, entry: DeadLetterEntry, new: DeadLetter, added: bytes, replay: bool, json: bool
+) -> int:
     async with _operator(settings) as operator:
+        if has_references(added):
+            await _upload(settings, operator.store, entry, added)
         await operator.save(entry, new, replay=replay)
     print_result(
         json,
@@ -502,6 +497,15 @@ async def _store(settings: Settings, entry: DeadLetterEntry, new: DeadLetter, re
         f"edited {new.id}, revision {new.revision}{', replayed' if replay else ''}",
     )
     return 0
+
+
+async def _upload(settings: Settings, store: Store, entry: DeadLetterEntry, added: bytes) -> None:
+    """Store the files that an edit has added to a dead letter."""
+    from fogactors.payloads.client import Payloads
+    from fogactors.payloads.index import Holder
+
+    holder = Holder(entry.id, generation=entry.generation, ttl_s=0, kind="dead")
+    await Payloads(store, settings.payloads).store_references(added, holder)
 
 
 def merged(task: TaskMessage, values: dict[str, Any], unset: Collection[str] = ()) -> bytes:

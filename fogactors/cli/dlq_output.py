@@ -16,6 +16,7 @@ from msgspec.structs import asdict
 
 from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.ops.dlq import HistoryEntry
+from fogactors.payloads.references import describe
 from fogactors.util.text import printable, printable_json
 from fogactors.wire.calls import brief
 from fogactors.wire.messages import DeadLetter
@@ -152,7 +153,8 @@ def _body(dead_letter: DeadLetter) -> str:
     """Format the body for display as indented JSON, text or hexadecimal. A long body is truncated."""
     if not dead_letter.body:
         return "(empty)"
-    value = _decoded(dead_letter)
+    is_json = "json" in dead_letter.content_type
+    value = _decoded(msgspec.structs.replace(dead_letter, body=describe(dead_letter.body)) if is_json else dead_letter)
     text = None if value is None else msgspec.json.format(msgspec.json.encode(value, enc_hook=str)).decode()
     if text is None:
         try:

@@ -1,4 +1,4 @@
-"""The files that `fogactors submit` uploads and saves."""
+"""The files that `fogactors submit` and `fogactors dlq edit` upload and save."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from fogactors.errors import ConfigError
 from fogactors.payloads.client import Transfer, track_transfers
 from fogactors.payloads.file import File
 from fogactors.payloads.references import Reference, find_references, substitute
+from fogactors.payloads.values import binary_type
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.calls import from_json, is_json, to_json
 
@@ -41,19 +42,23 @@ def file_arguments(pairs: Iterable[str], task: TaskDef[..., Any] | None) -> dict
     return {key: encoded(key, given) for key, given in files.items()}
 
 
-def save_files(value: bytes, destination: str) -> bytes:
-    """Save the files in a result, and replace their references with paths. Multiple files are saved in a directory."""
-    references = [each for each in find_references(value) if each.kind == "file"]
-    if not references:
-        raise ConfigError("--save: the result contains no File; run the command without --save to print the result")
+def save_result(value: bytes, kind: Any, destination: str) -> bytes:
+    """Save a result of type `kind`, and return JSON that has paths in place of what was saved.
+
+    The files in a list or an object are saved in a directory. A result without files is saved as one file, which has
+    binary data for `bytes`, the NPY format for an array, and otherwise JSON.
+    """
+    if not find_references(value):
+        is_binary = binary_type(kind) and value.startswith(b'"')
+        name = {"bytes": "result.bin", "ndarray": "result.npy"}[binary_type(kind)] if is_binary else "result.json"
+        value = to_json(File.from_bytes(from_json(value, bytes) if is_binary else value, name))
     paths: dict[Reference, Path] = {}
-    for each in references:
+    for each in find_references(value):
         target = Path(destination, each.name)
         if target in paths.values():
             target = target.with_stem(f"{target.stem}-{len(paths) + 1}")
         try:
-            is_single = len(references) == 1
-            paths[each] = from_json(each.encode(), File).save(destination if is_single else target)
+            paths[each] = from_json(each.encode(), File).save(destination if value == each.encode() else target)
         except OSError as error:
             raise ConfigError(f"--save: cannot write to {destination}: {error.strerror or error}") from error
     return substitute(value, lambda each: json.encode(str(paths[each])))

@@ -31,7 +31,7 @@ from fogactors.cli.common import (
     task_arguments,
     with_discovered,
 )
-from fogactors.cli.files import file_arguments, progress_bars, save_files
+from fogactors.cli.files import file_arguments, progress_bars, save_result
 from fogactors.config.settings import Settings
 from fogactors.core import Events
 from fogactors.core.scopes import background, move_on_when
@@ -63,7 +63,7 @@ def submit(
     ] = None,
     save: Annotated[
         str | None,
-        typer.Option(metavar="PATH", help="Save the returned file to PATH (a directory for multiple files)."),
+        typer.Option(metavar="PATH", help="Save the result to PATH, which is a directory for a list of files."),
     ] = None,
     imports: Imports = None,
     service: ServiceTarget = None,
@@ -92,7 +92,6 @@ def submit(
         )
     if no_wait and save:
         raise ConfigError("--save needs the result, so it cannot be combined with --no-wait")
-    output = _Output(None if no_wait else timeout, json, save)
     values = task_arguments(arguments, args)
     default_registry.import_modules(settings.tasks.modules)
     given = {"priority": priority, "tier": tier, "on": on, "idempotency_key": key}
@@ -105,6 +104,7 @@ def submit(
     elif tier is None:
         # The task's tier cannot be determined without importing its module.
         raise ConfigError(f"task {name} is not imported; specify its module with --import, or its tier with --tier")
+    output = _Output(None if no_wait else timeout, json, save, definition.returns if definition else Any)
     raw = Raw(msgspec.json.encode(values | file_arguments(files or (), definition)))
     if definition is None:
         return run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), output))
@@ -121,6 +121,7 @@ class _Output(NamedTuple):
     wait_s: float | None
     json: bool
     save: str | None
+    returns: Any
 
 
 def _full_name(service: Service, name: str) -> str:
@@ -161,7 +162,7 @@ async def _report(submitting: Awaitable[Handle[Any]], client: TaskClient, output
         return 0
     result = await handle.outcome(output.wait_s)
     if result.value is not None and (output.save or has_references(result.value)):
-        result.value = Raw(await _complete(result.value, client, output.save))
+        result.value = Raw(await _complete(result.value, client, output))
     if output.json:
         print_json(result)
     elif result.note is not None:
@@ -177,13 +178,13 @@ async def _report(submitting: Awaitable[Handle[Any]], client: TaskClient, output
     return 0 if result.state == "succeeded" else EXIT_FAILED
 
 
-async def _complete(value: Raw, client: TaskClient, save: str | None) -> bytes:
-    """Download a result's large values. Its files are saved if there is a destination, and otherwise described."""
-    wanted = b"".join(each.encode() for each in find_references(value) if save or each.kind != "file")
+async def _complete(value: Raw, client: TaskClient, output: _Output) -> bytes:
+    """Download a result's large values. Save the result if there is a destination, and otherwise describe its files."""
+    wanted = b"".join(each.encode() for each in find_references(value) if output.save or each.kind != "file")
     with progress_bars():
         _pins = await client.fetch(Raw(wanted))
-    if save:
-        return save_files(inflate(value), save)
+    if output.save:
+        return save_result(inflate(value), output.returns, output.save)
     if has_references(complete := inflate(value)):
         print_stderr("the result contains files; use --save PATH to save them")
     return describe(complete)

@@ -18,7 +18,7 @@ from fogactors.cli.common import Json, in_loop, print_json, print_line, print_st
 from fogactors.errors import ConfigError, StoreError, WireError
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.activity import activity_of
-from fogactors.ops.formats import span
+from fogactors.ops.formats import described, span
 from fogactors.ops.index import CUT, ROWS, STATES, Index, TaskFilter
 from fogactors.ops.redaction import Redactor
 from fogactors.runtime.connect import Clients, connect
@@ -81,7 +81,7 @@ async def tasks(
     table.columns[0].min_width = max(len(row["id"]) for row in rows)  # An ID is useless if it is truncated.
     for row in rows:
         progress = "" if row.get("progress") is None else f"{row['progress']:.0%} "
-        details = row.get("error") or row.get("args") or progress + row.get("note", "")
+        details = row.get("error") or described(row.get("args") or "") or progress + row.get("note", "")
         table.add_row(
             row["id"], row["name"], row["state"], str(row["attempt"]), span(row["run_s"]), row["worker"], details
         )

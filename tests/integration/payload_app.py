@@ -67,3 +67,13 @@ def on_frame(event: Event[File]) -> None:
 @service.rpc
 def mirror(blob: bytes) -> bytes:
     return blob[::-1]
+
+
+@service.task(name="split")
+def split(text: str) -> list[File]:
+    return [File.from_bytes(word.encode(), f"{word}.txt") for word in text.split()]
+
+
+@service.task(name="parse")
+def parse(number: File) -> int:
+    return int(number.path.read_text())

@@ -12,6 +12,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 from uuid import uuid4
@@ -21,12 +22,13 @@ import httpx2
 import numpy as np
 import psutil
 import pytest
+import redis
 from PIL import Image
 
 from fogactors import File, StoreFull, StoreUnavailable, TaskFailed, chain, gather, track_transfers
 from fogactors.errors import StoreRejected
 from fogactors.payloads.backends import open_url
-from fogactors.payloads.cache import CACHE_DIR
+from fogactors.payloads.cache import CACHE_DIR, content_id
 from tests.integration.deployment import Deployment
 from tests.integration.fog import Fog, Services, open_store
 from tests.integration.page import free_port
@@ -48,6 +50,24 @@ def s3() -> Iterator[SeaweedFS]:
         skip_or_fail(missing)
     yield server
     anyio.run(server.stop, 0)
+
+
+@pytest.fixture(scope="module")
+def services(services: Services) -> Services:
+    """Use an empty Redis database, because a database holds the dead letter index of only one virtual host."""
+    if services.is_up:
+        return services
+    own = replace(services, redis_url=f"{services.redis_url.removesuffix('/0').removesuffix('/')}/9")
+    with redis.Redis.from_url(own.redis_url) as client:
+        client.flushdb()
+    return own
+
+
+async def until_indexed(app: "App", task_id: str) -> None:
+    async def is_indexed() -> bool:
+        return (await app.fog.run("dlq", "show", task_id)).code == 0
+
+    await eventually(is_indexed)
 
 
 class App(Deployment):
@@ -308,11 +328,12 @@ async def test_dead_letter_with_a_file_can_be_downloaded_edited_and_replayed(app
         (link,) = [html.unescape(each) for each in re.findall(r'href="(/download[^"]*)"', page.text)]
         download = await visitor.get(link)
         assert (download.content, download.headers["content-disposition"][:10]) == (data(2.5, 5), "attachment")
-        hidden = {"id": handle, "payload": sha256(b"secret")[:32], "name": "key.pem"}
+        hidden = {"id": handle, "payload": content_id(b"secret"), "name": "key.pem"}
         assert (await visitor.get("/download", params=hidden)).status_code == 404
         visitor.cookies.clear()
         assert (await visitor.get(link)).url.path == "/login"
 
+        await until_indexed(app, handle)
         edited = await app.fog.run("dlq", "edit", handle, "is_fixed=true", "--service", app.target, "--replay")
         assert edited.code == 0, edited.err
 
@@ -320,6 +341,46 @@ async def test_dead_letter_with_a_file_can_be_downloaded_edited_and_replayed(app
             return (await handle.outcome(5)).state == "succeeded"
 
         await eventually(has_succeeded)
+
+
+async def test_command_saves_a_list_in_a_directory_and_bytes_in_a_file(app):
+    await app.node()
+    await app.fog.run("submit", "split", "text=one", "-s", app.target, "--save", "words")
+    await app.fog.run("submit", "reverse", "--file", "blob=words/one.txt", "-s", app.target, "--save", "reversed")
+    assert (app.fog.folder / "reversed").read_bytes() == b"eno"
+
+
+@pytest.mark.also_up
+async def test_file_of_a_dead_letter_can_be_replaced(app):
+    async def has_succeeded() -> bool:
+        return (await handle.outcome(5)).state == "succeeded"
+
+    await app.node()
+    if not app.fog.services.is_up:
+        await app.fog.role("dlq-reaper")
+    async with app.service:
+        handle = await app.code.parse.submit(File.from_bytes(b"seven", "number.txt"))
+        await until_indexed(app, handle)
+        assert "(file number.txt, " in (await app.fog.run("dlq", "show", handle)).out
+        (app.fog.folder / "fixed.txt").write_text("7")
+        edited = await app.fog.run("dlq", "edit", handle, "--file", "number=fixed.txt", "-s", app.target, "--replay")
+        assert edited.code == 0, edited.err
+        await eventually(has_succeeded)
+        assert await handle.result(5) == 7
+
+
+async def test_object_store_is_rejected_in_a_forked_process(s3):
+    script = f"""
+import asyncio, os
+from fogactors.payloads.backends import open_url
+
+asyncio.run(open_url({s3.url("fork")!r}).copies(""))
+if os.fork():
+    os.wait()
+else:
+    asyncio.run(asyncio.wait_for(open_url({s3.url("fork")!r}).copies(""), 20))
+"""
+    assert b"was forked after its parent" in (await anyio.run_process([sys.executable, "-c", script])).stderr
 
 
 async def test_backup_of_up_includes_its_payloads(tmp_path, monkeypatch):

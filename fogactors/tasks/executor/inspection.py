@@ -197,7 +197,7 @@ def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
 
 
 def _parameter(name: str, hint: Any, is_required: bool) -> ParameterInfo:
-    info, annotation = types.type_info(hint), inspect.formatannotation(hint)
+    info, annotation = types.type_info(hint), inspect.formatannotation(hint).replace("payloads.file.", "")
     if isinstance(info, types.StructType | types.DataclassType | types.TypedDictType):
         annotation += f" with {', '.join(field.encode_name for field in info.fields)}"
     return ParameterInfo(name, annotation, _KINDS.get(type(info), "json"), is_required)
