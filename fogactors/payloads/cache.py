@@ -31,6 +31,7 @@ from pathlib import Path
 from time import time  # noqa: TID251 - file times are real even if the clock is simulated
 from typing import Final
 
+from fogactors.clock import is_simulated
 from fogactors.errors import PayloadLost, StoreFull
 from fogactors.payloads.references import Kind, Reference
 from fogactors.util.files import lock_byte
@@ -63,8 +64,8 @@ def content_id(content: bytes | memoryview | Path) -> str:
 
     size = content.stat().st_size if isinstance(content, Path) else len(content)
     with ThreadPoolExecutor(4) as pool:
-        digests = (pool.map if size > REHASHED_BYTES else map)(digest, range(0, size, _CHUNK_BYTES))
-        return hashlib.sha256(b"".join(digests)).hexdigest()[:32]
+        apply = pool.map if size > REHASHED_BYTES and not is_simulated() else map
+        return hashlib.sha256(b"".join(apply(digest, range(0, size, _CHUNK_BYTES)))).hexdigest()[:32]
 
 
 def stamp(path: Path) -> bytes:
