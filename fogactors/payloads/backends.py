@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
@@ -60,6 +60,16 @@ async def run_local(size: float, function: Callable[..., T], *args: object) -> T
     if size <= INLINE_BYTES or is_simulated():
         return function(*args)
     return await anyio.to_thread.run_sync(function, *args, abandon_on_cancel=True)
+
+
+@cache
+def reuse_buffers() -> None:
+    """Make glibc reuse the memory of parts, instead of returning it to the kernel and faulting it in again.
+
+    Freeing a block raises glibc's thresholds to its size (see `M_MMAP_THRESHOLD` in mallopt(3)). The block is never
+    touched, so this costs nothing with other allocators.
+    """
+    bytes(8 << 20)
 
 
 class Backend(ABC):
@@ -121,6 +131,7 @@ class Folder(Backend):
                     self._marker.touch()
                 sync_directory(self._path)
 
+        reuse_buffers()
         await self._run(write)
 
     async def read(self, copy: str, number: int) -> bytes | None:
@@ -169,6 +180,7 @@ class ServedFolder(Backend):
         self._store = store
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray) -> None:
+        reuse_buffers()
         await self._ask(f"write {copy} {number} {rest}", data)
 
     async def read(self, copy: str, number: int) -> bytes | None:
