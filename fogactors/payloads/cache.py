@@ -64,8 +64,9 @@ def content_id(content: bytes | memoryview | Path) -> str:
 
     size = content.stat().st_size if isinstance(content, Path) else len(content)
     with ThreadPoolExecutor(4) as pool:
-        apply = pool.map if size > REHASHED_BYTES and not is_simulated() else map
-        return hashlib.sha256(b"".join(apply(digest, range(0, size, _CHUNK_BYTES)))).hexdigest()[:32]
+        starts, is_parallel = range(0, size, _CHUNK_BYTES), size > REHASHED_BYTES and not is_simulated()
+        digests = pool.map(digest, starts) if is_parallel else map(digest, starts)
+        return hashlib.sha256(b"".join(digests)).hexdigest()[:32]
 
 
 def stamp(path: Path) -> bytes:

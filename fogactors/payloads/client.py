@@ -338,6 +338,7 @@ class Payloads:
         with writing(cache.root):
             size, draft = backend.part_bytes, cache.entry(reference.id) / "partial"
             draft.touch()
+            draft.chmod(0o644)  # An interrupted download may already have sealed it.
             numbers = _numbers(reference, size)
             numbers = numbers[min(draft.stat().st_size // size, len(numbers) - 1) :]
             os.truncate(draft, numbers[0] * size)

@@ -116,7 +116,7 @@ class File:
         named = cache.root / self._reference.id / "named" / safe_name(self.name)
         self._named = None if self._source else named
         with writing(cache.root):
-            if not (named.exists() and named.stat().st_mtime_ns == data.stat().st_mtime_ns):
+            if not (named.exists() and named.samefile(data)):
                 named.parent.mkdir(exist_ok=True)
                 with cache.replacing(named) as draft:
                     link_or_copy(data, draft)
