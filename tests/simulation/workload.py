@@ -504,6 +504,7 @@ class Tell(Operation):
 
     liveness = Guarantee.MESSAGE_ONCE
     is_confirmed = False
+    has_crashed = False
 
     async def run(self) -> None:
         self.account, self.seconds = self.rng.choice(ACCOUNTS), self.seconds / 4
@@ -521,10 +522,10 @@ class Tell(Operation):
     async def verify(self, state: FinalState) -> None:
         self.entries, _ = state.accounts[self.account]
         self.count = self.entries.count(self.job)
-        self.has_crashed = any(each.reason == "worker_lost" for each in state.take_dead_letters(self.job))
+        self.has_crashed |= any(each.reason == "worker_lost" for each in state.take_dead_letters(self.job))
         if self.has_crashed:
             self.require(self.may_have_crashed(), Guarantee.MESSAGE_ONCE, f"it failed after {len(self.runs())} runs")
-        elif self.count > 1 or (self.is_confirmed and not self.count):
+        if self.count > 1 or (self.is_confirmed and not self.count and not self.has_crashed):
             self.require(False, Guarantee.MESSAGE_ONCE, f"it took effect {self.count} times")
         if self.count and self.is_confirmed and (self.account, self.job) in self.client.sent:
             later = self.client.sent[self.client.sent.index((self.account, self.job)) + 1 :]
@@ -559,6 +560,7 @@ class Ask(Tell):
             except FogError as error:
                 if "WorkerLost" not in str(error):
                     raise
+                self.has_crashed = True  # The caller receives the error, so there is no dead letter.
 
         keyed = ref.options(timeout=CALL_S, idempotency_key=self.job)
         await retry(ask)
