@@ -23,6 +23,7 @@ from fogactors.flows.results import read_value
 from fogactors.flows.returned import Replacer, outline
 from fogactors.flows.store import FlowStore
 from fogactors.flows.submit import draft, with_task
+from fogactors.payloads.client import Payloads
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import DirectRoute
 from fogactors.tasks.task import Outline
@@ -155,7 +156,8 @@ class Run:
             result = replace(result, state="failed", error=ERROR)
         elif part.kind == "replace":
             timings = Timings(flow_submit_s=0)
-            replacer = Replacer(DirectRoute(None, self.store, lambda: AT, 600, None, timings, route, prepare))
+            payloads = Payloads(self.store)
+            replacer = Replacer(DirectRoute(None, self.store, payloads, lambda: AT, 600, None, timings, route, prepare))
             if self.rng.random() < 0.3:
                 await self.stage_and_crash(step)
             if not isinstance(returned := outline(work, part.parts[0].build()), Outline):
