@@ -8,7 +8,7 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import PIPE
@@ -197,7 +197,8 @@ class Source:
         try:
             code = int(await self._answers.receive_until(b"\n", 20))
         except BaseException:
-            os.kill(pid, signal.SIGKILL)  # the fork server's exit report has not been read yet
+            with suppress(ProcessLookupError):  # The process may have died before its exit report was read.
+                os.kill(pid, signal.SIGKILL)
             with anyio.CancelScope(shield=True):
                 await self._answers.receive_until(b"\n", 20)
             raise
