@@ -392,7 +392,7 @@ class Payloads:
 
     @property
     def is_cache_over_budget(self) -> bool:
-        """Whether this client has added more to the cache than its budget allows."""
+        """True if this client has added more to the cache than its budget allows."""
         return self.config.cache_mb << 20 < self._cache_bytes < math.inf
 
     async def trim(self, added: int = 0) -> None:

@@ -30,7 +30,7 @@ from fogactors.errors import StoreRejected
 from fogactors.payloads.backends import open_url
 from fogactors.payloads.cache import CACHE_DIR, content_id
 from tests.integration.deployment import Deployment
-from tests.integration.fog import Fog, Services, open_store
+from tests.integration.fog import Command, Fog, Services, open_store
 from tests.integration.page import free_port
 from tests.payloads.support import MIB, data
 from tests.services.errors import ServiceUnavailable, skip_or_fail
@@ -77,6 +77,7 @@ class App(Deployment):
         super().__init__(fog, "payload_app", monkeypatch)
         monkeypatch.setenv(CACHE_DIR, str(fog.folder / "client"))
         self.settings: dict[str, str] = {}
+        self.reaper: Command | None = None
         self._monkeypatch = monkeypatch
 
     def configure(self, **settings: str) -> None:
@@ -86,6 +87,9 @@ class App(Deployment):
             self._monkeypatch.setenv(name, value)
 
     async def node(self, name: str = "worker", processes: int = 1, **settings: str):
+        """Start a worker. Also start the reaper, which records the results that a stalled store has delayed."""
+        if self.reaper is None and not self.fog.services.is_up:
+            self.reaper = await self.fog.role("dlq-reaper", **self.settings)
         own = {"CACHE_DIR": str(self.fog.folder / name), "NODE__NAME": f"{name}-{self.name[-8:]}"}
         worker = self.fog.start("worker", self.target, "-p", str(processes), **self.settings | own | settings)
         await worker.line(" is up ", timeout=60)
@@ -212,6 +216,7 @@ async def test_kills_lose_no_payload_and_leave_none_behind(app, s3, place, tmp_p
         await app.node()
         assert await app.service.results(handles, 120) == [sha256(data(60, seed)) for seed in range(4)]
 
+    app.reaper.kill9()
     count = len(await backend.copies(""))
     reaper = await app.fog.role("dlq-reaper", via=via, **reaper_settings)
 
@@ -316,8 +321,6 @@ async def test_command_submits_and_saves_files(app):
 @pytest.mark.also_up
 async def test_dead_letter_with_a_file_can_be_downloaded_edited_and_replayed(app):
     await app.node()
-    if not app.fog.services.is_up:
-        await app.fog.role("dlq-reaper")
     async with app.service, Visitor(await start_console(app.fog)) as visitor:
         handle = await app.code.fail.submit(app.file(2.5, 5), File.from_bytes(b"secret", "key.pem"))
         await handle.outcome(60)
@@ -356,8 +359,6 @@ async def test_file_of_a_dead_letter_can_be_replaced(app):
         return (await handle.outcome(5)).state == "succeeded"
 
     await app.node()
-    if not app.fog.services.is_up:
-        await app.fog.role("dlq-reaper")
     async with app.service:
         handle = await app.code.parse.submit(File.from_bytes(b"seven", "number.txt"))
         await until_indexed(app, handle)
