@@ -1,14 +1,14 @@
 """Internal timeouts and polling intervals, grouped in one object so that tests can override them."""
 
-from dataclasses import dataclass
 from typing import Final
+
+from msgspec import Struct
 
 METERED_IDLE_S: Final = 300
 """The minimum interval of an idle process's polls, pings and store keepalives on a metered link, in seconds."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Timings:
+class Timings(Struct, frozen=True, kw_only=True):
     """Internal timeouts and intervals, in seconds. Only tests override them; they are not user-configurable.
 
     Components receive this object through their role context, executor configuration or session.

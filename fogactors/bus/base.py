@@ -165,8 +165,7 @@ class Consumer(Protocol):
         ...
 
 
-@dataclass(slots=True, frozen=True)
-class QueueInfo:
+class QueueInfo(Struct, frozen=True):
     """The current state of a queue.
 
     Attributes:
@@ -180,8 +179,7 @@ class QueueInfo:
     consumers: int
 
 
-@dataclass(slots=True)
-class BusStats:
+class BusStats(Struct):
     """Cumulative counters for a bus. Reconnecting does not reset them."""
 
     published: int = 0

@@ -14,13 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
 import anyio
 import msgspec
-from msgspec import Raw
+from msgspec import Raw, Struct, field
 
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S, ConsumerActor
@@ -49,8 +48,7 @@ COMMAND_PREFETCH: Final = 16
 REPLY_TIMEOUT_S: Final = 2.0
 
 
-@dataclass(slots=True)
-class _PendingCommand:
+class _PendingCommand(Struct):
     enough: Enough | None
     replies: list[ControlReply] = field(default_factory=list[ControlReply])
     done: anyio.Event = field(default_factory=anyio.Event)

@@ -5,7 +5,6 @@ The actor exits when the connection is lost. Its supervisor then restarts it alo
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -48,8 +47,7 @@ class BusUnblocked(Struct, frozen=True, kw_only=True):
     path: str
 
 
-@dataclass(slots=True)
-class LinkState:
+class LinkState(Struct):
     """The connection state that `BusLink` preserves across restarts.
 
     Attributes:

@@ -10,19 +10,16 @@ closest valid name, rather than a Python type and a JSON path.
 
 from __future__ import annotations
 
-import difflib
 import json
 import re
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, cast, get_args, get_origin
 
 import msgspec
-from msgspec import inspect
+from msgspec import Struct, field, inspect
 
 from fogactors.errors import ConfigError
 from fogactors.wire.url import PARAMETER_VALUE
@@ -85,6 +82,8 @@ def load_tables(root: type, path: Path | None, env: Mapping[str, str]) -> dict[s
 
 
 def _parse(path: Path) -> dict[str, Any]:
+    import tomllib  # Imported lazily, because many clients have no configuration file.
+
     try:
         text = path.read_bytes().decode("utf-8-sig")
     except FileNotFoundError:
@@ -135,8 +134,7 @@ def _keys(kind: Any, table: str) -> Iterator[tuple[str, str]]:
             yield table, key
 
 
-@dataclass(slots=True)
-class _Reader:
+class _Reader(Struct):
     """A reader that builds the tables in order and records the source of each value."""
 
     root: type
@@ -340,6 +338,8 @@ def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
     The hint suggests the most similar valid name, preferring names in the current table. If no name is similar, it
     lists all valid names in that table.
     """
+    import difflib  # Imported lazily so that clients start faster.
+
     here = list(here)
     if near := difflib.get_close_matches(name, here, n=1):
         return f"; did you mean {near[0]}?"

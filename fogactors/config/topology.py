@@ -6,7 +6,6 @@ policies because, unlike queue arguments, policies can be changed later. Only th
 
 from __future__ import annotations
 
-import difflib
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -332,6 +331,8 @@ def _binding_problems(queue: QueueSettings, kinds: Mapping[str, str]) -> Iterato
 
 
 def _unknown_exchange(name: str, kinds: Mapping[str, str]) -> str:
+    import difflib  # Imported lazily so that clients start faster.
+
     near = difflib.get_close_matches(name, kinds, n=1)
     existing = f"did you mean {near[0]}?" if near else "declare it in [exchanges]"
     return f'there is no exchange "{name}"; {existing}'

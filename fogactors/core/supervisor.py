@@ -8,14 +8,13 @@ messages between attempts. The single loop, single mailbox and typed events come
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Literal
 
 import anyio
 from anyio.abc import TaskGroup
-from msgspec import Struct
+from msgspec import Struct, field
 
 from fogactors.core.actor import STOP, Actor, StopRequested
 from fogactors.core.events import ChildStuck, Exit, RestartFailed, SupervisorEscalated, SupervisorPaused
@@ -137,8 +136,7 @@ class ChildInfo(Struct, frozen=True):
 # -- the supervisor's own records and messages
 
 
-@dataclass(slots=True)
-class _Child:
+class _Child(Struct):
     """A child's spec and current state.
 
     `pauses` is the number of consecutive times that the supervisor has paused before retrying this child.

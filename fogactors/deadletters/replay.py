@@ -7,9 +7,10 @@ replaying them requires no additional permissions.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
+
+from msgspec import Struct
 
 from fogactors.bus import Message
 from fogactors.deadletters.store import DeadLetterIndex
@@ -26,8 +27,7 @@ _TASK: Final = "task"
 _TASK_QUEUES: Final = "tasks."
 
 
-@dataclass(frozen=True, slots=True)
-class Replay:
+class Replay(Struct, frozen=True):
     """A message to republish, with its exchange and routing key."""
 
     exchange: str

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Message
 from fogactors.bus.commands import COMMAND_WAIT_S
@@ -118,8 +119,7 @@ class CentralStore(Store):
             return found
 
 
-@dataclass(frozen=True, slots=True)
-class _RelayPublisher:
+class _RelayPublisher(Struct, frozen=True):
     """The publisher for flow steps, which bypass the backlog because the center expects them promptly."""
 
     local: Store

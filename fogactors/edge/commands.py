@@ -15,6 +15,7 @@ from itertools import count
 from typing import Final
 
 import anyio
+from msgspec import structs
 
 from fogactors.bus.connect import close_bus, sharing_connections
 from fogactors.bus.link import OPEN_TIMEOUT_S
@@ -92,7 +93,7 @@ class CentralTasks:
 
         def configure(tier: str) -> ExecutorConfig:
             config = executor_configs(center.settings, center.store, service)(tier)
-            return replace(config, labels=(), pinned=placements)
+            return structs.replace(config, labels=(), pinned=placements)
 
         context = replace(context, service=service, registry=registry, executor=configure)
         topology, bus, rng = sum(map(routes.topology_of, placements), Topology()), center.create_bus(NAME), new_rng()

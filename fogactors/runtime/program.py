@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
@@ -289,7 +289,7 @@ def executor_configs(
 
 def executor_settings(settings: Settings) -> dict[str, Any]:
     """Return the settings that have the same name and meaning as a field of `ExecutorConfig`."""
-    names = {each.name for each in fields(ExecutorConfig)} - {"feed"}
+    names = {each.name for each in structs.fields(ExecutorConfig)} - {"feed"}
     tables = (settings.bus, settings.store, settings.tasks, settings.executor)
     values = {key: value for table in tables for key, value in structs.asdict(table).items() if key in names}
     return values | {"payloads": settings.payloads}

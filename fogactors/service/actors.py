@@ -23,7 +23,7 @@ from fogactors.roles.background import CoroutineActor
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.interception import relayed, sending
-from fogactors.tasks.process import relay
+from fogactors.tasks.process.target import services
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.util.tracing import correlation_id
 from fogactors.wire.codec import decode, encode
@@ -69,7 +69,7 @@ async def _check_same_store(own: Service, other: Service) -> None:
 
 
 def _find(name: str) -> Service:
-    if (service := relay.services.get(name)) is None:
+    if (service := services.get(name)) is None:
         raise ConfigError(f"the worker has not imported service {name}; import it at the top of the actor's module")
     return cast("Service", service)
 

@@ -8,13 +8,13 @@ from collections import OrderedDict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import Context, ContextVar, copy_context
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 import anyio
 from anyio.lowlevel import RunVar
+from msgspec import Struct, field
 
 from fogactors.actors.turn import current_turn, outside_turn
 from fogactors.errors import BusUnavailable, ConfigError, StartFailed, StoreUnavailable
@@ -31,8 +31,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class HostProcess:
+class HostProcess(Struct, frozen=True):
     """A worker process in which services connect automatically on first use. See `hosting`."""
 
     settings: Settings
@@ -75,8 +74,7 @@ async def hosting(settings: Settings, services: Sequence[object], config: Path |
             current_host.set(None)
 
 
-@dataclass(slots=True)
-class _LoopState:
+class _LoopState(Struct):
     """The state of a connection in one event loop.
 
     Attributes:

@@ -29,13 +29,12 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
-from dataclasses import dataclass
 from functools import cached_property, partial
 from inspect import currentframe
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
-from msgspec import Raw
+from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from fogactors.actors.turn import current_turn
@@ -44,7 +43,8 @@ from fogactors.service.connection import ServiceConnection
 from fogactors.tasks.client import collect
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.process import is_child_process, relay
+from fogactors.tasks.process import is_child_process
+from fogactors.tasks.process.target import services
 from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, Work, call_of
@@ -83,8 +83,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 J = TypeVar("J", bound="Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec")
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceSubscription:
+class ServiceSubscription(Struct, frozen=True):
     """A function registered with `Service.on`."""
 
     pattern: str
@@ -193,7 +192,7 @@ class Service:
         self._resources: list[Resource[Any]] = []
         self.connection = ServiceConnection(self.title, self._open_link)
         self.origin = _caller_directory()
-        relay.services[name] = self
+        services[name] = self
 
     def __repr__(self) -> str:
         return f"<Service {self.name}>"

@@ -9,8 +9,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from fogactors.store.results import attempt_key, result_key, starts_key
 from fogactors.store.scripts import LuaScript
@@ -25,8 +26,7 @@ LATE_START_S: Final = 300.0
 """How long a `start_attempt` request that timed out is assumed to be in transit, in seconds."""
 
 
-@dataclass(slots=True, frozen=True)
-class AttemptStart:
+class AttemptStart(Struct, frozen=True):
     """The record that a worker writes when it starts an attempt.
 
     If a worker crashes after publishing a retry but before acknowledging the original, the broker holds two copies of

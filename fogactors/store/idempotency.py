@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any, Final
+
+from msgspec import Struct
 
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
@@ -12,8 +13,7 @@ from fogactors.store.transport import Operations, ttl_ms
 CLAIM_PREFIX: Final = "fog:once:"
 
 
-@dataclass(slots=True, frozen=True)
-class Claim:
+class Claim(Struct, frozen=True):
     """The task that holds an idempotency key.
 
     `confirmed` is true if the broker has confirmed that it received the task. Otherwise, the task may or may not have

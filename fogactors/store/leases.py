@@ -8,16 +8,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, Final
+
+from msgspec import Struct
 
 from fogactors.errors import LeaseLost
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, ttl_ms
 
 
-@dataclass(slots=True, frozen=True)
-class Lease:
+class Lease(Struct, frozen=True):
     """An exclusive lock that expires `ttl_s` seconds after its last renewal.
 
     `token` is a fencing token (Kleppmann, "How to do distributed locking"). It increases with each new holder, and

@@ -11,7 +11,6 @@ import math
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar, Final
 
@@ -56,8 +55,7 @@ class StoreOutageEnded(Struct, frozen=True):
     logger = "fogactors.connection"
 
 
-@dataclass(slots=True)
-class ComponentOutage:
+class ComponentOutage(Struct):
     """The state of one component's access to the store. Each change is reported to `emit`."""
 
     component: str

@@ -32,14 +32,13 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Awaitable, Iterator
-from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
 from importlib.resources import files
 from importlib.resources.abc import Traversable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from msgspec import json
+from msgspec import Struct, field, json
 
 if TYPE_CHECKING:
     from fogactors.store.transport import Argument, Transport
@@ -67,8 +66,7 @@ class _Parameter(NamedTuple):
     is_key: bool
 
 
-@dataclass(slots=True)
-class _Assembly:
+class _Assembly(Struct):
     source: str = ""
     sha: str = ""
     parameters: list[_Parameter] = field(default_factory=list[_Parameter])

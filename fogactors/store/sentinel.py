@@ -16,12 +16,12 @@ import threading
 import time
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from typing import Any, Final
 
 import anyio
 import anyio.to_thread
 import redis
+from msgspec import Struct
 from msgspec.structs import replace
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
@@ -47,8 +47,7 @@ MIN_VALIDITY_S: Final = 0.1
 _POLL_S: Final = 0.005
 
 
-@dataclass(frozen=True, slots=True)
-class PrimaryReport:
+class PrimaryReport(Struct, frozen=True):
     """The primary as reported by one Sentinel.
 
     Attributes:

@@ -5,10 +5,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
 from typing import Any, ClassVar, Final, cast
 
-from msgspec import json
+from msgspec import Struct, json
 
 from fogactors.errors import StoreUnavailable
 from fogactors.store.clock import Clock
@@ -42,8 +41,7 @@ def ttl_ms(seconds: float) -> int:
     return max(1, int(seconds * 1000))
 
 
-@dataclass(frozen=True, slots=True)
-class BlockingTransport:
+class BlockingTransport(Struct, frozen=True):
     """A connection for a thread without an event loop. If the store is local, it may only write transient keys.
 
     Attributes:

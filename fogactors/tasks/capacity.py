@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from fogactors.errors import NoTierFits
 from fogactors.tasks.tiers import Amount, Tier
 from fogactors.wire.messages import Priority
 
 
-@dataclass(frozen=True, slots=True)
-class Capacity:
+class Capacity(Struct, frozen=True):
     """The CPU and memory that a worker divides among its tasks.
 
     Attributes:

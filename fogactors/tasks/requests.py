@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Literal
 
 from msgspec import Struct
@@ -105,8 +104,7 @@ class Cancel(Struct, frozen=True):
     generation: int = 0
 
 
-@dataclass(slots=True)
-class PauseState:
+class PauseState(Struct):
     """The pause state of an executor and its queues. This object is preserved across executor restarts."""
 
     paused: bool = False

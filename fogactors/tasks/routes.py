@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Final, NamedTuple
+
+from msgspec import Struct
 
 from fogactors.tasks.placement import LABEL, Placement
 from fogactors.wire.messages import PRIORITIES, Priority
@@ -22,8 +23,7 @@ class Route(NamedTuple):
     queue: str
 
 
-@dataclass(frozen=True, slots=True)
-class TaskRoutes:
+class TaskRoutes(Struct, frozen=True):
     """The set of queues that carry tasks from submitters to executors, with one queue for each tier and priority.
 
     Attributes:

@@ -56,7 +56,7 @@ from fogactors.payloads import values
 from fogactors.payloads.references import has_references
 from fogactors.tasks.context import AttemptContext, AttemptInfo, step_decoder
 from fogactors.tasks.placement import Placement, check_label
-from fogactors.tasks.process.relay import RelayTarget
+from fogactors.tasks.process.target import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.util.durations import Duration, to_seconds

@@ -500,7 +500,7 @@ async def fog(
                 return config
             # The largest worker also runs the tasks that would need a larger or labeled node in a real installation.
             is_largest = tier == max(serve, key=routes.tiers.index, default="")
-            return replace(config, routes=config.routes or routes, runs_everything=is_largest)
+            return structs.replace(config, routes=config.routes or routes, runs_everything=is_largest)
 
         context = RoleContext(
             node=NODE,

@@ -13,6 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, get_args
 
+from msgspec import Struct
+
 from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import (
     ACTORS_PREFIX,
@@ -85,8 +87,7 @@ NOTHING: Final = "^$"
 """A permission pattern that matches nothing."""
 
 
-@dataclass(frozen=True, slots=True)
-class Grant:
+class Grant(Struct, frozen=True):
     """The permissions of one role.
 
     Args:

@@ -4,10 +4,10 @@ Nor may a flow lose an error handler, run two returned flows for one step, or re
 """
 
 from contextlib import suppress
-from dataclasses import replace
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors import Flow, FlowFailure, Outcome, Submitter, chain, gather, task
 from fogactors.bus.embedded.client import MemoryBus

@@ -1,8 +1,7 @@
 """Flows share their queues with ordinary tasks, with other flows and between their branches."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from fogactors import Context, Retry, Service, chain, gather
 from fogactors.tasks.events import TaskFinished, TaskStarted

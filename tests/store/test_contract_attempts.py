@@ -1,10 +1,10 @@
 """The contract of every store: which copy of a task may run an attempt."""
 
-from dataclasses import replace
 from functools import partial
 
 import anyio
 import pytest
+from msgspec.structs import replace
 
 from fogactors.store import AttemptStart
 from fogactors.store.attempts import Starts

@@ -1,6 +1,6 @@
 """Short timings for tests that wait for a poll, a retry or a store timeout in real time."""
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from fogactors.timings import Timings
 

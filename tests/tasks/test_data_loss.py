@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import anyio
 import pytest
+from msgspec import structs
 
 from fogactors import Service, chain, gather
 from fogactors.bus.base import Message
@@ -96,7 +97,7 @@ async def test_pending_result_finishes_its_erased_flow(state, code, expected):
 
 
 async def test_step_that_finishes_during_the_outage_fails_its_erased_flow():
-    async with shop.testing(timings=dataclasses.replace(FAST, retry_s=0.05)) as fog:
+    async with shop.testing(timings=structs.replace(FAST, retry_s=0.05)) as fog:
         handle = await chain(hold.call("a"), times).submit()
         await reach("a")
         fog.store.delete("*")

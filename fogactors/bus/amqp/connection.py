@@ -15,9 +15,9 @@ import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar, cast
 
+from msgspec import Struct
 from pamqp import commands, frame
 from pamqp.base import Frame
 
@@ -67,8 +67,7 @@ takes over a minute.
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class CloseReason:
+class CloseReason(Struct, frozen=True):
     """The reason why a channel or connection closed.
 
     Attributes:

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import dataclass
 from typing import Final
 
+from msgspec import Struct
 from pamqp import commands
 
 from fogactors.bus.amqp.connection import AmqpChannel, AmqpConnection
@@ -24,8 +24,7 @@ CHECKPOINT_BYTES: Final = 32 * 1024
 _QOS_OK: Final = commands.Basic.QosOk.index.to_bytes(4)
 
 
-@dataclass(slots=True)
-class Checkpoint:
+class Checkpoint(Struct):
     """A position in the outgoing data, and the event loop time at which the broker replied to it."""
 
     reached_at: float = math.inf

@@ -45,8 +45,7 @@ fogactors configures the same limit in RabbitMQ with `dead_letter_worker_consume
 Reason = Literal["rejected", "expired", "maxlen", "delivery_limit"]
 
 
-@dataclass(slots=True, frozen=True)
-class QueueDepth(QueueInfo):
+class QueueDepth(QueueInfo, frozen=True):
     """The message counts of a queue.
 
     Attributes:

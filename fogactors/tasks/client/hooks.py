@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
+
 from fogactors.logs.events import log_event
 from fogactors.store import Store
 from fogactors.tasks.client.idempotency import IdempotencyKeys
@@ -50,8 +52,7 @@ class ResultHooks:
         """Handle a result that was recorded after its executor had settled the task."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClientHooks:
+class ClientHooks(Struct, frozen=True):
     """The classes that features add to submitters and trackers.
 
     Attributes:

@@ -7,7 +7,6 @@ import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
 from hashlib import blake2b
@@ -15,7 +14,7 @@ from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar, overload
 
 import anyio
-from msgspec import Raw
+from msgspec import Raw, Struct
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message, Publishes
 from fogactors.clock import loop_time
@@ -91,8 +90,7 @@ POLL_SIZE: Final = 1000
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
 
 
-@dataclass(frozen=True, slots=True)
-class DirectRoute:
+class DirectRoute(Struct, frozen=True):
     """The parts of a submitter that a feature needs to store tasks, and to publish them directly to their queues.
 
     Attributes:

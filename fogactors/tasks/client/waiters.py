@@ -6,16 +6,15 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from itertools import islice
 
 import anyio
+from msgspec import Struct, field
 
 from fogactors.wire.ids import notification_of
 
 
-@dataclass(eq=False, slots=True)
-class Waiter:
+class Waiter(Struct, eq=False):
     """A caller that is waiting for the result of a task.
 
     Attributes:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
+
+from msgspec import Struct, field
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S
 from fogactors.clock import utc_now
@@ -23,8 +24,7 @@ DRAIN_MARGIN_S: Final = 8.0
 """The time allowed after `drain_s` for stopping and requeuing unfinished tasks and closing channels, in seconds."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExecutorConfig:
+class ExecutorConfig(Struct, frozen=True, kw_only=True):
     """The configuration of one executor, taken from the `[executor]`, `[tasks]`, `[bus]` and `[store]` settings.
 
     Times are in seconds.

@@ -13,11 +13,11 @@ reaches the thresholds for isolation and permanent failure one crash earlier.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import Any, Final
 from weakref import WeakSet
 
 import anyio
+from msgspec.structs import replace
 
 from fogactors.entropy import random_hex
 from fogactors.store import UNCOUNTED, AttemptStart

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
+
+from msgspec import Struct
 
 from fogactors.bus.base import Bus
 from fogactors.payloads.client import Payloads
@@ -25,8 +26,7 @@ from fogactors.tasks.executor.outcomes import AttemptOutcome, Outcome
 from fogactors.tasks.task import Outline, Registry, TaskDef
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExecutorContext:
+class ExecutorContext(Struct, frozen=True, kw_only=True):
     """The parts of an executor that its components and hooks share.
 
     Attributes:

@@ -47,8 +47,9 @@ from fogactors.tasks.process.frames import (
     encode,
 )
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
-from fogactors.tasks.process.relay import RelayTarget, RequestRelay, current_steps
+from fogactors.tasks.process.relay import RequestRelay, current_steps
 from fogactors.tasks.process.setup import preloaded
+from fogactors.tasks.process.target import RelayTarget
 from fogactors.tasks.process.template import Template
 from fogactors.tasks.resources import CLOSE_S
 from fogactors.tasks.retry import MAX_DELAY_S

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeVar
-from weakref import WeakValueDictionary
 
 from fogactors.errors import ConfigError, TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo, ProgressReporter, keep
@@ -18,9 +17,9 @@ from fogactors.tasks.process.frames import (
     RelayedError,
     Request,
     Response,
-    ServiceOperation,
     SubmitTasks,
 )
+from fogactors.tasks.process.target import RelayTarget, services
 from fogactors.util.tracing import correlated, traced
 from fogactors.wire.calls import to_json
 
@@ -39,18 +38,6 @@ class StepClient(Protocol):
 
 current_steps: Final[ContextVar[StepClient | None]] = ContextVar("fogactors steps", default=None)
 """The step client of the current task, if the task can have steps."""
-
-
-class RelayTarget(Protocol):
-    """The interface that the relay requires from a service."""
-
-    name: str
-
-    async def perform(self, operation: ServiceOperation) -> object: ...
-
-
-services: Final[WeakValueDictionary[str, RelayTarget]] = WeakValueDictionary()
-"""The services that are defined in this process, by name."""
 
 
 class RequestRelay:

@@ -11,6 +11,7 @@ from typing import Any
 
 import anyio
 from anyio.abc import SocketAttribute, SocketStream
+from msgspec import structs
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.registry import register_broker
@@ -125,7 +126,7 @@ async def stage(
         )
         config = Settings(bus=BusSettings(url=url), store=StoreSettings(url=url), cluster=cluster, users=users)
         clients = await stack.enter_async_context(connect(config, "roles"))
-        context = replace(role_context(clients), timings=replace(timings, peer_poll_s=0.1))
+        context = replace(role_context(clients), timings=structs.replace(timings, peer_poll_s=0.1))
         here.sentinel = node_sentinel.state_of(context, {"PATH": "/usr/bin:/bin"})
         tree = node_sentinel.tree(context, here.sentinel)
         here.tree = replace(tree, backoff=Backoff(first_s=0.05, max_s=0.1))
