@@ -73,6 +73,9 @@ class _Spans(Middleware):
 
     @contextmanager
     def submit(self, outgoing: Outgoing) -> Generator[None]:
+        if outgoing.flow_id is not None:  # The span of the flow covers its steps.
+            yield
+            return
         is_current = parse(outgoing.traceparent) in (None, traceparent())
         with self._span(outgoing, context.get_current() if is_current else _context_of(outgoing.traceparent)):
             outgoing.traceparent = traceparent()

@@ -12,7 +12,7 @@ from fogactors.flows.handle import FlowClient, FlowHandle
 from fogactors.flows.model import FlowHead, FlowNode, FlowState, ResultPage, StepStatus
 from fogactors.flows.returned import outline_nodes
 from fogactors.flows.submit import FlowSubmitter
-from fogactors.tasks.interception import relayed, sending
+from fogactors.tasks.interception import relayed, sending, submit_in_worker
 from fogactors.tasks.process.frames import FlowOperation, QueryFlow, ReserveFlow, SubmitFlow
 from fogactors.util.tracing import correlation_id
 from fogactors.wire.codec import decode
@@ -85,7 +85,7 @@ async def perform(operation: FlowOperation, flows: FlowSubmitter) -> object:
             flow = Outlined(operation.name, [decode(each, FlowNode) for each in operation.nodes])
             with relayed(operation.stamp):
                 submission = await flows.submission(flow, operation.flow_id)
-            return await submission.run()
+            return await submit_in_worker(submission.run)
         case QueryFlow(method="resume"):
             return await flows.advancer.resume(operation.flow_id)
         case QueryFlow():

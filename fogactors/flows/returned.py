@@ -26,12 +26,12 @@ from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailab
 from fogactors.flows.define import Flow, Outlined, Plan, chain, empty_result
 from fogactors.flows.model import END, PAGE, PAGE_BYTES, START, FlowHead, FlowNode, Replacement, Reservation
 from fogactors.flows.store import FlowStore
-from fogactors.flows.submit import Submission, draft, store_payloads, with_task
+from fogactors.flows.submit import Submission, announcing, draft, store_payloads, with_task
 from fogactors.flows.typecheck import fits, type_name
 from fogactors.payloads.references import has_references
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks import slot
-from fogactors.tasks.interception import relayed
+from fogactors.tasks.interception import relayed, submit_in_worker
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import TaskIds
@@ -84,7 +84,7 @@ class Replacer:
         flow_id = marked_flow_id(TaskIds().new(), await advancer.store.loss.mark())
         with relayed((task.headers, task.traceparent)):
             submission = Submission(flow, flow_id, self.direct, advancer)
-        await submission.run()
+        await submit_in_worker(submission.run)
         return flow_id
 
     async def replace(self, flow_id: str, number: int, step: TaskMessage, returned: Outline) -> Replacement:
@@ -122,7 +122,7 @@ class Replacer:
                     await self.direct.prepare(placement)
                 uploads = (node for node in nodes if has_references(node.task))
                 await store_payloads(self.direct, flow_id, uploads, f"returned {number} ")
-                return await self._store(head, number, step.generation, token, nodes)
+                return await submit_in_worker(partial(self._store, head, number, step.generation, token, nodes))
             return "wait"
 
         async def retry() -> Replacement:
@@ -146,7 +146,9 @@ class Replacer:
         remaining = len(nodes)
         for batch in _batches(_moved(node, reserved, head) for node in nodes):
             remaining -= len(batch)
-            if (reply := await stage(batch, is_last=not remaining)) != "staged":
+            async with announcing(batch):
+                reply = await stage(batch, is_last=not remaining)
+            if reply != "staged":
                 break
         return reply
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Iterable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
@@ -24,7 +24,8 @@ from fogactors.payloads.index import Holder
 from fogactors.payloads.references import has_references
 from fogactors.payloads.values import shrink
 from fogactors.store.loss import marked_flow_id
-from fogactors.tasks.interception import sending
+from fogactors.tasks.interception import Sending, sending
+from fogactors.tasks.middleware import installed
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
@@ -85,7 +86,7 @@ class Submission(Generic[R]):
         )
         self._head, self._whole = head, as_task(head)
         self.hooks = sending(self._whole, flow.name, is_flow=True)
-        """The submit middleware. It runs once for the whole flow, because workers publish most of the steps."""
+        """The submit middleware. It surrounds the whole flow, and `add` also runs it for each step."""
         self._flow = flow
         self._plan = Plan(flow)
         self._nodes: Iterable[Planned] = self._plan
@@ -141,8 +142,9 @@ class Submission(Generic[R]):
             async with running(self._renew):
                 await store_payloads(self._direct, head.id, uploads)
         self._last_batch = batch
-        is_first, self._has_started = not self._has_started, True
-        self._is_finished = not await self._store(batch)
+        async with announcing(batch):
+            is_first, self._has_started = not self._has_started, True
+            self._is_finished = not await self._store(batch)
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
         await advancer.advance(head.id)
@@ -201,6 +203,17 @@ class Submission(Generic[R]):
         if planned.node.slot == END:
             self._head = replace(self._head, result_ttl=task.result_ttl)
         return with_task(planned.node, task, self._head)
+
+
+@asynccontextmanager
+async def announcing(nodes: Iterable[FlowNode]) -> AsyncGenerator[None]:
+    """Run the submit hooks of each step around the block that stores it. Error handlers rarely run, and are omitted."""
+    async with AsyncExitStack() as hooks:
+        for node in nodes if installed else ():
+            if node.name and not node.handles:
+                task = decode(bytes(node.task), TaskMessage)
+                await hooks.enter_async_context(Sending(task, node.queue, flow_id=task.causation_id))
+        yield
 
 
 def draft(planned: Planned, now: datetime) -> TaskMessage | None:

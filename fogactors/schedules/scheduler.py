@@ -23,6 +23,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -63,6 +64,7 @@ from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
 from fogactors.store.loss import DataLoss
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskFinished
+from fogactors.tasks.interception import submit_in_worker
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.task import Registry
 from fogactors.timings import DEFAULT_TIMINGS, Timings
@@ -473,7 +475,8 @@ class Scheduler:
                 # If a run is published twice, executors tell the copies apart by `not_before` and start only one of
                 # them. See `AttemptStart`.
                 task_id, now = rules.run_id(claimed, due), await self.client.now()
-                await self.submitter.submit_raw(**asdict(task), task_id=task_id, due=due, not_before=now)
+                fields = asdict(task) | {"task_id": task_id, "due": due, "not_before": now}
+                await submit_in_worker(partial(self.submitter.submit_raw, **fields))
                 published.add(due)
                 self.emit(RunSubmitted(schedule=claimed.id, task_id=task_id, due=due.isoformat()))
             self._publish_errors.pop(claimed.id, None)

@@ -15,14 +15,16 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager, nullcontext, s
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import FrameType, TracebackType
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 from fogactors import errors
-from fogactors.clock import utc_now
+from fogactors.clock import is_simulated, utc_now
 from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, installed
 from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
 from fogactors.util.tracing import correlated, traced, traceparent
 from fogactors.wire.messages import ActorMessage, DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
+
+T = TypeVar("T")
 
 MAX_HEADERS: Final = 16_384
 """The maximum total length of a message's header names and values, in characters."""
@@ -124,6 +126,13 @@ def sending(message: Envelope, destination: str, *, is_flow: bool = False) -> Se
     return _UNUSED
 
 
+async def submit_in_worker(submit: Callable[[], Awaitable[T]]) -> T:
+    """Submit work on the application's behalf. The submit hooks run in a thread, where they may block."""
+    from fogactors.util.bridge import with_calling_thread
+
+    return await (with_calling_thread(submit) if installed and not is_simulated() else submit())
+
+
 @contextmanager
 def relayed(stamp: Stamp | None) -> Generator[None]:
     """Within the block, apply `stamp` instead of the submit hooks, because a child process has already run them."""
@@ -141,10 +150,12 @@ class Sending:
     dedicated context, because the hooks of a batch overlap in that thread.
     """
 
-    def __init__(self, message: Envelope, destination: str, *, is_flow: bool = False) -> None:
+    def __init__(
+        self, message: Envelope, destination: str, *, is_flow: bool = False, flow_id: str | None = None
+    ) -> None:
         self._message = message
         due = message.due if isinstance(message, TaskMessage) else None
-        self._outgoing = Outgoing(**_describe(message), destination=destination, due=due)
+        self._outgoing = Outgoing(**_describe(message), destination=destination, due=due, flow_id=flow_id)
         if is_flow:
             self._outgoing.kind = "flow"
         self._context = copy_context()

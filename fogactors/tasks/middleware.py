@@ -28,7 +28,7 @@ from fogactors.wire.messages import Reason
 class Outgoing:
     """A task, flow, event, call or actor message that is about to be sent. `Middleware.submit` receives it.
 
-    Only changes to `headers` and `traceparent` affect the message.
+    Only changes to `headers` and `traceparent` affect the message. A flow's steps keep the values of their flow.
 
     Attributes:
         kind: `task`, `flow`, `event`, `call` or `actor`.
@@ -39,6 +39,7 @@ class Outgoing:
             remote function.
         correlation_id: The ID that related messages share.
         due: The time at which the run is due, if a schedule is submitting the task.
+        flow_id: The ID of the flow, if the task is one of its steps.
         traceparent: The W3C trace context to send, if any.
         headers: The headers to send. Names and values must be strings, with at most 16,384 characters in total.
     """
@@ -49,6 +50,7 @@ class Outgoing:
     destination: str
     correlation_id: str
     due: datetime | None = None
+    flow_id: str | None = None
     traceparent: str | None = None
     headers: dict[str, str] = field(default_factory=dict[str, str], repr=False)
     _args: Raw | bytes = field(default=b"{}", repr=False)

@@ -227,3 +227,16 @@ def in_event_loop() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+async def with_calling_thread(function: Callable[[], Awaitable[T]]) -> T:
+    """Run a function that has no calling thread, and provide a new thread for its uses of `run_in_calling_thread`."""
+    thread, done = _CallingThread(), Future[None]()
+    threading.Thread(target=thread.serve_until, args=(done,), name="fogactors hooks", daemon=True).start()
+    token = _calling_thread.set(thread)
+    try:
+        return await function()
+    finally:
+        _calling_thread.reset(token)
+        thread.leave()
+        done.set_result(None)

@@ -374,7 +374,45 @@ def test_submit_hook_of_blocking_api_runs_in_the_calling_thread(install):
         client.call(price)
         queue.submit("job")
     me = threading.get_ident()
-    assert threads == [(kind, me, me) for kind in ("task", "task", "task", "flow", "event", "call", "task")]
+    assert threads == [(kind, me, me) for kind in (*["task"] * 5, "flow", "event", "call", "task")]
+
+
+@pytest.mark.asyncio
+async def test_submit_hook_sees_each_step_before_it_runs(install):
+    announced: dict[str, str | None] = {}
+    executed: list[tuple[str, bool]] = []
+
+    def announce(outgoing: Outgoing):
+        announced[outgoing.id] = outgoing.flow_id
+        yield
+
+    def execute(execution: Execution):
+        executed.append((execution.name, announced.get(execution.id) == execution.flow_id))
+        yield
+
+    install(hook("submit", announce))
+    install(hook("execute", execute))
+    async with shop.testing():
+        await (await chain(in_thread.call(), expand.call()).submit()).outcome(30)
+    assert len(executed) > 2  # The flow that `expand` returns has run.
+    assert all(was_announced for _, was_announced in executed)
+
+
+@pytest.mark.asyncio
+async def test_submit_hook_of_a_schedule_runs_outside_the_event_loop(install):
+    threads: list[int] = []
+
+    def record(_: Outgoing):
+        threads.append(threading.get_ident())
+        yield
+        threads.append(threading.get_ident())
+
+    install(hook("submit", record))
+    async with shop.testing() as fog:
+        await shop.schedules.add("often", in_loop.call(), minutes=1)
+        await fog.run_schedules(minutes=1)
+        await eventually(lambda: len(threads) == 2, "the hook has run")
+    assert threads[0] == threads[1] != threading.get_ident()
 
 
 def test_ctrl_c_in_submit_hook_leaves_the_blocking_api_usable(install):
