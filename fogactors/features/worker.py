@@ -9,6 +9,7 @@ from fogactors.limits.limiter import Limiter
 from fogactors.limits.unique import UniqueHooks
 from fogactors.schedules.hooks import StuckRuns
 from fogactors.steps.hooks import StepHooks
+from fogactors.tasks.executor.submissions import Submissions
 from fogactors.tasks.executor.transfers import Downloads
 
 EXECUTOR_HOOKS: Final = (
@@ -18,6 +19,7 @@ EXECUTOR_HOOKS: Final = (
     UniqueHooks,
     StepHooks,
     StuckRuns,
+    Submissions,
 )
 """The hooks of every executor, in the order in which they are called."""
 UPKEEP: Final = {

@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -63,6 +63,15 @@ class Starts(NamedTuple):
     unreleased: int
 
 
+ClaimState = Literal[
+    "claimed",  # This is the attempt's first start.
+    "taken",  # Another submission has used this generation.
+    "finished",  # The submission has a result, or a later attempt has started.
+    "detached",  # The attempt has started in a worker that then lost its connection. It may still be running.
+    "started",  # The attempt has started, and its worker is either connected or dead.
+]
+
+_CLAIM: Final = LuaScript("attempts/claim")
 _COUNT: Final = LuaScript("attempts/count_starts")
 _START: Final = LuaScript("attempts/start")
 _RELEASE: Final = LuaScript("attempts/release_start")
@@ -94,6 +103,34 @@ class AttemptOperations(Operations):
             start=start.start,
         )
         return int(count)
+
+    async def claim_attempt(self, start: AttemptStart, *, ttl_s: float, limit_s: float) -> tuple[ClaimState, int]:
+        """Record the start of an attempt, only if it is the first. `start.mark` identifies the submission.
+
+        Args:
+            start: The record to write.
+            ttl_s: The lifetime of the record in seconds, as for `start_attempt`.
+            limit_s: The time in seconds after which an earlier start can no longer be running.
+
+        Returns:
+            The state of the attempt, and the generation to try next if this one is `taken`.
+        """
+        state, generation = await _CLAIM.run(
+            self.transport,
+            "claim an attempt",
+            attempt_key=attempt_key(start.generation, start.task_id),
+            result_key=result_key(start.task_id),
+            starts_key=_starts_key(start),
+            released_key=_released_key(start),
+            attempt=start.attempt,
+            mark=start.mark,
+            hops=start.hops,
+            ttl_ms=ttl_ms(ttl_s),
+            limit_ms=ttl_ms(limit_s),
+            generation=start.generation,
+            start=start.start,
+        )
+        return state.decode(), int(generation)
 
     async def count_starts(self, start: AttemptStart) -> Starts:
         """Look up the earlier starts of a task, without recording a new one."""

@@ -84,12 +84,15 @@ class AttemptInfo(Struct, frozen=True, array_like=True):
     due: datetime | None = None
     node: str = ""
     fingerprint: str | None = None
+    submission: str | None = None
+    generation: int = 0
 
     @classmethod
     def of(cls, task: TaskMessage) -> AttemptInfo:
         """Return the details of a task's next attempt."""
         correlation_id, attempts = task.correlation_id or task.id, max(1, task.max_attempts)
-        return cls(task.id, task.attempt, attempts, correlation_id, task.due, current_node.get(), task.fingerprint)
+        identity = task.fingerprint, task.submission, task.generation
+        return cls(task.id, task.attempt, attempts, correlation_id, task.due, current_node.get(), *identity)
 
 
 class AttemptContext(ProgressReporter):

@@ -19,7 +19,7 @@ from typing import Any, Final, Literal
 from msgspec import Raw
 
 from fogactors.errors import ConfigError, StepStoreUnavailable
-from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
+from fogactors.tasks.retry import Resubmitted, RetryPolicy, Skip, unwrap_step_outage
 from fogactors.wire.calls import from_json
 from fogactors.wire.messages import Reason
 
@@ -112,7 +112,7 @@ class Execution:
         Returns:
             `True` if the retry policy allows another attempt for this exception.
         """
-        if self.kind == "task" and isinstance(unwrap_step_outage(error), StepStoreUnavailable):
+        if self.kind == "task" and isinstance(unwrap_step_outage(error), StepStoreUnavailable | Resubmitted):
             return True
         return self.attempt < self.max_attempts and not isinstance(error, Skip) and self._policy.retries(error)
 

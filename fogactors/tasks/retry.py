@@ -78,6 +78,10 @@ class RetryableError(Retry):
         super().__init__(delay_s, reason)
 
 
+class Resubmitted(Retry):
+    """An exception that an adapter raises if the task has already submitted its next attempt, as Celery's tasks do."""
+
+
 class PermanentError(Exception):
     """An exception that a task or handler raises to fail permanently, even if attempts remain."""
 

@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     from typing import Self, Unpack
 
     from fogactors.tasks.client.handle import Handle, TaskClient
-    from fogactors.wire.messages import Priority, TaskMessage
+    from fogactors.wire.messages import ErrorInfo, Priority, TaskMessage
 
 
 P = ParamSpec("P")
@@ -305,7 +305,9 @@ class _CeleryMethod:
 
     def __get__(self, task: object, owner: type) -> NoReturn:
         equivalent = self._equivalent.format(task=getattr(task, "__name__", "task"))
-        raise AttributeError(f"a fogactors task has no method {self._name!r}; use {equivalent} (see docs/celery.md)")
+        raise AttributeError(
+            f"a fogactors task has no method {self._name!r}; use {equivalent} (see docs/celery-native.md)"
+        )
 
 
 _ON_ERROR: Final = _CeleryMethod("`chain(step).on_error(handler)`")
@@ -344,6 +346,8 @@ class TaskDef(Generic[P, R]):
     """The limit defined by the `at_once`, `rate` and `per` options, if any."""
     soft_time_limit: float | None = None
     """The number of seconds after which `SoftTimeLimitExceeded` is raised in the task, if any."""
+    at_most_once = False
+    """If true, an interrupted attempt fails permanently. This applies only to messages that have a `submission`."""
     contexts: Mapping[str, type[AttemptContext]] = {}
     """The class of each parameter that receives the attempt's context, by parameter name."""
     _args_shape: Any = dict
@@ -797,6 +801,14 @@ class SyncTaskDef(TaskDef[P, R]):
 # -- the decorator ----------------------------------------------------------------------------------------------------
 
 
+class Aborted(Struct, frozen=True):
+    """A task that was cancelled, or that failed outside its function. `error` is `None` if it was cancelled."""
+
+    task: TaskMessage
+    has_started: bool
+    error: ErrorInfo | None
+
+
 class Registry:
     """A collection of tasks, indexed by name. `@task` uses `default_registry`, but tests can create a separate one."""
 
@@ -804,6 +816,11 @@ class Registry:
         self._tasks: dict[str, TaskDef[..., Any]] = {}
         self.import_missing: Callable[[str], None] = lambda name: None
         """A function that `get` calls with an unknown name. It may import the module that defines the task."""
+        self.on_abort: Callable[[Aborted], None] | None = None
+        """A function that the executor calls in a thread when a task that has a `submission` is aborted."""
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._tasks
 
     def add(self, definition: TaskDef[..., Any]) -> None:
         """Register a task, replacing any earlier definition of the same function so that modules can be reloaded.

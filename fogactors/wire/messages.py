@@ -124,6 +124,9 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         id: The task ID. See `fogactors.wire.ids`.
         fingerprint: A hash of the name and the original arguments, if the application chose the ID. It prevents a task
             from using the saved steps of an earlier task with the same ID.
+        submission: A random value that distinguishes the task from unrelated tasks with the same ID. See
+            `fogactors.tasks.executor.submissions`.
+        revocations: The IDs whose cancellation prevents the task from starting, if it has a `submission`.
         level: The numeric priority, from 0 to 10, in a user-defined queue.
         tier: The tier or size class, followed by `@<label>` if the task has a label.
         cpu: The number of CPU cores to reserve for each attempt. Defaults to the tier's per-task share.
@@ -160,6 +163,8 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     name: Text
     args: Raw = Raw(b"{}")
     fingerprint: Text | None = None
+    submission: Text | None = None
+    revocations: tuple[Text, ...] = ()
     priority: Priority = "normal"
     level: Count | None = None
     tier: Text = "light"

@@ -59,6 +59,12 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
     async def plain(job: str, seconds: float, ctx: Context = Context()) -> int:
         return await sleep("plain", job, seconds, ctx)
 
+    @task(time_limit=5)
+    async def once(job: str, seconds: float, ctx: Context = Context()) -> int:
+        return await sleep("once", job, seconds, ctx)
+
+    app.once.at_most_once = True
+
     @task(retry=retry)
     async def flaky(job: str, seconds: float, failures: int, ctx: Context = Context()) -> int:
         return await sleep("flaky", job, seconds, ctx, failures)

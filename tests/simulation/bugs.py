@@ -46,6 +46,7 @@ BUGS = {
         "if known == body then",
     ),
     "delete-shared-payload": Bug("entry.count = math.max(0, entry.count - 1)", "entry.count = 0"),
+    "start-twice": Bug('if state == "claimed" or not is_once:', "if True:"),
     "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
     "repeat-batch": Bug("elseif not take_skipped(key, number) then", "elseif false then"),
     "release-permit-twice": Bug(

@@ -333,6 +333,27 @@ class RepeatedId(PlainTask):
         return self.app.plain.options(id=self.job.replace("/", "-")).submit(self.job, self.seconds)
 
 
+class Submissions(Operation):
+    """Two unrelated tasks with one ID, as the transport for Celery submits them."""
+
+    async def run(self) -> None:
+        self.jobs, self.confirmed = [f"{self.job}/{each}" for each in "ab"], []
+        for job in self.jobs:
+            task = self.app.once if self.rng.random() < 0.7 else self.app.plain
+            call = task.name, task.encode_args(job, self.seconds)
+            fields = {"task_id": self.job.replace("/", "-"), "submission": job, "time_limit": 5}
+            await self.app.service.connection.run(lambda link: link.submitter.submit_raw(*call, **fields))  # noqa: B023
+            self.confirmed.append(job)
+            await asyncio.sleep(self.rng.choice((0, 0, 3)))
+
+    async def verify(self, state: FinalState) -> None:
+        for job in self.jobs:
+            runs, is_dead = self.history.runs_of(job, ""), bool(state.take_dead_letters(job))
+            self.require(sum(run.name == "once" for run in runs) <= 1, Guarantee.AT_MOST_ONCE, f"{job} ran twice")
+            if job in self.confirmed:
+                self.require(is_dead or any(run.returned for run in runs), Guarantee.SUBMISSION, f"{job} was lost")
+
+
 class ChangedTask(PlainTask):
     """A task that only version 2 of the application accepts, once the deploy has started."""
 
@@ -649,6 +670,7 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "calls": (Call,),
     "actors": (Tell, Tell, Payment, Ask),
     "timers": (Timer,),
+    "submissions": (Submissions,),
     "payloads": (TaskWithFile, FlowWithFile),
 }
 """The operations of each feature. An operation that is listed twice is chosen twice as often."""

@@ -30,7 +30,7 @@ from fogactors.tasks.client.hooks import ClientHooks, ResultHooks
 from fogactors.tasks.history import records_of_task
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.wire.codec import decode
-from fogactors.wire.ids import FLOW
+from fogactors.wire.ids import FLOW, REVOCATION
 from fogactors.wire.messages import UTC, Command, ControlReply, TaskResult, TaskState
 
 REREAD_S: Final = 0.2
@@ -149,7 +149,7 @@ class Tracker:
             BusError: The cancellation is stored, but the executors could not be notified.
         """
         is_flow = task_id.endswith(FLOW)
-        wait_s = 0.0 if is_flow else wait_s  # Executors hold a flow's steps, but never the flow itself.
+        wait_s = 0.0 if task_id.endswith((FLOW, REVOCATION)) else wait_s  # No executor holds a task with such an ID.
         try:
             record = await self._record(task_id, name)
             if holder := holder_of(record):

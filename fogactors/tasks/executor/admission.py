@@ -121,7 +121,7 @@ class Admission:
         hooks = [each for each in self._hooks if each.applies_to(task, definition)]
         is_hooked = bool(hooks) and any(each.prepares for each in hooks)
         return HeldTask(
-            (task.id, task.generation, task.attempt, task.not_before),
+            (task.id, task.generation, task.attempt, task.submission or task.not_before),
             subscription,
             amount,
             needs_preparation=is_hooked or delivery.redelivered or is_always_registered(task),

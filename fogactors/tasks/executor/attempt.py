@@ -49,12 +49,12 @@ from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept
 from fogactors.tasks.invoke import TimeLimits, invoke
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.retry import Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
+from fogactors.tasks.retry import Resubmitted, Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.util.stacks import coroutine_stack
 from fogactors.util.tracing import join
-from fogactors.wire.calls import MESSAGE_LIMIT, error_info
+from fogactors.wire.calls import MESSAGE_LIMIT, brief, error_info
 from fogactors.wire.ids import node_of
 from fogactors.wire.messages import ErrorInfo, Reason, TaskMessage
 
@@ -159,7 +159,7 @@ class Attempt:
         except ChildCrashed as error:
             return Crashed(str(error))
         except StartFailed as error:  # The worker is at fault, so this must not use up an attempt.
-            return NotRun(str(error))
+            return NotRun(str(error), may_have_run=isinstance(error.__cause__, MemoryLimitExceeded))
         except TaskArgumentError as error:
             if has_references(task.args) and (mismatch := definition.mismatch(task.args, is_fetched=True)):
                 return Mismatch(mismatch)
@@ -213,6 +213,8 @@ class Attempt:
         # A long store outage must not use up the attempts of every queued task.
         if error.type == StepStoreUnavailable.__name__:
             return NotRun(error.message)
+        if error.type == Resubmitted.__name__:
+            return RetryLater(error, requested_s or 0.0, is_published=True)
         # The submitter sets the number of attempts. The task definition sets the delays and which errors are retried.
         allowed = replace(policy, attempts=max(1, task.max_attempts))
         delay_s = next_delay(allowed, task.attempt, self.rng, retryable=retryable, requested_s=requested_s)
@@ -250,6 +252,8 @@ class Attempt:
                 return await self._succeeded(task, policy, Raw(value))
             case Mismatched(reason):
                 return Mismatch(reason)
+            case Failed(error=error, is_import=True) if task.submission:  # The other system has not seen this error.
+                return NotRun(f"a child process cannot import the application: {brief(error)}", may_have_run=False)
             case Failed(error=error):
                 if interceptor is not None:
                     interceptor.reported = outcome.reported

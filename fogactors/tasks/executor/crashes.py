@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from fogactors.entropy import random_hex
 from fogactors.store import UNCOUNTED, AttemptStart
+from fogactors.store.attempts import ClaimState
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.invoke import TimeLimits
@@ -50,13 +51,13 @@ Thousands of tasks can be due at once. Without a limit, their requests would tim
 
 def is_always_registered(task: TaskMessage) -> bool:
     """Return whether every start of this task is registered in the store, even on the first delivery."""
-    return task.attempt > 1 or task.hops > 0 or bool(task.not_before or task.wait_s or task.deadline)
+    return task.attempt > 1 or task.hops > 0 or bool(task.not_before or task.wait_s or task.deadline or task.submission)
 
 
 def start_of(task: TaskMessage, name: str = "") -> AttemptStart:
     """Return the store's record for a start of this copy of a task. `name` identifies the delivery."""
     # `not_before` distinguishes two publishes of the same retry. Republishing a message does not change it.
-    mark = task.not_before.isoformat() if task.not_before is not None else ""
+    mark = task.submission or (task.not_before.isoformat() if task.not_before is not None else "")
     return AttemptStart(task.id, task.generation, task.attempt, mark, task.hops, name)
 
 
@@ -146,6 +147,21 @@ class CrashCounter:
         if starts != 0 and not await self._store.release_start(start):
             self._to_release[start] = None
         return starts != 0
+
+    async def claim_submission(self, held: HeldTask) -> tuple[ClaimState, int] | None:
+        """Register an attempt only if it has never started. See `Store.claim_attempt`."""
+        if self._store.is_unavailable:
+            return None
+        self._registered[held] = start = replace(self._start_of(held), is_revocable=True)
+        reply = await self._store.claim_attempt(start, held.limit_s)
+        if reply is not None and reply[0] != "claimed":
+            self.forget(held)
+        return reply
+
+    async def revoke(self, held: HeldTask) -> None:
+        """Remove the claim of an attempt that has not run, before another worker receives its message."""
+        if (start := self._registered.pop(held, None)) is not None and not await self._store.release_start(start):
+            self._to_release[start] = None
 
     def is_registered(self, held: HeldTask) -> bool:
         return held in self._registered

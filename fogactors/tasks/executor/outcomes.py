@@ -22,10 +22,14 @@ class Succeeded(Struct, frozen=True):
 
 
 class RetryLater(Struct, frozen=True):
-    """The attempt failed, and the retry policy allows another one in `delay_s` seconds."""
+    """The attempt failed, and the retry policy allows another one in `delay_s` seconds.
+
+    If `is_published` is true, the task has submitted its next attempt itself.
+    """
 
     error: ErrorInfo
     delay_s: float
+    is_published: bool = False
 
 
 class FailedPermanently(Struct, frozen=True):
@@ -69,9 +73,13 @@ class Returned(Struct, frozen=True):
 
 
 class NotRun(Struct, frozen=True):
-    """The task could not run to completion here, and is requeued after a short delay. No attempt is used."""
+    """The task could not run to completion here, and is requeued after a short delay. No attempt is used.
+
+    `may_have_run` is false if the attempt started, but certainly did not reach the task's function.
+    """
 
     reason: str
+    may_have_run: bool = True
 
 
 class Postponed(Struct, frozen=True):

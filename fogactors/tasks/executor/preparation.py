@@ -89,4 +89,6 @@ async def check_deadline(now: datetime, store: GuardedStore, crashes: CrashCount
 
 
 def _needs_lookup(held: HeldTask) -> bool:
+    if held.task.submission is not None:  # Its claim has registered the start, but has not counted the crashes.
+        return held.delivery.redelivered and not held.definition.at_most_once
     return held.delivery.redelivered or is_always_registered(held.task)

@@ -63,6 +63,7 @@ from fogactors.tasks.executor.outcomes import (
 )
 from fogactors.tasks.executor.passed_on import PassedOn
 from fogactors.tasks.executor.preparation import check_deadline
+from fogactors.tasks.executor.submissions import without_rerun
 from fogactors.tasks.history import State
 from fogactors.tasks.interception import reason_of, report_unreadable
 from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
@@ -99,6 +100,7 @@ class Settler:
 
     async def settle(self, held: HeldTask, outcome: Outcome) -> bool:
         """Carry out an outcome. Return false if the broker did not accept a message that the outcome requires."""
+        outcome = without_rerun(held, outcome)
         if not (is_settled := await self._persist(held.delivery, partial(self._settle, held, outcome))):
             await self._requeue_as_crash(held)  # A task that can never be settled must not run forever.
         return is_settled
@@ -232,7 +234,8 @@ class Settler:
             "not_before": due if self._store.clock.is_shared else None,
             "wait_s": outcome.delay_s,
         }
-        await self._publish_delayed(held, changes, outcome.delay_s)
+        if not outcome.is_published:
+            await self._publish_delayed(held, changes, outcome.delay_s)
         trace = retry_traceback(outcome.error, held.task.attempt)
         fields = self._event_fields(held)
         self._emit(TaskRetried(**fields, error=brief(outcome.error), delay_s=outcome.delay_s, traceback=trace))

@@ -12,7 +12,7 @@ import anyio
 from fogactors.clock import loop_time
 from fogactors.errors import StoreError
 from fogactors.store import AttemptStart, Recorded, Store
-from fogactors.store.attempts import Starts
+from fogactors.store.attempts import ClaimState, Starts
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.store.budget import MIN_RETENTION_S, Backpressure, FlowBackpressure
 from fogactors.store.clock import Clock
@@ -21,6 +21,7 @@ from fogactors.store.results import holder_of
 from fogactors.tasks.events import ResultsDelayed
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
+from fogactors.tasks.times import SETTLE_MARGIN_S
 from fogactors.wire.messages import TaskMessage, TaskResult
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
@@ -126,12 +127,13 @@ class GuardedStore:
         """Return `Cancelled` or `Duplicate` if the task has a stored result from the same or a newer generation.
 
         Return `None` if there is no result, or if the store does not reply. The task may then run twice, but only one
-        result is recorded.
+        result is recorded. For a task with a `submission`, only a cancellation counts, because any other result may
+        belong to another submission.
         """
         result = await self.read(lambda: self._store.result(task.id))
         if result is None or result.generation < task.generation or holder_of(result):
             return None
-        return Cancelled() if result.state == "cancelled" else Duplicate()
+        return Cancelled() if result.state == "cancelled" else None if task.submission else Duplicate()
 
     async def count_starts(self, start: AttemptStart) -> Starts | None:
         """Look up the earlier starts of a task. Return `None` if the store does not reply."""
@@ -144,6 +146,13 @@ class GuardedStore:
         """
         return await self._breaker.try_call(
             lambda: self._store.start_attempt(start, ttl_s=self._result_ttl_s + limit_s)
+        )
+
+    async def claim_attempt(self, start: AttemptStart, limit_s: float) -> tuple[ClaimState, int] | None:
+        """Call `Store.claim_attempt`. `limit_s` is the time limit. Return `None` if the store does not reply."""
+        limit_s += SETTLE_MARGIN_S
+        return await self.write(
+            lambda: self._store.claim_attempt(start, ttl_s=self._result_ttl_s + limit_s, limit_s=limit_s)
         )
 
     async def release_start(self, start: AttemptStart) -> bool:

@@ -16,20 +16,19 @@ import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Generator, Iterable
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
-from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import psutil
+from msgspec.structs import replace
 
 from fogactors.clock import utc_now
 from fogactors.errors import (
-    SoftTimeLimitExceeded,
     StartFailed,
     StoreError,
     TaskArgumentError,
@@ -41,7 +40,7 @@ from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.middleware import Execution, installed
 from fogactors.tasks.output import capture_output, renew_capture
 from fogactors.tasks.process import forkserver
-from fogactors.tasks.process.channel import Channel, channel
+from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
     ChildReady,
     Command,
@@ -59,9 +58,10 @@ from fogactors.tasks.process.frames import (
     RunTask,
     encode,
 )
+from fogactors.tasks.process.soft_limit import soft_time_limit
 from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
-from fogactors.tasks.task import Outline, TaskDef
+from fogactors.tasks.task import Outline, Registry, TaskDef
 from fogactors.util.tracing import join
 from fogactors.wire.calls import error_info, release_locals
 
@@ -187,10 +187,6 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
 
 # -- Running tasks
 
-_UNINTERRUPTIBLE: Final = {each.__code__ for each in (logging.Handler.handle, Channel.send, Channel.read_frame)}
-"""The functions that postpone a soft time limit, because they would suppress its exception or leave a partial frame."""
-SOFT_LIMIT_RETRY_S: Final = 0.0005
-
 
 def _handle(command: Command, resources: ProcessResources) -> Reply:
     match command:
@@ -207,7 +203,7 @@ def _load(module: str) -> ChildReady | Failed:
     try:
         import_module(module)
     except BaseException as error:
-        return _failed(error, RetryPolicy())
+        return replace(_failed(error, RetryPolicy()), is_import=True)
     return ChildReady()
 
 
@@ -266,34 +262,13 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
 
 
 def _call(definition: TaskDef[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    with _soft_time_limit(definition.soft_time_limit):
+    with soft_time_limit(definition.soft_time_limit):
         returned = definition.fn(*args, **kwargs)
         if inspect.iscoroutine(returned):  # A synchronous decorator can wrap an async function.
             import asyncio
 
             returned = asyncio.run(returned)
         return definition.outline(returned)
-
-
-@contextmanager
-def _soft_time_limit(seconds: float | None) -> Generator[None]:
-    if seconds is None:
-        yield
-        return
-
-    def interrupt(_signal: int, frame: FrameType | None) -> None:
-        if any(each.f_code in _UNINTERRUPTIBLE for each, _ in walk_stack(frame)):
-            signal.setitimer(signal.ITIMER_REAL, SOFT_LIMIT_RETRY_S)
-            return
-        raise SoftTimeLimitExceeded(f"the task exceeded its soft time limit of {seconds:g} s")
-
-    previous = signal.signal(signal.SIGALRM, interrupt)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, previous)
 
 
 def _intercept(job: RunTask, policy: RetryPolicy) -> Interceptor | None:
@@ -323,6 +298,8 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
     for value in vars(import_module(module)).values():
         if isinstance(value, TaskDef) and value.name == name:
             return cast("TaskDef[..., Any]", value)
+        if isinstance(value, Registry) and name in value:  # An adapter defines its tasks at run time.
+            return value.get(name)
     raise UnknownTask(f"module {module!r} has no task named {name!r}")
 
 

@@ -128,12 +128,14 @@ class Failed(Struct, frozen=True, array_like=True, tag="failed"):
             parent does not have access to the exception class.
         retry_after_s: The delay that the task requested by raising `Retry`.
         reported: The value of `Interceptor.reported`, so that the parent does not report the failure again.
+        is_import: Whether the error was raised by an import, before the task could start.
     """
 
     error: ErrorInfo
     retryable: bool
     retry_after_s: float | None = None
     reported: dict[str, bool] = {}
+    is_import: bool = False
 
 
 class Progress(Struct, frozen=True, array_like=True, tag="progress"):

@@ -1,0 +1,32 @@
+-- Registers the first start of a submission's attempt, in the format of `start`. Returns a `ClaimState` and the
+-- generation to use. The `mark` identifies the submission.
+
+--- @keys attempt_key, result_key, starts_key, released_key
+--- @args attempt:number, mark, hops:number, ttl_ms:number, limit_ms:number, generation:number, start
+
+local function read(key) return redis.call('TYPE', key).ok == 'string' and redis.call('GET', key) or '' end
+local known_attempt, known_mark = string.match(read(attempt_key), '^(%d+) %d+ (.*)$')
+local is_readable, result = pcall(cjson.decode, read(result_key))
+local finished = is_readable and type(result) == 'table' and (tonumber(result.generation) or 0) or -1
+if known_mark and known_mark ~= mark then return {'taken', generation + 1} end
+if not known_mark and finished >= generation and result.state ~= 'cancelled' then
+  return {'taken', math.max(finished, generation + 1)}
+end
+known_attempt = tonumber(known_attempt) or 0
+if known_attempt > attempt or finished == generation or (finished > generation and known_mark == nil) then
+  return {'finished', generation}
+end
+if known_attempt == attempt then
+  local starts = redis.call('TYPE', starts_key).ok == 'set' and redis.call('SMEMBERS', starts_key) or {}
+  if starts[1] == start then return {'claimed', generation} end -- The client has repeated its request.
+  -- Recording a result removes the starts. A later submission's result may have replaced that of this one.
+  if #starts == 0 and finished > generation then return {'finished', generation} end
+  local is_within_limit = redis.call('PTTL', attempt_key) > ttl_ms - limit_ms
+  return {#starts == 0 and is_within_limit and 'detached' or 'started', generation}
+end
+if redis.call('TYPE', released_key).ok == 'string' then return {'claimed', generation} end
+redis.call('SET', attempt_key, attempt .. ' ' .. hops .. ' ' .. mark, 'PX', ttl_ms)
+redis.call('DEL', starts_key)
+redis.call('SADD', starts_key, start)
+redis.call('PEXPIRE', starts_key, ttl_ms)
+return {'claimed', generation}

@@ -1,0 +1,128 @@
+"""Run tasks whose IDs were chosen by another system, such as Celery, which may submit one ID any number of times.
+
+Normally, all messages with the same ID are copies of one task. If a message has a `submission`, only the messages with
+the same value are its copies. Just before such a task starts, the executor claims the first generation of the ID that
+no other submission has used. Each submission then has a separate outcome, as a replay does.
+
+The claim is also a durable record of the start, which prevents a task with `at_most_once` from starting again.
+These tasks therefore wait during a store outage.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from contextlib import suppress
+from typing import Any, Final
+
+import anyio
+import anyio.to_thread
+from msgspec.structs import replace
+
+from fogactors.errors import FogError, WorkerLost
+from fogactors.tasks.executor.crashes import RECHECK_S
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
+from fogactors.tasks.executor.outcomes import (
+    Cancelled,
+    Crashed,
+    Duplicate,
+    FailedPermanently,
+    NotRun,
+    Outcome,
+    Postponed,
+    Returned,
+)
+from fogactors.tasks.interception import REPORT_S
+from fogactors.tasks.retry import backoff_for_hops
+from fogactors.tasks.task import Aborted, TaskDef
+from fogactors.wire.calls import error_info
+from fogactors.wire.messages import TaskMessage
+
+_log: Final = logging.getLogger("fogactors.tasks")
+
+
+def without_rerun(held: HeldTask, outcome: Outcome) -> Outcome:
+    """Replace an outcome that would run a started task again, if the task may run only once."""
+    if not held.definition.at_most_once or held.started is None:
+        return outcome
+    match outcome:
+        case Crashed(cause) | Returned(cause) | NotRun(cause, may_have_run=True):
+            return _lost(cause)
+        case _:
+            return outcome
+
+
+def _lost(cause: str) -> FailedPermanently:
+    text = f"the task was interrupted, and it may run only once: {cause}"
+    return FailedPermanently("worker_lost", error_info(WorkerLost(text)))
+
+
+class Submissions(ExecutorHooks):
+    """The hooks for tasks that have a `submission`. They must be the last, because a claim counts as a start."""
+
+    def __init__(self, executor: ExecutorContext) -> None:
+        super().__init__(executor)
+        self._reported: set[HeldTask] = set()
+
+    def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
+        return task.submission is not None
+
+    async def acquire(self, held: HeldTask) -> Outcome | None:
+        store, is_once = self._executor.guarded, held.definition.at_most_once
+        if any(map(self._executor.is_cancelled, held.task.revocations)):
+            return Cancelled()
+        state = await self._claim(held)
+        if state == "started" and is_once:
+            if not held.delivery.redelivered and not held.task.hops:  # The message was published twice.
+                return Duplicate()
+            await anyio.sleep(2 * RECHECK_S)  # A worker that has only lost its connection releases its start.
+            state = await self._claim(held)
+        if state is None:
+            return NotRun("the store cannot record its start")
+        if state == "finished":
+            return await store.earlier_outcome(held.task) or Duplicate()
+        if state == "claimed" or not is_once:
+            return None
+        if state == "started":
+            held.crashes = 1
+            return _lost("its worker stopped")
+        return Postponed(backoff_for_hops(held.task.hops))
+
+    async def _claim(self, held: HeldTask) -> str | None:
+        """Claim a generation for a task, and return the `ClaimState`, or `None` if the store does not reply."""
+        while reply := await self._executor.crashes.claim_submission(held):
+            state, generation = reply
+            if state != "taken":
+                return state
+            held.task = replace(held.task, generation=generation)
+        return None
+
+    async def settling(self, held: HeldTask, outcome: Outcome) -> None:
+        if held.started is None or (isinstance(outcome, NotRun) and not outcome.may_have_run):
+            await self._executor.crashes.revoke(held)
+        if isinstance(outcome, Cancelled | FailedPermanently) and held not in self._reported:
+            self._reported.add(held)
+            error, reason = (None, "cancelled") if isinstance(outcome, Cancelled) else (outcome.error, outcome.reason)
+            if reason != "failed":
+                await self._report(Aborted(held.task, held.started is not None, error))
+
+    def rejected(self, task: TaskMessage) -> None:
+        if task.submission is not None:
+            error = error_info(FogError("the task became a dead letter without running; see `fogactors dlq`"))
+            self._executor.jobs.start(self._report(Aborted(task, False, error)))
+
+    def forget(self, held: HeldTask) -> None:
+        self._reported.discard(held)
+
+    async def _report(self, aborted: Aborted) -> None:
+        if (report := self._executor.registry.on_abort) is None:
+            return
+        _pins, limiter = None, anyio.CapacityLimiter(math.inf)
+        try:
+            with anyio.move_on_after(REPORT_S), suppress(FogError):
+                _pins = await self._executor.payloads.fetch(aborted.task.args)
+            with anyio.fail_after(REPORT_S):
+                await anyio.to_thread.run_sync(report, aborted, abandon_on_cancel=True, limiter=limiter)
+        except Exception:
+            _log.exception("cannot report the outcome of task %s %s", aborted.task.name, aborted.task.id)
