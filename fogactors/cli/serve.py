@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.connect import sharing_connections
 from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.cli.celery import CeleryApp, NoBeat, Pool, Queues, with_celery
 from fogactors.cli.common import (
     Imports,
     Json,
@@ -143,7 +144,9 @@ def run(
 
 
 def worker(
-    service: Annotated[str, typer.Argument(metavar="MODULE:NAME", help="The service, such as shop.jobs:shop.")],
+    service: Annotated[
+        str | None, typer.Argument(metavar="[MODULE:NAME]", help="The service, such as shop.jobs:shop.")
+    ] = None,
     tier: Tier = None,
     cpu: Cpu = None,
     memory: Memory = None,
@@ -151,12 +154,19 @@ def worker(
     processes: Processes = None,
     labels: Labels = None,
     reload: Reload = False,
+    celery: CeleryApp = None,
+    queues: Queues = None,
+    pool: Pool = None,
+    no_beat: NoBeat = False,
 ) -> None:
     """Start a worker for a service's tasks, events, calls and actors.
 
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
     options = _capacity(cpu, memory, concurrency, processes)
-    _run_workers(WorkerCommand("worker", (service,), None, options, labels, tier, reload))
+    targets = with_celery([service] if service else [], celery, queues, pool, no_beat)
+    if len(targets) != 1:
+        raise ConfigError("specify either a service, such as shop.jobs:shop, or a Celery application with --celery")
+    _run_workers(WorkerCommand("worker", targets, None, options, labels, tier, reload))
 
 
 def _run_workers(job: WorkerCommand) -> NoReturn:
@@ -206,6 +216,10 @@ def up(
     service_file: Annotated[
         bool, typer.Option(OPTION, help="Print a systemd unit file that runs this command, and exit.")
     ] = False,
+    celery: CeleryApp = None,
+    queues: Queues = None,
+    pool: Pool = None,
+    no_beat: NoBeat = False,
 ) -> None:
     """Start an embedded broker, store and workers.
 
@@ -220,7 +234,8 @@ def up(
     if data is not None and memory:
         raise ConfigError("--data and --memory are mutually exclusive; specify only one")
     options = {**_capacity(cpu, memory_mb, concurrency, processes), "uplink.url": uplink, "node.name": name}
-    job = WorkerCommand("up", tuple(dict.fromkeys(services or ())), imports, options, labels, tier, reload)
+    targets = with_celery(services, celery, queues, pool, no_beat)
+    job = WorkerCommand("up", targets, imports, options, labels, tier, reload)
     with Application.load(job, data) as application:
         settings, manifest = job.settings(), application.manifest
         job.size(settings)

@@ -19,6 +19,7 @@ import typer
 
 from fogactors.bus.connect import sharing_connections
 from fogactors.cli.application import find_service
+from fogactors.cli.celery import TARGET, load_worker, module_of
 from fogactors.cli.common import checked, load_settings, print_stderr, run_main, state
 from fogactors.cli.reload import DRAIN_S, SourceWatcher
 from fogactors.config.container import available_cores, capacity_of, low_memory_warning, memory_limit_mb
@@ -167,7 +168,7 @@ class Application:
 
     def _import(self, data: Path | None) -> None:
         if (command := self._command).reloads:
-            self._watcher = SourceWatcher([*command.services, *(command.imports or ())], data)
+            self._watcher = SourceWatcher([*map(module_of, command.services), *(command.imports or ())], data)
         if self._server is None:
             return
         self._first, self.manifest = anyio.run(load, self._server)
@@ -237,7 +238,7 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
     targets = command.services
     if command.name == "tier-executor" and (target := command.settings().tasks.service):
         targets = (target,)
-    services = [find_service(each) for each in targets]
+    services = [load_worker(command.settings) if each == TARGET else find_service(each) for each in targets]
     urls = {"bus.url": services[0].url, "store.url": services[0].store} if command.name == "worker" else {}
     if command.name == "up":
         _check_services(services)
@@ -252,12 +253,13 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
     has_bare = bool(default_registry.names()) if command.name == "up" else not services
     parts = {"resources": "resources", "background jobs": "background_jobs"}
+    exclusive = [text for text, name in parts.items() if any(getattr(each, name) for each in services)]
     manifest = Manifest(
         services=tuple(each.name for each in services),
         urls=urls,
         environment={name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")},
         has_tasks=has_bare or any(each.registry.names() for each in services),
-        exclusive=" and ".join(text for text, name in parts.items() if any(getattr(each, name) for each in services)),
+        exclusive="Celery tasks" if TARGET in targets else " and ".join(exclusive),
         stop_s=_stop_s(settings, services),
         memory_mb=psutil.Process().memory_info().rss >> 20,
     )

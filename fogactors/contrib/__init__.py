@@ -1,1 +1,1 @@
-"""Integrations with Django and OpenTelemetry."""
+"""Integrations with Celery, Django, OpenTelemetry and Sentry."""

@@ -168,6 +168,8 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
     settings, host = await settings_of(service), current_host.get()
     is_hosted = host is not None and settings is host.settings
     opener = _open_in_process if settings.bus.is_embedded and not is_hosted else _open_clients
+    if opener is _open_in_process and service.missing_broker:
+        raise BusUnavailable(service.missing_broker)
     async with opener(service, settings) as link:
         if settings.uses_up and not is_hosted and service.registry.names() and link.site_store is None:
             await _warn_without_worker(link, routes_of(settings, service.name))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from traceback import walk_tb
@@ -33,15 +34,8 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
     module, _, name = target.partition(":")
     if not module or not name.isidentifier():
         raise ConfigError(f"invalid service {target!r}: expected MODULE:NAME, such as shop.jobs:shop; {BARE}")
-    if "" not in sys.path:  # An installed script does not have the working directory on its import path.
-        sys.path.insert(0, "")
-    try:
+    with importing(module):
         found = getattr(load(module), name, None)
-    except (Exception, SystemExit) as error:  # A script without `if __name__ == "__main__"` may exit on import.
-        if isinstance(error, SyntaxError) and error.filename:  # `str(error)` omits the file's directory.
-            details = f"{error.msg} ({error.filename}, line {error.lineno})"
-            raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {details}") from error
-        raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {error}{_location(error)}") from error
     if not isinstance(found, Service):
         names = [each for each, value in vars(sys.modules[module]).items() if isinstance(value, Service) and value.name]
         hint = f"; did you mean {module}:{names[0]}?" if names else f"; {BARE}"
@@ -51,6 +45,20 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
     if not (found.registry.names() or found.has_messaging or found.background_jobs or found.actor_types):
         raise ConfigError(f"{target} has no tasks; define one with @{name}.task, in a module that {module} imports")
     return found
+
+
+@contextmanager
+def importing(module: str) -> Generator[None]:
+    """Prepare to import an application's module, and convert any error to a `ConfigError` that shows its location."""
+    if "" not in sys.path:  # An installed script does not have the working directory on its import path.
+        sys.path.insert(0, "")
+    try:
+        yield
+    except (Exception, SystemExit) as error:  # A script without `if __name__ == "__main__"` may exit on import.
+        if isinstance(error, SyntaxError) and error.filename:  # `str(error)` omits the file's directory.
+            details = f"{error.msg} ({error.filename}, line {error.lineno})"
+            raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {details}") from error
+        raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {error}{_location(error)}") from error
 
 
 def _location(error: BaseException) -> str:

@@ -84,6 +84,13 @@ class ProcessLink:
             raise result
         return result
 
+    async def submit_raw(self, name: str, args: Raw, **options: Any) -> None:
+        (result,) = await (self._relay_with_hooks if installed else self._relay)(
+            [RelayedCall(name, bytes(args), options)]
+        )
+        if isinstance(result, Exception):
+            raise result
+
     async def submit_many(self, calls: Iterable[TaskCall[Any]]) -> list[Handle[Any]]:
         handles: list[Handle[Any]] = []
         remaining = iter(calls)

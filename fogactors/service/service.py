@@ -192,6 +192,8 @@ class Service:
         self._resources: list[Resource[Any]] = []
         self.connection = ServiceConnection(self.title, self._open_link)
         self.origin = _caller_directory()
+        self.missing_broker = ""
+        """If set, connecting without a broker raises `BusUnavailable` with this text instead of running in memory."""
         services[name] = self
 
     def __repr__(self) -> str:

@@ -25,6 +25,7 @@ from uuid import uuid4
 import anyio
 import httpx2
 import psutil
+import redis
 
 from fogactors.bus import MAX_BODY
 from fogactors.bus.amqp import AmqpBus
@@ -197,6 +198,16 @@ def own_up() -> Iterator[Services]:
             if reader.is_alive():
                 reader.join()
             process.communicate()
+
+
+def with_empty_store(services: Services) -> Services:
+    """Use an empty Redis database, because a database holds the dead letter index of only one virtual host."""
+    if services.is_up:
+        return services
+    own = replace(services, redis_url=f"{services.redis_url.removesuffix('/0').removesuffix('/')}/9")
+    with redis.Redis.from_url(own.redis_url) as client:
+        client.flushdb()
+    return own
 
 
 async def apply_topology(services: Services, topology: Topology | None = None) -> None:

@@ -12,7 +12,6 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 from uuid import uuid4
@@ -22,7 +21,6 @@ import httpx2
 import numpy as np
 import psutil
 import pytest
-import redis
 from PIL import Image
 
 from fogactors import File, StoreFull, StoreUnavailable, TaskFailed, chain, gather, track_transfers
@@ -30,7 +28,7 @@ from fogactors.errors import StoreRejected
 from fogactors.payloads.backends import open_url
 from fogactors.payloads.cache import CACHE_DIR, content_id
 from tests.integration.deployment import Deployment
-from tests.integration.fog import Command, Fog, Services, open_store
+from tests.integration.fog import Command, Fog, Services, open_store, with_empty_store
 from tests.integration.page import free_port
 from tests.payloads.support import MIB, data
 from tests.services.errors import ServiceUnavailable, skip_or_fail
@@ -54,13 +52,7 @@ def s3() -> Iterator[SeaweedFS]:
 
 @pytest.fixture(scope="module")
 def services(services: Services) -> Services:
-    """Use an empty Redis database, because a database holds the dead letter index of only one virtual host."""
-    if services.is_up:
-        return services
-    own = replace(services, redis_url=f"{services.redis_url.removesuffix('/0').removesuffix('/')}/9")
-    with redis.Redis.from_url(own.redis_url) as client:
-        client.flushdb()
-    return own
+    return with_empty_store(services)
 
 
 async def until_indexed(app: "App", task_id: str) -> None:

@@ -1,0 +1,78 @@
+"""The options that run or check a Celery application. Celery is imported only if they are used."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Annotated, Final, Literal
+
+import typer
+
+from fogactors.cli.common import print_stderr
+from fogactors.config.check import Finding
+from fogactors.config.settings import Settings
+from fogactors.contrib.celery import OPTIONS
+from fogactors.errors import ConfigError
+from fogactors.service.loading import importing
+from fogactors.service.service import Service
+
+TARGET: Final = "fogactors.contrib.celery.loaded:service"
+"""The service that runs the Celery application."""
+
+CeleryApp = Annotated[
+    str | None, typer.Option("--celery", metavar="APP", help="A Celery application, as given to `celery --app`.")
+]
+Queues = Annotated[
+    list[str] | None,
+    typer.Option("--queues", "-Q", metavar="NAMES", help="The Celery queues to consume, separated by commas."),
+]
+Pool = Annotated[
+    Literal["prefork", "threads"] | None,
+    typer.Option("--pool", help="Where Celery tasks run. Defaults to the worker_pool setting."),
+]
+NoBeat = Annotated[bool, typer.Option("--no-beat", help="Do not run Celery's beat_schedule.")]
+
+
+def with_celery(
+    services: Sequence[str] | None, app: str | None, queues: list[str] | None, pool: str | None, no_beat: bool
+) -> tuple[str, ...]:
+    """Return the services to run, and pass the Celery options to the processes that will import the application."""
+    if app is None and (queues or pool or no_beat):
+        raise ConfigError("--queues, --pool and --no-beat require --celery")
+    if app is not None:
+        if find_spec("celery") is None:
+            raise ConfigError("--celery requires the [celery] extra: pip install 'path/to/fogactors[celery]'")
+        names = [name for each in ",".join(queues or ()).split(",") if (name := each.strip())]
+        os.environ[OPTIONS] = json.dumps({"target": app, "queues": names, "pool": pool, "has_beat": not no_beat})
+    return tuple(dict.fromkeys([*(services or ()), *[TARGET] * (app is not None)]))
+
+
+def module_of(target: str) -> str:
+    """Return the application's own name for a service, which differs only for `TARGET`."""
+    return json.loads(os.environ[OPTIONS])["target"] if target == TARGET else target
+
+
+def load_worker(settings: Callable[[], Settings]) -> Service:
+    """Import the Celery application, and return its service. Raises `ConfigError` if it cannot run."""
+    with importing(module_of(TARGET)):
+        worker = import_module(TARGET.partition(":")[0]).worker
+    findings = import_module("fogactors.contrib.celery.check").find_problems(worker, loaded := settings())
+    for each in findings:
+        print_stderr(f"{each.level}: {each.key}: {each.text}")
+    if any(each.level == "error" for each in findings):
+        raise ConfigError(f"the Celery application {worker.target} cannot run; fix the errors above")
+    return worker.prepare(loaded)
+
+
+def check_celery(app: str, settings: Settings) -> list[Finding]:
+    """Return everything that a Celery application must change, or that behaves differently on fogactors."""
+    with_celery((), app, None, None, False)
+    from fogactors.contrib.celery.check import find_differences, find_problems
+    from fogactors.contrib.celery.worker import Worker
+
+    with importing(app):
+        worker = Worker(app)
+    return [*find_problems(worker, settings), *find_differences(worker, settings)]

@@ -1,0 +1,15 @@
+"""Run an unmodified Celery application. See docs/celery.md.
+
+Celery remains the application's API, and keeps its serializers, result backend and canvas. This package replaces the
+rest:
+
+| Module | Replaces |
+|---|---|
+| `transport` | The broker. It submits each message as a task with the same name and ID. |
+| `control` | Remote control: `revoke` and `inspect` |
+| `worker` | The worker and its lifecycle signals. `tracer` runs each task. |
+| `beat` | The beat process |
+"""
+
+OPTIONS = "_FOGACTORS_CELERY"
+"""The environment variable that holds the arguments of `Worker` as JSON. Child processes inherit it."""

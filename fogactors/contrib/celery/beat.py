@@ -1,0 +1,81 @@
+"""Run the entries of `beat_schedule` as schedules. Each run publishes the entry's task, as `celery beat` would."""
+
+from __future__ import annotations
+
+import sys
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from celery import schedules
+from celery.beat import BeatLazyFunc
+
+from fogactors.contrib.celery.message import simplified
+from fogactors.schedules.timing import TimingOptions
+from fogactors.steps.context import Context
+
+if TYPE_CHECKING:
+    from fogactors.contrib.celery.worker import Worker
+
+DEFAULT_SCHEDULER: Final = "celery.beat:PersistentScheduler"
+
+
+def uses_other_scheduler(app: Any) -> bool:
+    """Return whether the application needs `celery beat`, which would also run the entries of `beat_schedule`."""
+    return app.conf.beat_scheduler != DEFAULT_SCHEDULER or "django_celery_beat.models" in sys.modules
+
+
+def entries_of(app: Any) -> dict[str, Any]:
+    """Return the entries of `beat_schedule`, and the one that `celery beat` adds to delete expired results."""
+    entries = dict(app.conf.beat_schedule)
+    if app.conf.result_backend and app.conf.result_expires and not app.backend.supports_autoexpire:
+        name = "celery.backend_cleanup"
+        entries.setdefault(name, {"task": name, "schedule": schedules.crontab("0", "4")})
+    return {
+        name: each | {"schedule": schedules.maybe_schedule(each["schedule"], app=app)} for name, each in entries.items()
+    }
+
+
+def timing_of(schedule: Any, app: Any) -> tuple[str, TimingOptions] | None:
+    """Return the cron expression and the options for a Celery schedule, or `None` if it is not supported."""
+    if type(schedule) is schedules.schedule:
+        return "", {"seconds": max(1, round(schedule.run_every / timedelta(seconds=1)))}
+    if type(schedule) is not schedules.crontab:
+        return None
+    values = schedule.minute, schedule.hour, schedule.day_of_month, schedule.month_of_year, schedule.day_of_week
+    fields = [
+        "*" if len(each) == size else ",".join(map(str, sorted(each)))
+        for each, size in zip(values, (60, 24, 31, 12, 7), strict=True)
+    ]
+    if fields[2] != "*":  # Cron accepts either the day or the weekday, but Celery requires both. See `publish`.
+        fields[4] = "*"
+    return " ".join(fields), {"tz": getattr(app.timezone, "key", "UTC")}
+
+
+def declare(worker: Worker) -> None:
+    """Add the application's periodic tasks to the worker's service."""
+    app, entries = worker.app, entries_of(worker.app)
+
+    @worker.service.task(name="fogactors.celery.beat", priority="high", retry=5)
+    def publish(name: str, ctx: Context = Context()) -> str | None:
+        """Publish the task of an entry in `beat_schedule`."""
+        entry = entries[name]
+        weekday = ctx.due and ctx.due.astimezone(app.timezone).isoweekday() % 7
+        if (
+            weekday is not None
+            and len(getattr(entry["schedule"], "day_of_month", range(31))) < 31
+            and weekday not in entry["schedule"].day_of_week
+        ):
+            return None
+        args = [_evaluated(each) for each in entry.get("args") or ()]
+        kwargs = {key: _evaluated(value) for key, value in dict[str, Any](entry.get("kwargs") or {}).items()}
+        with worker.outside_task():
+            return app.signature(entry["task"]).apply_async(args, kwargs, **(entry.get("options") or {})).id
+
+    for name, entry in entries.items():
+        if timing := timing_of(entry["schedule"], app):
+            options = timing[1] | TimingOptions(overlap="allow")
+            worker.service.schedules.declare(simplified(name), publish, {"name": name}, timing[0], options)
+
+
+def _evaluated(value: Any) -> Any:
+    return value() if isinstance(value, BeatLazyFunc) else value

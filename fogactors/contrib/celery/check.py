@@ -1,0 +1,146 @@
+"""Report the settings and task options of a Celery application that are unsupported or behave differently."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from typing import Any, Final
+
+from celery import Task, signals
+from celery.app.defaults import DEFAULTS
+
+from fogactors.config.check import Finding
+from fogactors.config.settings import Settings
+from fogactors.contrib.celery import beat
+from fogactors.contrib.celery.message import SCHEME, is_broadcast, url_of
+from fogactors.contrib.celery.worker import Worker
+
+_EVENTS: Final = "events are discarded, so Flower shows nothing; use the web console or the metrics"
+_PRIORITIES: Final = (
+    "there are three priorities: above, at and below task_default_priority (without it, 5 or more is high)"
+)
+_DIFFERENT: Final = {
+    "task_default_priority": _PRIORITIES,
+    "task_queue_max_priority": _PRIORITIES,
+    "task_send_sent_event": _EVENTS,
+    "worker_send_task_events": _EVENTS,
+    "worker_max_memory_per_child": 'has no effect; set a limit for each task with fogactors={"memory_mb": ...}',
+    "worker_prefetch_multiplier": "has no effect; the prefetch count adapts to the duration of the tasks",
+    "worker_state_db": "has no effect; revocations are kept in the store for seven days",
+    "broker_transport_options": "has no effect, except that Redis's priority options make 0 the highest priority",
+}
+_REPLACED: Final = (
+    "beat_",
+    "broker_",
+    "control_",
+    "event_",
+    "worker_",
+    "task_default_delivery_mode",
+    "task_default_queue_type",
+    "task_create_missing_queue_type",
+)
+"""The prefixes of the settings for the parts that fogactors replaces. Celery itself applies all other settings."""
+_APPLIED: Final = {
+    *("beat_schedule", "beat_scheduler", "broker_url", "broker_read_url", "broker_write_url", "broker_transport"),
+    *(
+        "broker_pool_limit",
+        "worker_concurrency",
+        "worker_disable_rate_limits",
+        "worker_max_tasks_per_child",
+        "worker_pool",
+    ),
+}
+_UNSENT: Final = ("task_received", "task_rejected", "task_unknown", "heartbeat_sent", "worker_before_create_process")
+_ACKNOWLEDGMENT: Final = ("acks_on_failure_or_timeout", "acks_on_failure", "acks_on_timeout")
+
+
+def find_problems(worker: Worker, settings: Settings) -> list[Finding]:
+    """Return the findings that a worker prints at startup. It does not start if there is an error."""
+    return list(_problems(worker, worker.app.conf, settings.bus.max_time_limit_s))
+
+
+def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
+    if url_of(worker.app) is None:
+        yield Finding("error", "broker_url", f'tasks would go to another broker; set broker_url = "{SCHEME}"')
+    if conf.task_protocol != 2:
+        yield Finding("error", "task_protocol", "only version 2 is supported")
+    if str(conf.result_backend).startswith("rpc"):
+        yield Finding("error", "result_backend", "rpc:// requires an AMQP broker; use Redis or a database")
+        return
+    for queue in worker.app.amqp.queues.values():
+        if is_broadcast(queue):
+            yield Finding("warning", f"queue {queue.alias or queue.name}", "publishing to a Broadcast queue fails")
+    for name, entry in beat.entries_of(worker.app).items() if worker.has_beat else ():
+        if beat.timing_of(entry["schedule"], worker.app) is None:
+            text = f"{type(entry['schedule']).__name__} schedules do not run; use --no-beat and run `celery beat`"
+            yield Finding("warning", f"beat_schedule {name!r}", text)
+    if beat.uses_other_scheduler(worker.app):
+        yield Finding("warning", "beat_scheduler", "periodic tasks run only while `celery beat` runs, as before")
+    if names := _tasks(worker, lambda task: (task.time_limit or 0) > longest_s):
+        text = f"is reduced to {longest_s:g} s for {names}; to allow more, increase [bus] consumer_timeout_s"
+        yield Finding("warning", "time_limit", text)
+
+
+def find_differences(worker: Worker, settings: Settings) -> list[Finding]:
+    """Return the differences that do not prevent the application from running."""
+    found = [*_setting_differences(worker), *_task_differences(worker, settings.bus.max_time_limit_s)]
+    return [Finding("warning", key, text) for key, text in found]
+
+
+def _setting_differences(worker: Worker) -> Iterator[tuple[str, str]]:
+    app = worker.app
+    for key, default in DEFAULTS.items():
+        is_changed = (app.conf.get(key) or None) != (default or None)
+        if is_changed and key not in _APPLIED and (key in _DIFFERENT or key.startswith(_REPLACED)):
+            yield key, _DIFFERENT.get(key, "has no effect on fogactors")
+    if app.conf.worker_pool not in ("prefork", "processes", "threads"):
+        yield "worker_pool", f"tasks run in threads instead of the {app.conf.worker_pool} pool"
+    for queue in app.amqp.queues.values():
+        if queue.queue_arguments or queue.max_priority or queue.max_length or queue.message_ttl:
+            yield f"queue {queue.name}", "its arguments have no effect"
+    if worker.has_beat and app.conf.beat_schedule:
+        text = "workers run it, so stop `celery beat` or pass --no-beat; intervals are rounded to whole seconds"
+        yield "beat_schedule", f"{text} and aligned to the clock"
+    if app.steps["worker"] or app.steps["consumer"]:
+        yield "app.steps", "custom bootsteps do not run"
+    for name in _UNSENT:
+        if getattr(signals, name).receivers:
+            yield f"signal {name}", "is never sent"
+    django_receivers = "DJANGO_SETTINGS_MODULE" in os.environ  # Celery's Django integration adds one.
+    if signals.celeryd_init.receivers or len(signals.worker_init.receivers or ()) > django_receivers:
+        yield "signals celeryd_init and worker_init", "are sent again in the process that forks the prefork pool"
+
+
+def _task_differences(worker: Worker, longest_s: float) -> Iterator[tuple[str, str]]:
+    rules: dict[tuple[str, str], Any] = {
+        ("time_limit", f"defaults to {longest_s:g} s, the longest that [bus] consumer_timeout_s allows"): lambda task: (
+            not task.time_limit
+        ),
+        ("rate_limit", "applies to all workers combined instead of to each worker"): lambda task: task.rate_limit,
+        ("priority", _PRIORITIES): lambda task: task.priority != worker.app.conf.task_default_priority,
+        (
+            "acks_late",
+            "an interrupted task runs again, at most three times, whatever reject_on_worker_lost is",
+        ): lambda task: task.acks_late,
+        ("retry_on_worker_lost", "has no effect; use acks_late"): lambda task: getattr(
+            task, "retry_on_worker_lost", False
+        ),
+        ("acks_on_failure_or_timeout", "has no effect; a failed task becomes a dead letter"): lambda task: any(
+            getattr(task, name, None) is False for name in _ACKNOWLEDGMENT
+        ),
+        ("Request, Strategy", "custom classes are not used"): lambda task: (
+            (task.Request, task.Strategy) != (Task.Request, Task.Strategy)
+        ),
+        ("soft_time_limit", "has no effect in threads"): lambda task: (
+            task.soft_time_limit and worker.pool_cls == "threads"
+        ),
+    }
+    for (key, text), applies in rules.items():
+        if names := _tasks(worker, applies):
+            yield key, f"{text} ({names})"
+
+
+def _tasks(worker: Worker, applies: Any) -> str:
+    """Return the names of the application's tasks that satisfy a condition, or an empty string."""
+    names = sorted(name for name, task in worker.app.tasks.items() if not name.startswith("celery.") and applies(task))
+    return ", ".join(names) if len(names) <= 5 else f"{', '.join(names[:3])} and {len(names) - 3} more tasks"

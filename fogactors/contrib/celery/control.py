@@ -1,0 +1,106 @@
+"""Celery's remote control commands. The client carries them out, and replies on behalf of the workers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+import msgspec
+from celery import states
+
+from fogactors.bus.commands import CommandClient
+from fogactors.contrib.celery.message import call, revocation_of, stamp_revocations, task_id_of
+from fogactors.errors import ConfigError
+from fogactors.service.service import Service
+from fogactors.tasks.executor.inspection import Inspection, Signature
+from fogactors.tasks.process import is_child_process
+from fogactors.tasks.requests import Activity
+from fogactors.wire.messages import Command
+
+if TYPE_CHECKING:
+    from fogactors.service.link import Link
+
+STATUS_S: Final = 0.3
+"""The time in seconds after which a task that has no status is assumed not to be running."""
+
+_REPRESENTATION: Final = re.compile(rb'"(args|kwargs)":("(?:[^"\\]|\\.)*")')
+_log: Final = logging.getLogger("fogactors.celery")
+
+
+def run(service: Service, app: Any, method: str, arguments: Any, destination: list[str] | None) -> list[Any]:
+    """Carry out a command, and return a reply of the form `{hostname: value}` for each worker."""
+    if method == "revoke":
+        ids = arguments["task_id"] if isinstance(arguments["task_id"], list) else [arguments["task_id"]]
+        running = call(service, lambda _: _revoke(service, ids, bool(arguments.get("terminate"))))
+        for each in set(ids) - running:  # A worker repeats this when it receives the task, which may be much later.
+            with suppress(NotImplementedError, AttributeError):  # There may be no result backend.
+                if app.backend.get_state(each) in (states.PENDING, states.RECEIVED, states.RETRY):
+                    app.backend.mark_as_revoked(each, "revoked")
+        return [{"fogactors": {"ok": f"tasks {', '.join(map(str, ids))} flagged as revoked"}}]
+    if method == "revoke_by_stamped_headers":
+        if arguments.get("terminate"):
+            raise ConfigError("fogactors cannot terminate tasks by their stamps; revoke them by ID instead")
+        call(service, lambda _: asyncio.gather(*map(service.cancel, stamp_revocations(arguments["headers"]))))
+        return [{"fogactors": {"ok": f"headers {arguments['headers']} flagged as revoked, but not terminated"}}]
+    if method not in ("ping", "active", "registered"):
+        _log.warning("fogactors does not support Celery's remote control command %s; it has no effect", method)
+        return []
+    if is_child_process():
+        raise ConfigError(f"a task in the prefork pool cannot use inspect().{method}(); use --pool threads")
+    by_node = call(service, lambda link: _inspect(link, service.name, method))
+    names = {f"celery@{node}": value for node, value in by_node.items()}
+    return [{name: value} for name, value in names.items() if not destination or name in destination]
+
+
+async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]:
+    """Prevent tasks from starting, or also stop them. Return the IDs of those that were running."""
+    running: set[str] = set()
+
+    async def revoke(celery_id: str) -> None:
+        await service.cancel(revocation_of(celery_id))
+        with anyio.move_on_after(STATUS_S):
+            if (await service.where(task_id_of(celery_id))).state == "running":
+                running.add(celery_id)
+        if terminate:
+            await service.cancel(task_id_of(celery_id))
+
+    await asyncio.gather(*map(revoke, ids))
+    return running
+
+
+async def _inspect(link: Link, service: str, method: str) -> dict[str, Any]:
+    """Return the reply of each node that runs the service."""
+    nodes, commands = [node.name for node in await link.nodes(None)], CommandClient(link.session.bus)
+    if method == "ping":
+        return {node: {"ok": "pong"} for node in nodes}
+
+    async def ask(command: Command, kind: Any, **options: Any) -> list[tuple[str, Any]]:
+        replies = await commands.ask(command, **options)
+        own = (each for each in replies if each.data and each.node in nodes and each.role.endswith(service))
+        return [(each.node, msgspec.json.decode(each.data or b"", type=kind)) for each in own]
+
+    async def describe(node: str, task_id: str) -> None:
+        for _, found in await ask("logs", Activity | None, task_id=task_id, node=node):
+            if found is not None and not found.status.name.startswith("fogactors."):
+                arguments = {name.decode(): json.loads(text) for name, text in _REPRESENTATION.findall(found.args)}
+                info = {"id": task_id, "name": found.status.name, "type": found.status.name, **arguments}
+                replies[node].append(
+                    info | {"hostname": f"celery@{node}", "time_start": found.status.since.timestamp()}
+                )
+
+    replies: dict[str, list[Any]] = {node: [] for node in nodes}
+    try:
+        if method == "active":
+            inspections = await ask("inspect", Inspection)
+            await asyncio.gather(*(describe(node, each) for node, found in inspections for each in found.running))
+        for node, signatures in await ask("describe", list[Signature]) if method == "registered" else ():
+            names = (each.name for each in signatures if not each.name.startswith(("celery.", "fogactors.")))
+            replies[node] = sorted({*replies[node], *names})
+    finally:
+        await commands.close()
+    return replies

@@ -1,0 +1,152 @@
+"""The representation of a Celery message as a task, and the names that clients and workers must agree on."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar, copy_context
+from datetime import UTC, datetime
+from functools import cache, partial
+from hashlib import blake2b
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from urllib.parse import urlsplit
+
+from kombu.utils import json
+from msgspec import Raw, Struct, structs
+
+from fogactors.clock import utc_now
+from fogactors.service.service import Service
+from fogactors.tasks.context import AttemptInfo
+from fogactors.tasks.placement import LABEL
+from fogactors.tasks.task import Registry, TaskDecorator
+from fogactors.util.bridge import in_event_loop
+from fogactors.wire.ids import REVOCATION, is_custom
+
+if TYPE_CHECKING:
+    from fogactors.service.link import Link
+
+T = TypeVar("T")
+
+SCHEME: Final = "fogactors://"
+TASK_OPTIONS: Final = ("at_once", "cpu", "memory_mb", "priority", "rate", "result_ttl", "tier")
+"""The options that a Celery task may specify in its `fogactors` attribute."""
+
+
+class Message(Struct):
+    """A message in version 2 of Celery's protocol. The body is never decoded before the task runs."""
+
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+    content_type: str
+    content_encoding: str
+    queue: str
+    body: bytes = b""
+
+    def encode(self) -> Raw:
+        """Return the arguments of the task. The first two are Celery's representations, which the console shows."""
+        envelope: str = json.dumps(structs.astuple(self)[:-1])
+        args, kwargs = (self.headers.get(name) or "" for name in ("argsrepr", "kwargsrepr"))
+        return SIGNATURE.encode_args(args=args, kwargs=kwargs, envelope=envelope.encode(), body=self.body)
+
+    @classmethod
+    def decode(cls, raw: Raw | bytes) -> Self:
+        """Reverse `encode`. Raises `TaskArgumentError`."""
+        _, named = SIGNATURE.decode_args(raw)
+        return cls(*json.loads(named["envelope"]), body=named["body"])
+
+    def seconds_until(self, header: str) -> float | None:
+        """Return the time until the `eta` or `expires` header on the local clock, or `None` if it is not set."""
+        if not (text := self.headers.get(header)):
+            return None
+        at = datetime.fromisoformat(str(text))
+        return (at.replace(tzinfo=at.tzinfo or UTC) - utc_now()).total_seconds()
+
+    @property
+    def revocations(self) -> list[str]:
+        """The IDs whose cancellation revokes this message."""
+        stamps = cast("dict[str, Any]", self.headers.get("stamps") or {})
+        return [revocation_of(self.headers["id"]), *stamp_revocations(stamps)]
+
+
+def _parameters(*, args: str, kwargs: str, envelope: bytes, body: bytes) -> str: ...
+
+
+SIGNATURE: Final = TaskDecorator(Registry())(_parameters)
+"""A task with the parameters that all Celery tasks have. It encodes and decodes their arguments."""
+
+
+class Run(Struct):
+    """A running task. `next` is set if the task has submitted its own ID again, as `retry` and `replace` do."""
+
+    about: AttemptInfo
+    next: Message | None = None
+
+
+current_run: Final[ContextVar[Run | None]] = ContextVar("fogactors Celery run", default=None)
+
+
+@cache
+def _service(name: str) -> Service:
+    service = Service(name)
+    service.origin = Path()  # The project is the application's, rather than that of this module.
+    service.missing_broker = f"{SCHEME} found no broker; start `fogactors up --celery APP`, or set FOGACTORS_URL"
+    return service
+
+
+def service_at(url: str) -> Service:
+    """Return the service for `fogactors://NAME`. The name defaults to `celery`."""
+    return _service(urlsplit(url).hostname or "celery")
+
+
+def call(service: Service, function: Callable[[Link], Awaitable[T]]) -> T:
+    """Run a function on the service's connection. Like Celery's API, this blocks even in an event loop."""
+    ask = partial(service.blocking.ask, lambda _: service.connection.run(function))
+    if not in_event_loop():
+        return ask()
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(copy_context().run, ask).result()
+
+
+def url_of(app: Any) -> str | None:
+    """Return an application's `fogactors://` URL, if it has one. During a migration, it also has another broker."""
+    urls = map(str, (app.conf.broker_write_url, app.conf.broker_read_url))
+    return next((url for url in urls if url.startswith(SCHEME)), None)
+
+
+def options_of(task: Any) -> dict[str, Any]:
+    """Return the fogactors options that a Celery task has opted in to."""
+    return dict(getattr(task, "fogactors", None) or ())
+
+
+def is_broadcast(queue: Any) -> bool:
+    return queue.exchange is not None and queue.exchange.type == "fanout"
+
+
+def simplified(name: str) -> str:
+    """Return a valid label or schedule name. If characters must be replaced, a hash keeps the result unique."""
+    return (
+        name
+        if LABEL.fullmatch(name)
+        else f"{re.sub(r'[^A-Za-z0-9]+', '-', name).strip('-')[:40]}-{_hash(name)}".lstrip("-")
+    )
+
+
+def task_id_of(celery_id: object) -> str:
+    """Return a task's ID. It differs from Celery's ID only if that is not a valid ID."""
+    return str(celery_id) if is_custom(str(celery_id)) else f"celery-{_hash(str(celery_id), 16)}"
+
+
+def revocation_of(*key: object) -> str:
+    return _hash(json.dumps(key), 12) + REVOCATION
+
+
+def stamp_revocations(stamps: dict[str, Any]) -> list[str]:
+    """Return a revocation ID for each value of each stamp."""
+    lists = {name: cast("list[Any]", it) if isinstance(it, list | tuple) else [it] for name, it in stamps.items()}
+    return [revocation_of(name, value) for name, values in lists.items() for value in values]
+
+
+def _hash(text: str, size: int = 4) -> str:
+    return blake2b(text.encode(errors="surrogatepass"), digest_size=size).hexdigest()

@@ -1,0 +1,154 @@
+"""Run one Celery task, and translate its outcome in both directions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from billiard.einfo import ExceptionInfo
+from celery import exceptions, signals, states
+from celery.app.task import Context
+from kombu.compression import decompress
+from kombu.serialization import loads, prepare_accept_content
+from msgspec import Raw
+
+from fogactors.contrib.celery.internals import create_tracer
+from fogactors.contrib.celery.message import SIGNATURE, Message, Run, current_run
+from fogactors.contrib.celery.transport import submit
+from fogactors.errors import TaskDefinitionError
+from fogactors.tasks.context import AttemptInfo
+from fogactors.tasks.process.soft_limit import soft_time_limit
+from fogactors.tasks.resources import Use
+from fogactors.tasks.retry import MAX_DELAY_S, Resubmitted, Skip
+from fogactors.tasks.task import Aborted, Mode, SyncTaskDef, TaskOptions
+from fogactors.wire.calls import Function
+from fogactors.wire.messages import TaskMessage
+
+if TYPE_CHECKING:
+    from fogactors.contrib.celery.worker import Worker
+
+
+class CeleryTask(SyncTaskDef[..., str]):
+    """The definition of a Celery task. Its result is Celery's representation of the return value."""
+
+    def __init__(self, worker: Worker, task: Any, mode: Mode, settings: TaskOptions, uses: dict[str, Use]) -> None:
+        function = Function(SIGNATURE.fn, f"task {task.name}", TaskDefinitionError)
+        super().__init__(function, task.name, "fogactors.contrib.celery.loaded", mode, settings)
+        self.fn, self.__doc__, self._uses = self._run, task.__doc__, uses
+        self.at_most_once = not task.acks_late
+        self._worker, self._task = worker, task
+
+    def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        return self.fill(task.args, AttemptInfo.of(task))
+
+    def fill(
+        self, raw: Raw | bytes, about: AttemptInfo, on_progress: Callable[[float, str], None] | None = None
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        return (Message.decode(raw), Run(about)), {}
+
+    @cached_property
+    def _trace(self) -> Callable[..., tuple[Any, Any]]:
+        return create_tracer(self._worker.app, self._task, self._worker.hostname)
+
+    def _run(self, message: Message, run: Run, **_resources: object) -> str:
+        worker, task = self._worker, self._task
+        try:
+            request = _request_of(worker, message)
+        except Exception as error:
+            _fail(task, Context(message.headers), error)
+            raise
+        if (rest_s := message.seconds_until("expires")) is not None and rest_s <= 0:
+            _revoke(task, Context(request), "expired")
+            raise Skip("the task expired before it could start")
+        soft_s = (request.get("timelimit") or (None, None))[1] or task.soft_time_limit
+        token = current_run.set(run)
+        try:
+            with soft_time_limit(soft_s if self.mode == "process" else None, exceptions.SoftTimeLimitExceeded):
+                state, value = self._trace(request["id"], request["args"], request["kwargs"], request)
+            if state == states.REJECTED and value.requeue and task.acks_late and run.next is None:
+                message.properties["delivery_info"]["redelivered"] = True
+                submit(worker.service, worker.app, message)
+        finally:
+            current_run.reset(token)
+        if run.next is None and state == states.SUCCESS:
+            return value
+        if run.next is None and state == states.REJECTED:
+            _fail(task, Context(request), value)
+        return _raise_outcome(run.next, state, value)
+
+
+def _raise_outcome(next_run: Message | None, state: str, value: Any) -> NoReturn:
+    error = value if isinstance(value, BaseException) else None
+    # A task that is replaced by a canvas continues later, because the last task of the canvas has its ID.
+    if next_run is not None or (state == states.IGNORED and str(error).startswith("Replaced")):
+        delay_s = next_run and next_run.seconds_until("eta")
+        raise Resubmitted(min(max(delay_s or 0.0, 0.0), MAX_DELAY_S), str(value)) from error
+    if state in (states.IGNORED, states.RETRY):  # During a rollback, the retry goes to the other broker.
+        raise Skip(str(value))
+    raise error or RuntimeError(value)
+
+
+def _request_of(worker: Worker, message: Message) -> dict[str, Any]:
+    """Decode a message into the fields of Celery's `Context`. Its content type must be in `accept_content`."""
+    body, properties = message.body, message.properties
+    if compression := message.headers.get("compression"):
+        body = decompress(body, compression)
+    accept = prepare_accept_content(worker.app.conf.accept_content)
+    decoded: Any = loads(body, message.content_type, message.content_encoding, accept=accept)
+    args, kwargs, embedded = decoded
+    return {
+        **message.headers,
+        **(embedded or {}),
+        "args": args,
+        "kwargs": kwargs,
+        "hostname": worker.hostname,
+        "is_eager": False,
+        "properties": properties,
+        "reply_to": properties.get("reply_to"),
+        "correlation_id": properties.get("correlation_id"),
+        "delivery_info": {"priority": properties.get("priority"), "redelivered": False, **properties["delivery_info"]},
+    }
+
+
+def report_abort(worker: Worker, aborted: Aborted) -> None:
+    """Pass an outcome that the tracer has not seen to the result backend, the error callbacks and the signals."""
+    request, error = {"id": aborted.task.id, "task": aborted.task.name}, aborted.error
+    with suppress(Exception):  # The arguments may be the reason for the failure.
+        request = (message := Message.decode(aborted.task.args)).headers
+        request = _request_of(worker, message)
+    if (task := worker.app.tasks.get(aborted.task.name)) is None:
+        worker.app.backend.mark_as_failure(
+            request["id"], exceptions.NotRegistered(aborted.task.name), None, Context(request)
+        )
+    elif error is None:
+        _revoke(task, Context(request), "terminated" if aborted.has_started else "revoked")
+    elif error.type == "TimeLimitExceeded":
+        limit_s = aborted.task.time_limit or worker.service.registry.get(task.name).settings.time_limit
+        _fail(task, Context(request), exceptions.TimeLimitExceeded(limit_s))
+    elif error.type != "SoftTimeLimitExceeded":
+        _fail(task, Context(request), exceptions.WorkerLostError(error.message))
+
+
+def _revoke(task: Any, request: Any, reason: str) -> None:
+    task.backend.mark_as_revoked(request.id, reason, request, store_result=_stores_errors(task))
+    flags = {"terminated": reason == "terminated", "expired": reason == "expired"}
+    signals.task_revoked.send(sender=task, request=request, signum=9 if flags["terminated"] else None, **flags)
+
+
+def _fail(task: Any, request: Any, error: BaseException) -> None:
+    try:
+        raise error
+    except BaseException:
+        info = ExceptionInfo()
+    args, kwargs = request.args or (), request.kwargs or {}
+    task.backend.mark_as_failure(request.id, error, info.traceback, request, store_result=_stores_errors(task))
+    task.on_failure(error, request.id, args, kwargs, info)
+    signals.task_failure.send(
+        sender=task, task_id=request.id, exception=error, args=args, kwargs=kwargs, traceback=info.tb, einfo=info
+    )
+
+
+def _stores_errors(task: Any) -> bool:
+    return not task.ignore_result or task.store_errors_even_if_ignored

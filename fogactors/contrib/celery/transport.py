@@ -1,0 +1,157 @@
+"""The kombu transport for `fogactors://`. It only publishes; workers receive their tasks like any other service."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from functools import cached_property
+from typing import Any, Final
+
+from celery import current_app
+from kombu.serialization import dumps, loads
+from kombu.transport import virtual
+
+from fogactors.contrib.celery import control
+from fogactors.contrib.celery.internals import active_apps
+from fogactors.contrib.celery.message import (
+    SCHEME,
+    SIGNATURE,
+    Message,
+    call,
+    current_run,
+    is_broadcast,
+    options_of,
+    service_at,
+    simplified,
+    task_id_of,
+    url_of,
+)
+from fogactors.entropy import random_hex
+from fogactors.errors import BusUnavailable, ConfigError, QueueFull, StoreUnavailable
+from fogactors.service.service import Service
+from fogactors.tasks.retry import MIN_STEP_S
+from fogactors.wire.messages import Priority
+
+_replies: Final[dict[str, deque[Any]]] = {}
+"""The replies to remote control commands, by queue. Each thread has its own queue, but may use several connections."""
+_log: Final = logging.getLogger("fogactors.celery")
+
+
+def submit(service: Service, app: Any, message: Message) -> None:
+    """Submit a message, and wait for the broker's confirm. Raises the errors of `Service.submit`."""
+    headers, run = message.headers, current_run.get()
+    task, task_id = app.tasks.get(headers["task"]), task_id_of(headers["id"])
+    options = options_of(task)
+    fields: dict[str, Any] = {
+        "task_id": task_id,
+        "submission": random_hex(8),
+        "revocations": message.revocations,
+        "binary": SIGNATURE.binary,
+        "tier": f"{options.get('tier') or ''}@{simplified(message.queue)}",
+        "priority": options.get("priority") or _priority_of(message.properties.get("priority"), app),
+        "time_limit": (headers.get("timelimit") or [None])[0] or None,
+        **{name: options.get(name) for name in ("cpu", "memory_mb", "result_ttl")},
+    }
+    if (delay_s := message.seconds_until("eta") or 0.0) > 0:
+        fields["delay_s"] = delay_s + MIN_STEP_S  # A delayed task may start this much early, unlike one in Celery.
+    if run is not None and (run.about.id != task_id or run.next is not None):
+        run = None
+    if run is not None:  # The task continues itself.
+        fields |= {"submission": run.about.submission, "generation": run.about.generation}
+        fields["attempt"] = fields["max_attempts"] = run.about.attempt + 1
+    args = message.encode()
+    call(service, lambda link: link.submitter.submit_raw(headers["task"], args, **fields))
+    if run is not None:
+        run.next = message
+
+
+def _priority_of(level: int | None, app: Any) -> Priority:
+    """Compare a priority with the default. Without a default, distinguish two levels, as a quorum queue does."""
+    default, level = app.conf.task_default_priority, level or 0
+    above = level - default if default else int(level > 4)
+    if {"priority_steps", "queue_order_strategy"} & set(app.conf.broker_transport_options or ()):
+        above = -above  # These options are for Redis, where 0 is the highest priority.
+    return "high" if above > 0 else "low" if above < 0 else "normal"
+
+
+class Channel(virtual.Channel):
+    """A channel that submits tasks, and that answers remote control commands itself."""
+
+    def __init__(self, connection: Any, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self._service = service_at(SCHEME + (connection.client.hostname or ""))
+
+    @cached_property
+    def _app(self) -> Any:
+        """The application that uses this channel. kombu does not identify it."""
+        own = (
+            app for app in (current_app, *active_apps()) if (url := url_of(app)) and service_at(url) is self._service
+        )
+        return next(own, current_app)
+
+    def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
+        headers, body = dict(message["headers"]), message["body"]
+        kind, encoding = message["content-type"], message["content-encoding"]
+        if exchange == self._app.conf.event_exchange or exchange.startswith("reply."):  # Nothing consumes these.
+            return None
+        if exchange.endswith(".pidbox"):
+            return self._reply(loads(body, kind, encoding, accept=[kind]))
+        if "task" not in headers or "id" not in headers:
+            raise ConfigError(f"{SCHEME} carries only Celery tasks, with task_protocol = 2")
+        properties = message["properties"] | {"delivery_info": {"exchange": exchange, "routing_key": routing_key}}
+        body = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
+        for queue in self._route(exchange, routing_key):
+            submit(self._service, self._app, Message(headers, properties, kind, encoding, queue, body))
+        return None
+
+    def _route(self, exchange: str, routing_key: str) -> list[str]:
+        if not exchange:
+            return [routing_key]
+        for queue in self._app.amqp.queues.values():
+            if not is_broadcast(queue):
+                queue(self).declare()  # On RabbitMQ, a worker would have declared the bindings.
+        if not (queues := sorted(map(str, self._lookup(exchange, routing_key)))):
+            raise ConfigError(
+                f"no queue is bound to the exchange {exchange!r} with the key {routing_key!r}; add one to task_queues "
+                "(Broadcast queues are not supported)"
+            )
+        return queues
+
+    def _reply(self, command: Any) -> None:
+        replies = control.run(self._service, self._app, command["method"], command["arguments"], command["destination"])
+        if command.get("ticket"):
+            queue = "{routing_key}.{exchange}".format_map(command["reply_to"])
+            _replies[queue] = deque(self._reply_message(each, command["ticket"]) for each in replies)
+
+    def _reply_message(self, reply: object, ticket: str) -> Any:
+        kind, encoding, body = dumps(reply, "json")
+        return self.prepare_message(body, 0, kind, encoding, {"ticket": ticket}, {"delivery_tag": random_hex(8)})
+
+    def after_reply_message_received(self, queue: str) -> None:
+        _replies.pop(queue, None)
+
+    def basic_consume(self, queue: str, *args: Any, **options: Any) -> None:
+        if not queue.endswith(".pidbox"):
+            raise ConfigError(f"{SCHEME} has no Celery consumers; run `fogactors worker --celery APP` instead")
+        super().basic_consume(queue, *args, **options)
+
+    def _get(self, queue: str, timeout: float | None = None) -> Any:
+        if not _replies.get(queue):
+            raise TimeoutError  # All replies have arrived, so the caller does not need to wait.
+        return _replies[queue].popleft()
+
+    def _purge(self, queue: str) -> int:
+        _log.warning("Celery cannot purge the queue %s; revoke its tasks instead", queue)
+        return 0
+
+
+class Transport(virtual.Transport):
+    """The transport. Celery retries a publish after a connection error, as `task_publish_retry_policy` specifies."""
+
+    Channel = Channel
+    driver_type = driver_name = "fogactors"
+    connection_errors = (BusUnavailable, StoreUnavailable, QueueFull)
+
+    @property
+    def default_connection_params(self) -> dict[str, Any]:
+        return {}  # The URL's host is the name of the service.

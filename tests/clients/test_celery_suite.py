@@ -1,0 +1,112 @@
+"""Celery's own integration tests, on a fogactors worker. docs/celery-reference.md lists those that fail, and why."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterator
+from importlib.metadata import version
+from pathlib import Path
+from xml.etree import ElementTree
+
+import anyio
+import pytest
+
+from tests.integration.conftest import VARIABLES
+from tests.integration.fog import Services, apply_topology, own_vhost
+from tests.services import service_url
+from tests.support.cache import ROOT, cached
+
+pytestmark = pytest.mark.services
+
+FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
+PAGE = ROOT / "docs/celery-reference.md"
+WORKERS = {
+    "fogactors": ("fogactors", "worker", "--celery", "celery_suite"),
+    "celery": ("celery", "--app", "celery_suite", "worker"),
+}
+SUBSET = "test_tasks or test_chain or test_group"
+"""The tests that CI runs."""
+
+
+@pytest.fixture(scope="module")
+def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory with the tests of the installed version of Celery."""
+    wanted = f"celery=={version('celery')}"
+
+    def commands(folder: Path) -> list[list[str]]:
+        pip = [sys.executable, "-m", "pip", "-q", "download", "--no-deps", "--no-binary", "celery"]
+        return [[*pip, "-d", str(folder), wanted]]
+
+    folder = tmp_path_factory.mktemp("celery")
+    (archive,) = anyio.run(cached, "celery-suite", wanted, commands).glob("*.tar.gz")
+    with tarfile.open(archive) as file:
+        file.extraction_filter = getattr(tarfile, "data_filter", None)
+        file.extractall(folder, [each for each in file if each.name.split("/")[1:2] == ["t"]])  # noqa: S202
+    return next(folder.iterdir())
+
+
+@pytest.fixture
+def services() -> Iterator[Services]:
+    with own_vhost(Services(*map(service_url, VARIABLES))) as own:
+        anyio.run(apply_topology, own)
+        yield own
+
+
+def run_suite(suite: Path, services: Services, worker: str, selection: str = "") -> dict[str, bool]:
+    """Return whether each test has passed with a worker. Skipped tests are omitted."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("FOGACTORS_", "PYTEST_"))}
+    env |= services.environment() | {"FOGACTORS_TEST_LIVE": "1", "C_FORCE_ROOT": "1"}
+    env["PYTHONPATH"] = os.pathsep.join(map(str, (Path(__file__).parent, suite)))
+    env["TEST_BROKER"] = "fogactors://" if worker == "fogactors" else services.amqp_url
+    env["TEST_BACKEND"] = f"{services.redis_url.removesuffix('/0')}/8"
+    tests = ["pytest", "-p", "celery_suite", "-p", "celery.contrib.pytest", "-p", "no:cacheprovider", "-q", *FILES]
+    tests += ["-o", "python_classes=test_*", "-p", "no:asyncio", "-k", selection]
+    tests += ["--timeout=60", "--tb=short", "--durations=10", f"--junitxml={worker}.xml"]
+    with (suite / f"{worker}.log").open("w") as log:
+        commands = [WORKERS[worker], *[("fogactors", "run", "dlq-reaper")] * (worker == "fogactors")]
+        processes = [
+            subprocess.Popen([sys.executable, "-m", *each], cwd=suite, env=env, stdout=log, stderr=log)
+            for each in commands
+        ]
+    try:
+        subprocess.run([sys.executable, "-m", *tests], cwd=suite, env=env | {"PYTEST_ADDOPTS": ""}, check=False)
+    finally:
+        for process in processes:
+            process.terminate()
+            process.wait(60)
+    cases = ElementTree.parse(suite / f"{worker}.xml").iter("testcase")  # noqa: S314
+    return {
+        f"{case.attrib['classname'].rpartition('.')[2]}::{case.attrib['name']}": not any(
+            each.tag in ("failure", "error") for each in case
+        )
+        for case in cases
+        if case.find("skipped") is None
+    }
+
+
+def documented_failures() -> set[str]:
+    return set(re.findall(r"^\| `(test_\S+)` \|", PAGE.read_text(), re.MULTILINE))
+
+
+def failures(results: dict[str, bool]) -> set[str]:
+    return {name for name, has_passed in results.items() if not has_passed}
+
+
+def test_subset_of_celerys_tests_passes(suite: Path, services: Services):
+    results = run_suite(suite, services, "fogactors", SUBSET)
+    assert len(results) > 100
+    assert failures(results) <= documented_failures()
+
+
+@pytest.mark.slow
+def test_tests_that_pass_on_celerys_worker_pass_on_ours(suite: Path, services: Services):
+    theirs, ours = (run_suite(suite, services, worker) for worker in ("celery", "fogactors"))
+    expected = theirs.keys() - failures(theirs)
+    missed = expected - (ours.keys() - failures(ours))
+    print(f"{len(expected) - len(missed)} of {len(expected)} pass; missed: {missed}")  # noqa: T201
+    assert len(missed) <= 0.02 * len(expected)
+    assert missed <= documented_failures()
