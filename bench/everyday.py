@@ -14,14 +14,17 @@ import statistics
 import subprocess
 import sys
 import time
+from functools import partial
 
 import report
 from compare import DEADLINE_S, HERE, THEIR_PYTHON, Rival, apply_topology, environment, worker
 
 WORKER_START_S = 4.0
+STARTS = 9
 CELERY = ("-m", "celery", "-A", "everyday_app", "worker", "-l", "ERROR", "--without-mingle", "--without-gossip")
 LIBRARIES = {
     "fogactors": ("fogactors", ("-m", "fogactors", "worker", "everyday_app:app")),
+    "celery-fogactors": ("Celery on fogactors", ("-m", "fogactors", "worker", "--celery", "everyday_app")),
     "celery-quorum": ("Celery, quorum queue", CELERY),
     "celery-classic": ("Celery, classic queue", CELERY),
     "dramatiq": ("Dramatiq, classic queue", ("-m", "dramatiq", "everyday_app")),
@@ -43,7 +46,11 @@ def measure(library: str) -> dict[str, float]:
     with worker(rival, variables) as process:
         time.sleep(WORKER_START_S)
         client = [THEIR_PYTHON, "everyday_app.py"]
-        figures = json.loads(subprocess.check_output(client, cwd=HERE / "rivals", env=variables, timeout=DEADLINE_S))
+        run = partial(subprocess.check_output, cwd=HERE / "rivals", env=variables, timeout=DEADLINE_S)
+        figures = json.loads(run(client))
+        # One startup is too short to measure on a machine whose speed varies.
+        starts = [figures, *(json.loads(run([*client, "first"])) for _ in range(STARTS - 1))]
+        figures["first_s"] = statistics.median(each["first_s"] for each in starts)
         memory = [each.memory_full_info() for each in (process, *process.children(recursive=True))]
     figures["worker_mib"] = sum(getattr(each, "pss", each.uss) for each in memory) / 2**20
     print(library, figures, file=sys.stderr)

@@ -41,10 +41,11 @@ if LIBRARY == "fogactors":
 elif LIBRARY.startswith("celery"):
     from celery import Celery
 
-    app = Celery("everyday", broker=AMQP_URL, backend=REDIS_URL)
+    is_ours = LIBRARY == "celery-fogactors"
+    app = Celery("everyday", broker="fogactors://bench-celery" if is_ours else AMQP_URL, backend=REDIS_URL)
     app.conf.update(
         task_default_queue=QUEUE,
-        task_default_queue_type=LIBRARY.removeprefix("celery-"),
+        task_default_queue_type="classic" if is_ours else LIBRARY.removeprefix("celery-"),
         task_acks_late=True,
         broker_transport_options={"confirm_publish": True},
         worker_enable_remote_control=False,
@@ -108,6 +109,8 @@ def timed(function, count: int) -> tuple[float, float]:
 def measure() -> dict[str, float]:
     timed(noop, 1)
     first_s = time.perf_counter() - STARTED
+    if sys.argv[1:] == ["first"]:
+        return {"first_s": first_s}
     timed(compute, 6)
     latency_s = statistics.median(timed(noop, 1)[0] for _ in range(200))
     elapsed_s, cpu_s = timed(noop, 1500)

@@ -173,7 +173,7 @@ _EXECUTE: Final = (
     *_EVICT,
     "~fog:result:* +type",
     "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink",
-    "~fog:attempt:* +get +scard +type +del +sadd +set +srem",
+    "~fog:attempt:* +get +scard +type +del +sadd +set +sismember +srem",
     _REPORT_DAMAGE,
     "~fog:paused +smembers",
     "~fog:healthy:* ~fog:status:* +get +del +set",

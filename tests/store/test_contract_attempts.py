@@ -198,3 +198,29 @@ async def test_start_count_expires_together_with_the_task_result(store, harness)
     await record(store)
     await harness.advance(1.1)
     assert await store.start_attempt(start("n2:b", AGAIN), ttl_s=60) == 1
+
+
+async def claim(store, **changes):
+    return await store.claim_attempt(replace(COPY, **changes), ttl_s=60, limit_s=30)
+
+
+async def test_repeated_claim_request_succeeds(store):
+    assert [await claim(store, start="n1:a") for _ in range(2)] == [("claimed", 0)] * 2
+
+
+async def test_other_submission_is_sent_to_the_next_generation(store):
+    await claim(store, start="n1:a")
+    assert await claim(store, start="n1:b", mark="other") == ("taken", 1)
+
+
+async def test_claim_tells_a_dead_worker_from_a_disconnected_one(store):
+    await claim(store, start="n1:a")
+    assert await claim(store, start="n2:b") == ("started", 0)
+    await store.release_start(replace(COPY, start="n1:a"))
+    assert await claim(store, start="n2:b") == ("detached", 0)
+
+
+async def test_revoked_claim_allows_another_start(store):
+    await claim(store, start="n1:a")
+    await store.release_start(replace(COPY, start="n1:a", is_revocable=True))
+    assert await claim(store, start="n2:b") == ("claimed", 0)

@@ -45,7 +45,7 @@ ALLOWED = {
     "fog:status:a": {EXECUTORS: "del get set", SUBMITTERS: "get"},
     "fog:attempt:0:a": {
         RECORDERS: "pexpire pttl unlink",
-        EXECUTORS: "del get sadd scard set srem type",
+        EXECUTORS: "del get sadd scard set sismember srem type",
         "dlq-reaper": "get scard type",
     },
     "fog:cancelled": {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from celery import schedules
@@ -46,9 +46,15 @@ def timing_of(schedule: Any, app: Any) -> tuple[str, TimingOptions] | None:
         "*" if len(each) == size else ",".join(map(str, sorted(each)))
         for each, size in zip(values, (60, 24, 31, 12, 7), strict=True)
     ]
-    if fields[2] != "*":  # Cron accepts either the day or the weekday, but Celery requires both. See `publish`.
+    if fields[2] != "*":  # Cron accepts either the day or the weekday, but Celery requires both.
         fields[4] = "*"
     return " ".join(fields), {"tz": getattr(app.timezone, "key", "UTC")}
+
+
+def is_on_weekday(schedule: Any, due: datetime) -> bool:
+    """Apply the weekdays that `timing_of` omits from a schedule that also has days of the month."""
+    has_days = isinstance(schedule, schedules.crontab) and len(schedule.day_of_month) < 31
+    return not has_days or due.isoweekday() % 7 in schedule.day_of_week
 
 
 def declare(worker: Worker) -> None:
@@ -59,12 +65,7 @@ def declare(worker: Worker) -> None:
     def publish(name: str, ctx: Context = Context()) -> str | None:
         """Publish the task of an entry in `beat_schedule`."""
         entry = entries[name]
-        weekday = ctx.due and ctx.due.astimezone(app.timezone).isoweekday() % 7
-        if (
-            weekday is not None
-            and len(getattr(entry["schedule"], "day_of_month", range(31))) < 31
-            and weekday not in entry["schedule"].day_of_week
-        ):
+        if ctx.due is not None and not is_on_weekday(entry["schedule"], ctx.due.astimezone(app.timezone)):
             return None
         args = [_evaluated(each) for each in entry.get("args") or ()]
         kwargs = {key: _evaluated(value) for key, value in dict[str, Any](entry.get("kwargs") or {}).items()}

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -29,27 +31,12 @@ _DIFFERENT: Final = {
     "worker_state_db": "has no effect; revocations are kept in the store for seven days",
     "broker_transport_options": "has no effect, except that Redis's priority options make 0 the highest priority",
 }
-_REPLACED: Final = (
-    "beat_",
-    "broker_",
-    "control_",
-    "event_",
-    "worker_",
-    "task_default_delivery_mode",
-    "task_default_queue_type",
-    "task_create_missing_queue_type",
+_REPLACED: Final = re.compile(r"(beat|broker|control|event|worker)_.*|task_.*(queue_type|delivery_mode)")
+"""The settings for the parts that fogactors replaces. Celery itself applies all other settings."""
+_APPLIED: Final = re.compile(
+    r"beat_scheduler?|broker_(.*url|transport|pool_.*)|worker_(concurrency|disable_rate_limits|max_tasks_per_child|pool)"
 )
-"""The prefixes of the settings for the parts that fogactors replaces. Celery itself applies all other settings."""
-_APPLIED: Final = {
-    *("beat_schedule", "beat_scheduler", "broker_url", "broker_read_url", "broker_write_url", "broker_transport"),
-    *(
-        "broker_pool_limit",
-        "worker_concurrency",
-        "worker_disable_rate_limits",
-        "worker_max_tasks_per_child",
-        "worker_pool",
-    ),
-}
+"""The settings in `_REPLACED` that still take effect."""
 _UNSENT: Final = ("task_received", "task_rejected", "task_unknown", "heartbeat_sent", "worker_before_create_process")
 _ACKNOWLEDGMENT: Final = ("acks_on_failure_or_timeout", "acks_on_failure", "acks_on_timeout")
 
@@ -76,14 +63,18 @@ def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
             yield Finding("warning", f"beat_schedule {name!r}", text)
     if beat.uses_other_scheduler(worker.app):
         yield Finding("warning", "beat_scheduler", "periodic tasks run only while `celery beat` runs, as before")
-    if names := _tasks(worker, lambda task: (task.time_limit or 0) > longest_s):
-        text = f"is reduced to {longest_s:g} s for {names}; to allow more, increase [bus] consumer_timeout_s"
+    if names := [name for name, task in _own_tasks(worker) if (task.time_limit or 0) > longest_s]:
+        text = f"is reduced to {longest_s:g} s for {_listed(names)}; to allow more, increase [bus] consumer_timeout_s"
         yield Finding("warning", "time_limit", text)
 
 
 def find_differences(worker: Worker, settings: Settings) -> list[Finding]:
     """Return the differences that do not prevent the application from running."""
-    found = [*_setting_differences(worker), *_task_differences(worker, settings.bus.max_time_limit_s)]
+    tasks = defaultdict[tuple[str, str], list[str]](list)
+    for name, task in _own_tasks(worker):
+        for difference in _task_differences(worker, task, settings.bus.max_time_limit_s):
+            tasks[difference].append(name)
+    found = [*_setting_differences(worker), *((key, f"{text} ({_listed(it)})") for (key, text), it in tasks.items())]
     return [Finding("warning", key, text) for key, text in found]
 
 
@@ -91,7 +82,7 @@ def _setting_differences(worker: Worker) -> Iterator[tuple[str, str]]:
     app = worker.app
     for key, default in DEFAULTS.items():
         is_changed = (app.conf.get(key) or None) != (default or None)
-        if is_changed and key not in _APPLIED and (key in _DIFFERENT or key.startswith(_REPLACED)):
+        if is_changed and (key in _DIFFERENT or _REPLACED.fullmatch(key)) and not _APPLIED.fullmatch(key):
             yield key, _DIFFERENT.get(key, "has no effect on fogactors")
     if app.conf.worker_pool not in ("prefork", "processes", "threads"):
         yield "worker_pool", f"tasks run in threads instead of the {app.conf.worker_pool} pool"
@@ -111,36 +102,28 @@ def _setting_differences(worker: Worker) -> Iterator[tuple[str, str]]:
         yield "signals celeryd_init and worker_init", "are sent again in the process that forks the prefork pool"
 
 
-def _task_differences(worker: Worker, longest_s: float) -> Iterator[tuple[str, str]]:
-    rules: dict[tuple[str, str], Any] = {
-        ("time_limit", f"defaults to {longest_s:g} s, the longest that [bus] consumer_timeout_s allows"): lambda task: (
-            not task.time_limit
-        ),
-        ("rate_limit", "applies to all workers combined instead of to each worker"): lambda task: task.rate_limit,
-        ("priority", _PRIORITIES): lambda task: task.priority != worker.app.conf.task_default_priority,
-        (
-            "acks_late",
-            "an interrupted task runs again, at most three times, whatever reject_on_worker_lost is",
-        ): lambda task: task.acks_late,
-        ("retry_on_worker_lost", "has no effect; use acks_late"): lambda task: getattr(
-            task, "retry_on_worker_lost", False
-        ),
-        ("acks_on_failure_or_timeout", "has no effect; a failed task becomes a dead letter"): lambda task: any(
-            getattr(task, name, None) is False for name in _ACKNOWLEDGMENT
-        ),
-        ("Request, Strategy", "custom classes are not used"): lambda task: (
-            (task.Request, task.Strategy) != (Task.Request, Task.Strategy)
-        ),
-        ("soft_time_limit", "has no effect in threads"): lambda task: (
-            task.soft_time_limit and worker.pool_cls == "threads"
-        ),
-    }
-    for (key, text), applies in rules.items():
-        if names := _tasks(worker, applies):
-            yield key, f"{text} ({names})"
+def _task_differences(worker: Worker, task: Any, longest_s: float) -> Iterator[tuple[str, str]]:
+    if not task.time_limit:
+        yield "time_limit", f"defaults to {longest_s:g} s, the longest that [bus] consumer_timeout_s allows"
+    if task.soft_time_limit and worker.pool_cls == "threads":
+        yield "soft_time_limit", "has no effect in threads"
+    if task.rate_limit:
+        yield "rate_limit", "applies to all workers combined instead of to each worker"
+    if task.priority != worker.app.conf.task_default_priority:
+        yield "priority", _PRIORITIES
+    if task.acks_late:
+        yield "acks_late", "an interrupted task runs again, at most three times, regardless of reject_on_worker_lost"
+    if getattr(task, "retry_on_worker_lost", False):
+        yield "retry_on_worker_lost", "has no effect; use acks_late"
+    if any(getattr(task, name, None) is False for name in _ACKNOWLEDGMENT):
+        yield "acks_on_failure_or_timeout", "has no effect; a failed task becomes a dead letter"
+    if (task.Request, task.Strategy) != (Task.Request, Task.Strategy):
+        yield "Request, Strategy", "custom classes are not used"
 
 
-def _tasks(worker: Worker, applies: Any) -> str:
-    """Return the names of the application's tasks that satisfy a condition, or an empty string."""
-    names = sorted(name for name, task in worker.app.tasks.items() if not name.startswith("celery.") and applies(task))
+def _own_tasks(worker: Worker) -> list[tuple[str, Any]]:
+    return sorted(each for each in worker.app.tasks.items() if not each[0].startswith("celery."))
+
+
+def _listed(names: list[str]) -> str:
     return ", ".join(names) if len(names) <= 5 else f"{', '.join(names[:3])} and {len(names) - 3} more tasks"

@@ -7,6 +7,7 @@ from collections import deque
 from functools import cached_property
 from typing import Any, Final
 
+import amqp
 from celery import current_app
 from kombu.serialization import dumps, loads
 from kombu.transport import virtual
@@ -32,6 +33,8 @@ from fogactors.service.service import Service
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.wire.messages import Priority
 
+_AMQP_PROPERTIES: Final = dict(amqp.Message.PROPERTIES)
+"""The properties that an AMQP broker carries. Celery also passes any unknown option of `apply_async` as a property."""
 _replies: Final[dict[str, deque[Any]]] = {}
 """The replies to remote control commands, by queue. Each thread has its own queue, but may use several connections."""
 _log: Final = logging.getLogger("fogactors.celery")
@@ -98,7 +101,8 @@ class Channel(virtual.Channel):
             return self._reply(loads(body, kind, encoding, accept=[kind]))
         if "task" not in headers or "id" not in headers:
             raise ConfigError(f"{SCHEME} carries only Celery tasks, with task_protocol = 2")
-        properties = message["properties"] | {"delivery_info": {"exchange": exchange, "routing_key": routing_key}}
+        properties = {name: value for name, value in message["properties"].items() if name in _AMQP_PROPERTIES}
+        properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         body = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
         for queue in self._route(exchange, routing_key):
             submit(self._service, self._app, Message(headers, properties, kind, encoding, queue, body))

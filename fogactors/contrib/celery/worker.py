@@ -89,15 +89,10 @@ class Worker:
         """Complete the service in a worker process, and derive the defaults of its settings from Celery's."""
         conf, service, longest_s = self.app.conf, self.service, settings.bus.max_time_limit_s
         for each in service.registry.definitions():
-            each.settings = replace(
-                each.settings, time_limit=min(self.app.tasks[each.name].time_limit or longest_s, longest_s)
-            )
-        defaults = {
-            "executor.concurrency": 1
-            if conf.worker_pool == "solo"
-            else conf.worker_concurrency or math.ceil(available_cores()),
-            "tasks.recycle_after": conf.worker_max_tasks_per_child or NEVER,
-        }
+            limit_s = min(self.app.tasks[each.name].time_limit or longest_s, longest_s)
+            each.settings = replace(each.settings, time_limit=limit_s)
+        slots = 1 if conf.worker_pool == "solo" else conf.worker_concurrency or math.ceil(available_cores())
+        defaults = {"executor.concurrency": slots, "tasks.recycle_after": conf.worker_max_tasks_per_child or NEVER}
         if settings.source("executor.drain_s") == settings.source("shutdown.timeout_s") == "default":
             defaults |= {"executor.drain_s": longest_s, "shutdown.timeout_s": longest_s + SETTLE_MARGIN_S}
         os.environ.update({env_name(key): str(it) for key, it in defaults.items() if settings.source(key) == "default"})

@@ -17,12 +17,13 @@ if known_attempt > attempt or finished == generation or (finished > generation a
   return {'finished', generation}
 end
 if known_attempt == attempt then
-  local starts = redis.call('TYPE', starts_key).ok == 'set' and redis.call('SMEMBERS', starts_key) or {}
-  if starts[1] == start then return {'claimed', generation} end -- The client has repeated its request.
+  local starts = redis.call('TYPE', starts_key).ok == 'set' and redis.call('SCARD', starts_key) or 0
+  -- The client may have repeated its request.
+  if starts > 0 and redis.call('SISMEMBER', starts_key, start) == 1 then return {'claimed', generation} end
   -- Recording a result removes the starts. A later submission's result may have replaced that of this one.
-  if #starts == 0 and finished > generation then return {'finished', generation} end
+  if starts == 0 and finished > generation then return {'finished', generation} end
   local is_within_limit = redis.call('PTTL', attempt_key) > ttl_ms - limit_ms
-  return {#starts == 0 and is_within_limit and 'detached' or 'started', generation}
+  return {starts == 0 and is_within_limit and 'detached' or 'started', generation}
 end
 if redis.call('TYPE', released_key).ok == 'string' then return {'claimed', generation} end
 redis.call('SET', attempt_key, attempt .. ' ' .. hops .. ' ' .. mark, 'PX', ttl_ms)
