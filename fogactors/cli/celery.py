@@ -46,7 +46,9 @@ def with_celery(
         if find_spec("celery") is None:
             raise ConfigError("--celery requires the [celery] extra: pip install 'path/to/fogactors[celery]'")
         names = [name for each in ",".join(queues or ()).split(",") if (name := each.strip())]
-        os.environ[OPTIONS] = json.dumps({"target": app, "queues": names, "pool": pool, "has_beat": not no_beat})
+        options = {"target": app, "queues": names, "pool": pool, "has_beat": not no_beat}
+        environment = {name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")}
+        os.environ[OPTIONS] = json.dumps(options | {"environment": environment})
     return tuple(dict.fromkeys([*(services or ()), *[TARGET] * (app is not None)]))
 
 

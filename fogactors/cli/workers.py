@@ -77,6 +77,8 @@ class WorkerCommand:
     def settings(self, urls: Options | None = None) -> Settings:
         """Load and check the settings, with the `urls` that a service specifies. Raises `ConfigError`."""
         for label in self.labels or ():
+            if TARGET in self.services and label.lower() in ("debug", "info", "warning", "error"):
+                raise ConfigError(f"-l sets a label; for the log level, set FOGACTORS_LOG__LEVEL={label.lower()}")
             if not LABEL.fullmatch(label):
                 raise ConfigError(
                     f"invalid label {label!r}: use at most 63 letters, digits, hyphens and underscores; "

@@ -43,6 +43,8 @@ from fogactors.runtime.instance import (
 )
 
 PROJECT_LINKS: Final = ".fogactors"
+CELERY: Final = "celery"
+"""The default service of Celery applications. Unrelated projects share this name, so it is linked only in a project."""
 POLL_S: Final = 0.1
 
 _log: Final = logging.getLogger("fogactors.service")
@@ -276,7 +278,8 @@ def _project_id() -> str:
 
 
 def _service_links(directories: Iterable[Path], *services: str) -> list[Path]:
-    return [directory / "services" / name for directory in directories for name in services if name]
+    links = (directory / "services" / name for directory in directories for name in services if name)
+    return [link for link in links if link.name != CELERY or link.parents[1].name == PROJECT_LINKS or _override()]
 
 
 def _all_service_links(directory: Path) -> list[Path]:

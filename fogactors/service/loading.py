@@ -33,7 +33,9 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
     """
     module, _, name = target.partition(":")
     if not module or not name.isidentifier():
-        raise ConfigError(f"invalid service {target!r}: expected MODULE:NAME, such as shop.jobs:shop; {BARE}")
+        raise ConfigError(
+            f"invalid service {target!r}: expected MODULE:NAME, such as shop.jobs:shop, or --celery APP; {BARE}"
+        )
     with importing(module):
         found = getattr(load(module), name, None)
     if not isinstance(found, Service):

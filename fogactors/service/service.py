@@ -192,6 +192,8 @@ class Service:
         self._resources: list[Resource[Any]] = []
         self.connection = ServiceConnection(self.title, self._open_link)
         self.origin = _caller_directory()
+        self.is_direct = False
+        """Whether a child process opens its own connections, instead of using those of its worker."""
         self.missing_broker = ""
         """If set, connecting without a broker raises `BusUnavailable` with this text instead of running in memory."""
         services[name] = self
@@ -648,7 +650,7 @@ class Service:
         return await settings_of(self)
 
     def _open_link(self) -> AbstractAsyncContextManager[Link]:
-        if is_child_process():
+        if is_child_process() and not self.is_direct:
             from fogactors.service.process import ProcessLink
 
             return nullcontext(cast("Link", ProcessLink(self.name)))

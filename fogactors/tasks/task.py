@@ -411,6 +411,13 @@ class TaskDef(Generic[P, R]):
         except BAD_VALUE as error:
             raise TaskArgumentError(f"task {self.name}: unique='args': {reason(error)}") from error
 
+    def time_limit_of(self, task: TaskMessage) -> float | None:
+        """Return the time limit for a message in seconds, or `None` for the worker's default.
+
+        :meta private:
+        """
+        return task.time_limit or self.settings.time_limit
+
     def for_node(self, node: str) -> Self:
         """Return a copy that runs on one node, and has separate keys. `submit_each` uses this method internally."""
         key, id_ = self.settings.idempotency_key, self.settings.id

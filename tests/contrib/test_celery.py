@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, timezone
 from itertools import islice
 from types import ModuleType
 from typing import Any
@@ -105,6 +105,13 @@ def test_check_reports_a_custom_schedule(app):
 
     app.conf.beat_schedule = {"odd": {"task": "work", "schedule": Custom(5)}}
     assert "beat_schedule 'odd'" in findings()
+
+
+def test_check_reports_a_time_zone_without_a_name(app):
+    app.conf.update(
+        timezone=timezone(timedelta(hours=9)), beat_schedule={"noon": {"task": "a", "schedule": crontab(0, 12)}}
+    )
+    assert "beat_schedule 'noon'" in findings()
 
 
 def test_unknown_fogactors_option_is_rejected(app):

@@ -1,7 +1,12 @@
 """An ordinary Celery application. Tasks and signals append lines to files alongside this module."""
 
 import json
+import multiprocessing
 import os
+import signal
+import subprocess
+import sys
+import threading
 import time
 from pathlib import Path
 
@@ -93,10 +98,31 @@ def hold_late(name):
 
 @task()
 def clean_up():
+    signal.alarm(0)  # A library that uses alarms must not disable the soft time limit.
     try:
         time.sleep(60)
     except SoftTimeLimitExceeded:
         return "interrupted"
+
+
+@task()
+def leave():
+    sys.exit(1)
+
+
+@task()
+def nap(seconds):
+    time.sleep(seconds)
+    return "rested"
+
+
+@task()
+def publish_indirectly(name):
+    (process := multiprocessing.get_context("fork").Process(target=note.delay, args=(name, "fork"))).start()
+    process.join()
+    subprocess.run([sys.executable, "-c", f"import {__name__} as m; m.note.delay({name!r}, 'program')"], check=True)
+    threading.Timer(0.3, note.delay, (name, "thread")).start()
+    return list(app.control.inspect().ping().values())
 
 
 @task(rate_limit="2/s")
@@ -136,5 +162,7 @@ for _name in (
         getattr(signals, _name).connect(lambda name=_name, **_: record("signals", name), weak=False)
 
 if "SHOP_WORKER" in os.environ:
+    LOCK = (HERE / "log.lock").open("w")
+    signals.celeryd_after_setup.connect(lambda instance, **_: instance.app.amqp.queues.select_add("added"), weak=False)
     signals.task_revoked.connect(lambda request, **_: record("revoked", request.id), weak=False)
     signals.task_failure.connect(lambda task_id, **_: record("failures", task_id), weak=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -25,6 +26,8 @@ from celery import Celery, chord, exceptions
 from kombu.exceptions import ContentDisallowed, OperationalError
 
 from fogactors.contrib.celery.message import service_at
+from fogactors.errors import BusUnavailable
+from fogactors.tasks.client.submitter import Submitter
 from tests.integration.fog import Command, Fog, Services, with_empty_store
 from tests.services import service_url
 from tests.support.polling import eventually_sync
@@ -136,7 +139,7 @@ def idle(services: Services, tmp_path: Path) -> Iterator[Shop]:
 
 @pytest.mark.also_up
 def test_task_keeps_its_name_id_and_serializer(shop: Shop):
-    value = [uuid4(), datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.10")]
+    value = [uuid4(), datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.10"), "\udcff"]
     result = shop.code.echo.delay(value)
     assert result.get(WAIT_S) == value
     outcome = shop.outcome(result.id)
@@ -148,6 +151,35 @@ def test_task_can_be_published_in_an_event_loop(shop: Shop):
         return shop.code.echo.delay("async")
 
     assert anyio.run(view).get(WAIT_S) == "async"
+
+
+def test_threads_and_subprocesses_of_a_task_can_publish(shop: Shop):
+    name = uuid4().hex
+    assert shop.code.publish_indirectly.delay(name).get(WAIT_S) == [{"ok": "pong"}]
+    until(lambda: sorted(shop.lines(name)) == ["fork", "program", "thread"])
+
+
+def test_task_that_exits_fails_in_the_result_backend(shop: Shop):
+    with pytest.raises(exceptions.WorkerLostError, match="SystemExit"):
+        shop.code.leave.delay().get(WAIT_S)
+
+
+def test_publish_that_celery_retries_runs_once(shop: Shop, monkeypatch: pytest.MonkeyPatch):
+    errors, publish = [BusUnavailable("the confirm was lost")], Submitter._publish
+
+    async def lose_confirm(*args: Any) -> None:
+        await publish(*args)
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(Submitter, "_publish", lose_confirm)
+    shop.code.note.delay(name := uuid4().hex, "first").get(WAIT_S)
+    shop.code.note.apply_async([name, "later"], countdown=1).get(WAIT_S)
+    assert (errors, shop.lines(name)) == ([], ["first", "later"])
+
+
+def test_signal_receiver_can_add_a_queue(shop: Shop):
+    assert shop.code.echo.apply_async([1], queue="added").get(WAIT_S) == 1
 
 
 def test_history_shows_celerys_representation_and_the_output(shop: Shop):
@@ -358,12 +390,14 @@ def test_child_is_replaced_after_max_tasks_per_child(idle: Shop):
     idle.worker("--concurrency", "1", config={"worker_max_tasks_per_child": 2})
     first, second, third = (idle.code.note.delay("pids").get(WAIT_S) for _ in range(3))
     assert first == second != third
+    assert idle.lines("signals").count("worker_init") == 2  # The children are forked, although a file is open.
 
 
 def test_threads_pool_runs_tasks_in_the_worker(idle: Shop):
     worker = idle.worker("--pool", "threads")
     assert idle.code.retry_twice.delay("runs").get(WAIT_S) == 0
     assert idle.code.note.delay("pids").get(WAIT_S) in worker.pids
+    assert idle.code.nap.apply_async([0.5], time_limit=0.1).get(WAIT_S) == "rested"
     assert "worker_process_init" not in idle.lines("signals")
 
 
@@ -375,7 +409,7 @@ def test_worker_sends_lifecycle_signals_and_waits_for_its_task(idle: Shop):
     idle.touch(name)
     assert (result.get(WAIT_S), anyio.run(worker.wait).code) == ("released", 0)
     assert list(dict.fromkeys(idle.lines("signals"))) == [
-        *("celeryd_init", "worker_init", "after_setup_logger", "celeryd_after_setup", "worker_ready"),
+        *("celeryd_init", "worker_init", "celeryd_after_setup", "after_setup_logger", "worker_ready"),
         *("worker_process_init", "worker_shutting_down", "worker_process_shutdown", "worker_shutdown"),
     ]
 
@@ -398,6 +432,25 @@ def test_client_without_a_broker_fails_instead_of_keeping_tasks_in_memory(tmp_pa
         for _ in range(2):
             with pytest.raises(OperationalError, match="found no broker"):
                 app.send_task("anything")
+
+
+def test_client_does_not_find_the_instance_of_another_project(tmp_path: Path):
+    env = {name: value for name, value in os.environ.items() if not name.startswith(("FOGACTORS_", "PYTEST_"))}
+    env |= {"HOME": str(tmp_path), "XDG_STATE_HOME": "", "XDG_DATA_HOME": "", "FOGACTORS_CONSOLE__PORT": "0"}
+    for project in ("one", "two"):
+        (tmp_path / project).mkdir()
+        (tmp_path / project / "proj.py").write_text("import celery; app = celery.Celery(broker='fogactors://')")
+    command = [sys.executable, "-m", "fogactors", "up", "--celery", "proj"]
+    client = [sys.executable, "-c", "import proj; proj.app.send_task('celery.accumulate')"]
+    with subprocess.Popen(command, cwd=tmp_path / "one", env=env, stderr=subprocess.PIPE, text=True) as up:
+        try:
+            assert any("up is up" in line for line in up.stderr or ())
+            run = partial(subprocess.run, client, env=env, capture_output=True, text=True, timeout=WAIT_S)
+            assert run(cwd=tmp_path / "one").returncode == 0
+            assert "found no broker" in run(cwd=tmp_path / "two").stderr
+        finally:
+            up.terminate()
+            up.communicate(timeout=WAIT_S)
 
 
 # -- migrating

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import os
-import signal
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -264,11 +263,10 @@ class InterruptedStream:
     """A stream that makes the soft time limit expire during a write."""
 
     def write(self, text: str) -> None:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.raise_signal(signal.SIGALRM)
+        time.sleep(1.5)
 
 
-@lab.task(process=True, soft_time_limit=9, time_limit=10)
+@lab.task(process=True, soft_time_limit=1, time_limit=30)
 def log_at_soft_limit() -> None:
     (logger := logging.getLogger("interrupted")).addHandler(logging.StreamHandler(InterruptedStream()))
     logger.warning("the handler would suppress the error")

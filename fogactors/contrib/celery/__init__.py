@@ -12,4 +12,4 @@ rest:
 """
 
 OPTIONS = "_FOGACTORS_CELERY"
-"""The environment variable that holds the arguments of `Worker` as JSON. Child processes inherit it."""
+"""The environment variable that passes the arguments of `Worker` and the settings to child processes, as JSON."""

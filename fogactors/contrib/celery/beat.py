@@ -10,7 +10,8 @@ from celery import schedules
 from celery.beat import BeatLazyFunc
 
 from fogactors.contrib.celery.message import simplified
-from fogactors.schedules.timing import TimingOptions
+from fogactors.errors import ScheduleError
+from fogactors.schedules.timing import TimingOptions, create_timing
 from fogactors.steps.context import Context
 
 if TYPE_CHECKING:
@@ -48,7 +49,12 @@ def timing_of(schedule: Any, app: Any) -> tuple[str, TimingOptions] | None:
     ]
     if fields[2] != "*":  # Cron accepts either the day or the weekday, but Celery requires both.
         fields[4] = "*"
-    return " ".join(fields), {"tz": getattr(app.timezone, "key", "UTC")}
+    timing = " ".join(fields), TimingOptions(tz=str(app.timezone))
+    try:
+        create_timing(*timing)
+    except ScheduleError:  # The time zone has no name, or the date never occurs.
+        return None
+    return timing
 
 
 def is_on_weekday(schedule: Any, due: datetime) -> bool:

@@ -59,7 +59,7 @@ def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
             yield Finding("warning", f"queue {queue.alias or queue.name}", "publishing to a Broadcast queue fails")
     for name, entry in beat.entries_of(worker.app).items() if worker.has_beat else ():
         if beat.timing_of(entry["schedule"], worker.app) is None:
-            text = f"{type(entry['schedule']).__name__} schedules do not run; use --no-beat and run `celery beat`"
+            text = f"{entry['schedule']!r} is not supported; to run it, use --no-beat and `celery beat`"
             yield Finding("warning", f"beat_schedule {name!r}", text)
     if beat.uses_other_scheduler(worker.app):
         yield Finding("warning", "beat_scheduler", "periodic tasks run only while `celery beat` runs, as before")
@@ -105,8 +105,8 @@ def _setting_differences(worker: Worker) -> Iterator[tuple[str, str]]:
 def _task_differences(worker: Worker, task: Any, longest_s: float) -> Iterator[tuple[str, str]]:
     if not task.time_limit:
         yield "time_limit", f"defaults to {longest_s:g} s, the longest that [bus] consumer_timeout_s allows"
-    if task.soft_time_limit and worker.pool_cls == "threads":
-        yield "soft_time_limit", "has no effect in threads"
+    if (task.time_limit or task.soft_time_limit) and worker.pool_cls == "threads":
+        yield "time_limit, soft_time_limit", "have no effect in threads, as in Celery"
     if task.rate_limit:
         yield "rate_limit", "applies to all workers combined instead of to each worker"
     if task.priority != worker.app.conf.task_default_priority:

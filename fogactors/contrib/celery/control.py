@@ -14,11 +14,10 @@ import msgspec
 from celery import states
 
 from fogactors.bus.commands import CommandClient
-from fogactors.contrib.celery.message import call, revocation_of, stamp_revocations, task_id_of
+from fogactors.contrib.celery.message import call, connection_of, revocation_of, stamp_revocations, task_id_of
 from fogactors.errors import ConfigError
 from fogactors.service.service import Service
 from fogactors.tasks.executor.inspection import Inspection, Signature
-from fogactors.tasks.process import is_child_process
 from fogactors.tasks.requests import Activity
 from fogactors.wire.messages import Command
 
@@ -50,8 +49,7 @@ def run(service: Service, app: Any, method: str, arguments: Any, destination: li
     if method not in ("ping", "active", "registered"):
         _log.warning("fogactors does not support Celery's remote control command %s; it has no effect", method)
         return []
-    if is_child_process():
-        raise ConfigError(f"a task in the prefork pool cannot use inspect().{method}(); use --pool threads")
+    service = connection_of(service, can_relay=False)
     by_node = call(service, lambda link: _inspect(link, service.name, method))
     names = {f"celery@{node}": value for node, value in by_node.items()}
     return [{name: value} for name, value in names.items() if not destination or name in destination]

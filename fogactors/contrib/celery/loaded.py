@@ -5,7 +5,12 @@ import os
 
 from fogactors.contrib.celery import OPTIONS
 from fogactors.contrib.celery.worker import Worker
+from fogactors.tasks.process.setup import fork_safe
 
-worker = Worker(**json.loads(os.environ[OPTIONS]))
+options = json.loads(os.environ[OPTIONS])
+# A child process does not inherit the settings, but a task's threads and subprocesses need them to publish.
+os.environ.update(options.pop("environment"))
+worker = Worker(**options)
 worker.start()
+fork_safe.add(__name__)  # The application was written for Celery's prefork pool.
 service, registry = worker.service, worker.service.registry

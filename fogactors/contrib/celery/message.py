@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,12 +15,14 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 from urllib.parse import urlsplit
 
 from kombu.utils import json
-from msgspec import Raw, Struct, structs
+from msgspec import Raw, Struct, field, structs
 
 from fogactors.clock import utc_now
+from fogactors.runtime.discovery import CELERY
 from fogactors.service.service import Service
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.placement import LABEL
+from fogactors.tasks.process import is_child_process
 from fogactors.tasks.task import Registry, TaskDecorator
 from fogactors.util.bridge import in_event_loop
 from fogactors.wire.ids import REVOCATION, is_custom
@@ -47,7 +50,7 @@ class Message(Struct):
     def encode(self) -> Raw:
         """Return the arguments of the task. The first two are Celery's representations, which the console shows."""
         envelope: str = json.dumps(structs.astuple(self)[:-1])
-        args, kwargs = (self.headers.get(name) or "" for name in ("argsrepr", "kwargsrepr"))
+        args, kwargs = (encodable(self.headers.get(name)) for name in ("argsrepr", "kwargsrepr"))
         return SIGNATURE.encode_args(args=args, kwargs=kwargs, envelope=envelope.encode(), body=self.body)
 
     @classmethod
@@ -70,6 +73,11 @@ class Message(Struct):
         return [revocation_of(self.headers["id"]), *stamp_revocations(stamps)]
 
 
+def encodable(text: object) -> str:
+    """Escape the lone surrogates in a representation, such as those in the name of a file that is not in UTF-8."""
+    return str(text or "").encode(errors="backslashreplace").decode()
+
+
 def _parameters(*, args: str, kwargs: str, envelope: bytes, body: bytes) -> str: ...
 
 
@@ -82,14 +90,16 @@ class Run(Struct):
 
     about: AttemptInfo
     next: Message | None = None
+    pid: int = field(default_factory=os.getpid)
 
 
 current_run: Final[ContextVar[Run | None]] = ContextVar("fogactors Celery run", default=None)
 
 
 @cache
-def _service(name: str) -> Service:
+def _service(name: str, is_direct: bool) -> Service:
     service = Service(name)
+    service.is_direct = is_direct
     service.origin = Path()  # The project is the application's, rather than that of this module.
     service.missing_broker = f"{SCHEME} found no broker; start `fogactors up --celery APP`, or set FOGACTORS_URL"
     return service
@@ -97,7 +107,13 @@ def _service(name: str) -> Service:
 
 def service_at(url: str) -> Service:
     """Return the service for `fogactors://NAME`. The name defaults to `celery`."""
-    return _service(urlsplit(url).hostname or "celery")
+    return _service(urlsplit(url).hostname or CELERY, False)
+
+
+def connection_of(service: Service, *, can_relay: bool = True) -> Service:
+    """Return the service to use in this thread. In a child process, only the task itself can use the worker's link."""
+    is_task = (run := current_run.get()) is not None and run.pid == os.getpid()
+    return _service(service.name, True) if is_child_process() and not (is_task and can_relay) else service
 
 
 def call(service: Service, function: Callable[[Link], Awaitable[T]]) -> T:

@@ -15,7 +15,7 @@ from kombu.serialization import loads, prepare_accept_content
 from msgspec import Raw
 
 from fogactors.contrib.celery.internals import create_tracer
-from fogactors.contrib.celery.message import SIGNATURE, Message, Run, current_run
+from fogactors.contrib.celery.message import SIGNATURE, Message, Run, current_run, encodable
 from fogactors.contrib.celery.transport import submit
 from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo
@@ -39,6 +39,10 @@ class CeleryTask(SyncTaskDef[..., str]):
         self.fn, self.__doc__, self._uses = self._run, task.__doc__, uses
         self.at_most_once = not task.acks_late
         self._worker, self._task = worker, task
+
+    def time_limit_of(self, task: TaskMessage) -> float | None:
+        # A thread cannot be stopped, so it would succeed after its failure. Celery also ignores its time limit.
+        return super().time_limit_of(task) if self.mode == "process" else self.settings.time_limit
 
     def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
         return self.fill(task.args, AttemptInfo.of(task))
@@ -69,11 +73,14 @@ class CeleryTask(SyncTaskDef[..., str]):
                 state, value = self._trace(request["id"], request["args"], request["kwargs"], request)
             if state == states.REJECTED and value.requeue and task.acks_late and run.next is None:
                 message.properties["delivery_info"]["redelivered"] = True
-                submit(worker.service, worker.app, message)
+                submit(worker.service, worker.app, message, run.about.submission or "")
+        except BaseException as error:  # The tracer does not record errors such as `SystemExit`.
+            _fail(task, Context(request), exceptions.WorkerLostError(f"the task raised {error!r}"))
+            raise
         finally:
             current_run.reset(token)
         if run.next is None and state == states.SUCCESS:
-            return value
+            return encodable(value)
         if run.next is None and state == states.REJECTED:
             _fail(task, Context(request), value)
         return _raise_outcome(run.next, state, value)
@@ -125,7 +132,7 @@ def report_abort(worker: Worker, aborted: Aborted) -> None:
     elif error is None:
         _revoke(task, Context(request), "terminated" if aborted.has_started else "revoked")
     elif error.type == "TimeLimitExceeded":
-        limit_s = aborted.task.time_limit or worker.service.registry.get(task.name).settings.time_limit
+        limit_s = worker.service.registry.get(task.name).time_limit_of(aborted.task)
         _fail(task, Context(request), exceptions.TimeLimitExceeded(limit_s))
     elif error.type != "SoftTimeLimitExceeded":
         _fail(task, Context(request), exceptions.WorkerLostError(error.message))

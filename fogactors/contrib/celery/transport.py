@@ -19,6 +19,7 @@ from fogactors.contrib.celery.message import (
     SIGNATURE,
     Message,
     call,
+    connection_of,
     current_run,
     is_broadcast,
     options_of,
@@ -40,14 +41,14 @@ _replies: Final[dict[str, deque[Any]]] = {}
 _log: Final = logging.getLogger("fogactors.celery")
 
 
-def submit(service: Service, app: Any, message: Message) -> None:
+def submit(service: Service, app: Any, message: Message, submission: str) -> None:
     """Submit a message, and wait for the broker's confirm. Raises the errors of `Service.submit`."""
     headers, run = message.headers, current_run.get()
     task, task_id = app.tasks.get(headers["task"]), task_id_of(headers["id"])
     options = options_of(task)
     fields: dict[str, Any] = {
         "task_id": task_id,
-        "submission": random_hex(8),
+        "submission": submission,
         "revocations": message.revocations,
         "binary": SIGNATURE.binary,
         "tier": f"{options.get('tier') or ''}@{simplified(message.queue)}",
@@ -104,8 +105,10 @@ class Channel(virtual.Channel):
         properties = {name: value for name, value in message["properties"].items() if name in _AMQP_PROPERTIES}
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         body = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
-        for queue in self._route(exchange, routing_key):
-            submit(self._service, self._app, Message(headers, properties, kind, encoding, queue, body))
+        # kombu reuses the properties if it retries this publish, so workers can recognize the duplicate.
+        token, service = message["properties"].setdefault("submission", random_hex(8)), connection_of(self._service)
+        for number, queue in enumerate(self._route(exchange, routing_key)):
+            submit(service, self._app, Message(headers, properties, kind, encoding, queue, body), f"{token}{number}")
         return None
 
     def _route(self, exchange: str, routing_key: str) -> list[str]:
@@ -122,7 +125,9 @@ class Channel(virtual.Channel):
         return queues
 
     def _reply(self, command: Any) -> None:
-        replies = control.run(self._service, self._app, command["method"], command["arguments"], command["destination"])
+        replies = control.run(
+            connection_of(self._service), self._app, command["method"], command["arguments"], command["destination"]
+        )
         if command.get("ticket"):
             queue = "{routing_key}.{exchange}".format_map(command["reply_to"])
             _replies[queue] = deque(self._reply_message(each, command["ticket"]) for each in replies)

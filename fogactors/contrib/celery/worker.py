@@ -54,21 +54,29 @@ class Worker:
 
     def __init__(self, target: str, queues: Sequence[str] = (), pool: str | None = None, has_beat: bool = True) -> None:
         self.target, self.hostname = target, default_nodename("")
-        self.app: Any = find_app(target)
+        try:
+            self.app: Any = find_app(target)
+        except AttributeError as error:
+            if "has no attribute 'celery'" not in str(error):
+                raise
+            self.app = None
         if not isinstance(self.app, Celery):
-            raise ConfigError(f"{target} is not a Celery application")
+            raise ConfigError(f"{target} has no Celery application; pass the value that you give to `celery --app`")
         self.app.set_current()
         self.app.set_default()
         self.app.loader.init_worker()
         self.app.finalize(auto=True)
         self.service: Service = service_at(url_of(self.app) or SCHEME)
-        self.queues = list(queues or self.app.amqp.queues)
+        self.app.amqp.queues.select(queues)
+        for task in self.app.tasks.values():  # Celery 5.4 leaves these defaults to its pool.
+            task.time_limit = task.time_limit or self.app.conf.task_time_limit
+            task.soft_time_limit = task.soft_time_limit or self.app.conf.task_soft_time_limit
         self.pool_cls = pool or ("prefork" if self.app.conf.worker_pool in ("prefork", "processes") else "threads")
         self.has_beat = has_beat and not beat.uses_other_scheduler(self.app)
 
     def start(self) -> None:
         """Send the signals that precede the pool, and define the tasks. The template process repeats this."""
-        options = {"queues": self.queues, "pool": self.pool_cls}
+        options = {"queues": list(self.app.amqp.queues.consume_from), "pool": self.pool_cls}
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options=options)
         signals.worker_init.send(sender=self)
         is_prefork = self.pool_cls == "prefork"
@@ -88,15 +96,17 @@ class Worker:
     def prepare(self, settings: Settings) -> Service:
         """Complete the service in a worker process, and derive the defaults of its settings from Celery's."""
         conf, service, longest_s = self.app.conf, self.service, settings.bus.max_time_limit_s
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)  # This may add queues.
         for each in service.registry.definitions():
-            limit_s = min(self.app.tasks[each.name].time_limit or longest_s, longest_s)
-            each.settings = replace(each.settings, time_limit=limit_s)
+            limit_s = each.mode == "process" and self.app.tasks[each.name].time_limit
+            each.settings = replace(each.settings, time_limit=min(limit_s or longest_s, longest_s))
         slots = 1 if conf.worker_pool == "solo" else conf.worker_concurrency or math.ceil(available_cores())
         defaults = {"executor.concurrency": slots, "tasks.recycle_after": conf.worker_max_tasks_per_child or NEVER}
         if settings.source("executor.drain_s") == settings.source("shutdown.timeout_s") == "default":
             defaults |= {"executor.drain_s": longest_s, "shutdown.timeout_s": longest_s + SETTLE_MARGIN_S}
         os.environ.update({env_name(key): str(it) for key, it in defaults.items() if settings.source(key) == "default"})
-        os.environ[env_name("node.labels")] = ",".join({*settings.node.labels, *map(simplified, self.queues)})
+        labels = {*settings.node.labels, *map(simplified, self.app.amqp.queues.consume_from)}
+        os.environ[env_name("node.labels")] = ",".join(labels)
         service.registry.on_abort = self._report
         service.resource(self.celery_worker)
         service.background(self.celery_signals)
@@ -107,7 +117,6 @@ class Worker:
     def celery_worker(self) -> Iterator[None]:
         """Send the signals that surround the life of a worker process."""
         self._set_up_logging()
-        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
         yield
         signals.worker_shutdown.send(sender=self)
 

@@ -95,7 +95,7 @@ class Admission:
         self, task: TaskMessage, subscription: QueueConsumer[HeldTask], delivery: Delivery, now: float
     ) -> HeldTask:
         definition, tier, is_step = self._definition(task), subscription.source.tier, FLOW in task.id
-        limit_s = task.time_limit or definition.settings.time_limit or self._config.time_limit_s
+        limit_s = definition.time_limit_of(task) or self._config.time_limit_s
         if definition.binary:  # Schedules and other clients do not set this field.
             task.binary = definition.binary
         outcome: Outcome | None = None

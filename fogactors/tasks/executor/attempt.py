@@ -132,7 +132,7 @@ class Attempt:
             interceptor: The attempt's middleware, if there is any.
             memory_mb: The memory limit for a task in a child process, in MiB.
         """
-        limit_s = task.time_limit or definition.settings.time_limit or self.config.time_limit_s
+        limit_s = definition.time_limit_of(task) or self.config.time_limit_s
         join(task.correlation_id or task.id, task.id, task.traceparent)
         policy, is_in_user_code = definition.settings.retry, False
         thread = _InThread(self.threads, task.id, on_abandoned) if definition.mode == "thread" else None

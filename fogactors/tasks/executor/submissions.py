@@ -34,9 +34,11 @@ from fogactors.tasks.executor.outcomes import (
     Returned,
 )
 from fogactors.tasks.interception import REPORT_S
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import Aborted, TaskDef
 from fogactors.wire.calls import error_info
+from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage
 
 _log: Final = logging.getLogger("fogactors.tasks")
@@ -76,6 +78,8 @@ class Submissions(ExecutorHooks):
         if state == "started" and is_once:
             if not held.delivery.redelivered and not held.task.hops:  # The message was published twice.
                 return Duplicate()
+            if await self._is_running(held):
+                return Postponed(backoff_for_hops(held.task.hops))
             await anyio.sleep(2 * RECHECK_S)  # A worker that has only lost its connection releases its start.
             state = await self._claim(held)
         if state is None:
@@ -88,6 +92,11 @@ class Submissions(ExecutorHooks):
             held.crashes = 1
             return _lost("its worker stopped")
         return Postponed(backoff_for_hops(held.task.hops))
+
+    async def _is_running(self, held: HeldTask) -> bool:
+        """Return whether a worker has recently reported that it is running a task with this ID."""
+        body = await self._executor.guarded.read(lambda: self._executor.store.statuses.get(held.task.id))
+        return body is not None and decode(body, HeldTaskStatus).state == "running"
 
     async def _claim(self, held: HeldTask) -> str | None:
         """Claim a generation for a task, and return the `ClaimState`, or `None` if the store does not reply."""

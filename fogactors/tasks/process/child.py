@@ -58,6 +58,7 @@ from fogactors.tasks.process.frames import (
     RunTask,
     encode,
 )
+from fogactors.tasks.process.setup import fork_safe
 from fogactors.tasks.process.soft_limit import soft_time_limit
 from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
@@ -129,7 +130,8 @@ def _initialize(setup: Initialize) -> ChildReady | Failed:
     for module in setup.modules:
         if isinstance(_load(module), Failed):
             return _failed(StartFailed(f"importing {module} failed"), RetryPolicy())
-    if setup.modules and (unshareable := _find_generator(setup.modules) or _find_unshareable()):
+    is_checked = setup.modules and not fork_safe.issuperset(setup.modules)
+    if is_checked and (unshareable := _find_generator(setup.modules) or _find_unshareable()):
         return _failed(StartFailed(f"importing it {unshareable}, which is unsafe to fork"), RetryPolicy())
     return ChildReady()
 

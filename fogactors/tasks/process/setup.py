@@ -6,6 +6,10 @@ preloaded: Final[list[str]] = []
 """The modules that a child process imports before it imports a task's module."""
 
 
+fork_safe: Final[set[str]] = set()
+"""The modules of applications that are known to tolerate a fork after their import, whatever that import has opened."""
+
+
 def preload(module: str) -> None:
     """Make the child processes of this process import a module before they import a task's module.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import signal
+import threading
 from collections.abc import Generator
 from contextlib import contextmanager
 from traceback import walk_stack
@@ -15,7 +16,7 @@ from fogactors.tasks.process.channel import Channel
 
 _UNINTERRUPTIBLE: Final = {each.__code__ for each in (logging.Handler.handle, Channel.send, Channel.read_frame)}
 """The functions that postpone a soft time limit, because they would suppress its exception or leave a partial frame."""
-SOFT_LIMIT_RETRY_S: Final = 0.0005
+SOFT_LIMIT_RETRY_S: Final = 0.005
 
 
 @contextmanager
@@ -25,16 +26,26 @@ def soft_time_limit(seconds: float | None, kind: type[Exception] = SoftTimeLimit
         yield
         return
 
-    def interrupt(_signal: int, frame: FrameType | None) -> None:
-        if any(each.f_code in _UNINTERRUPTIBLE for each, _ in walk_stack(frame)):
-            signal.setitimer(signal.ITIMER_REAL, SOFT_LIMIT_RETRY_S)
-            return
-        raise kind(f"the task exceeded its soft time limit of {seconds:g} s")
+    is_pending, finished, main = True, threading.Event(), threading.get_ident()
 
-    previous = signal.signal(signal.SIGALRM, interrupt)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
+    def interrupt(_signal: int, frame: FrameType | None) -> None:
+        nonlocal is_pending
+        if is_pending and not any(each.f_code in _UNINTERRUPTIBLE for each, _ in walk_stack(frame)):
+            is_pending = False
+            raise kind(f"the task exceeded its soft time limit of {seconds:g} s")
+
+    def watch() -> None:  # An interval timer would conflict with a task that calls `signal.alarm`.
+        wait_s = seconds
+        while not finished.wait(wait_s) and is_pending:
+            signal.pthread_kill(main, signal.SIGUSR1)
+            wait_s = SOFT_LIMIT_RETRY_S
+
+    previous = signal.signal(signal.SIGUSR1, interrupt)  # Celery uses the same signal.
+    (watcher := threading.Thread(target=watch, name="fogactors soft time limit", daemon=True)).start()
     try:
         yield
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, previous)
+        is_pending = False
+        finished.set()
+        watcher.join()
+        signal.signal(signal.SIGUSR1, previous)
