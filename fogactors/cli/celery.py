@@ -53,7 +53,7 @@ def with_celery(
 
 
 def module_of(target: str) -> str:
-    """Return the application's own name for a service, which differs only for `TARGET`."""
+    """Return the value of `--celery` if `target` is `TARGET`. Otherwise, return `target` unchanged."""
     return json.loads(os.environ[OPTIONS])["target"] if target == TARGET else target
 
 
@@ -70,7 +70,7 @@ def load_worker(settings: Callable[[], Settings]) -> Service:
 
 
 def check_celery(app: str, settings: Settings) -> list[Finding]:
-    """Return everything that a Celery application must change, or that behaves differently on fogactors."""
+    """Return the problems and behavior differences that affect a Celery application on fogactors."""
     with_celery((), app, None, None, False)
     from fogactors.contrib.celery.check import find_differences, find_problems
     from fogactors.contrib.celery.worker import Worker

@@ -86,7 +86,7 @@ class Submission(Generic[R]):
         )
         self._head, self._whole = head, as_task(head)
         self.hooks = sending(self._whole, flow.name, is_flow=True)
-        """The submit middleware. It surrounds the whole flow, and `add` also runs it for each step."""
+        """The submit middleware. It wraps the whole flow, and `add` also runs it for each step."""
         self._flow = flow
         self._plan = Plan(flow)
         self._nodes: Iterable[Planned] = self._plan
@@ -207,7 +207,7 @@ class Submission(Generic[R]):
 
 @asynccontextmanager
 async def announcing(nodes: Iterable[FlowNode]) -> AsyncGenerator[None]:
-    """Run the submit hooks of each step around the block that stores it. Error handlers rarely run, and are omitted."""
+    """Run each step's submit hooks around the block that stores it. Omit error handlers, because they rarely run."""
     async with AsyncExitStack() as hooks:
         for node in nodes if installed else ():
             if node.name and not node.handles:

@@ -4,7 +4,7 @@ Each payload has a directory that is named after its ID:
 
 | Name | Content |
 |---|---|
-| `data` | The complete payload. It is *sealed*: its modification time is fixed, so that any change is noticed. |
+| `data` | The complete payload. It is *sealed*: its modification time is fixed, so that any change is detected. |
 | `partial` | The data downloaded so far, which allows an interrupted download to resume |
 | `source-<hash>` | The path and `stamp` of a `File` that is uploaded from its original location |
 | `snapshot` | A hard link to a temporary `File`, which is used if the original is deleted |
@@ -76,7 +76,7 @@ def stamp(path: Path) -> bytes:
 
 
 def has_content(path: Path, reference: Reference, hashed_stamp: bytes) -> bool:
-    """Return whether a file still has a payload's content, given its stamp from the time when it was hashed."""
+    """Return whether a file still has a payload's content, given the stamp that it had when it was hashed."""
     with suppress(OSError):
         is_unchanged = reference.size > REHASHED_BYTES and stamp(path) == hashed_stamp
         return is_unchanged or (path.stat().st_size == reference.size and content_id(path) == reference.id)
@@ -84,7 +84,7 @@ def has_content(path: Path, reference: Reference, hashed_stamp: bytes) -> bool:
 
 
 def seal(path: Path) -> None:
-    """Mark a file as a complete copy. A large one is flushed to disk, because it will not be hashed again."""
+    """Mark a file as a complete copy. A large file is flushed to disk, because it will not be hashed again."""
     if path.stat().st_size > REHASHED_BYTES:
         with path.open("rb+" if os.name == "nt" else "rb") as stream:
             os.fsync(stream.fileno())

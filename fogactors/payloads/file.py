@@ -221,7 +221,7 @@ def locate(reference: Reference) -> tuple[Path, bytes]:
 
 
 def reuse_snapshot(reference: Reference) -> None:
-    """Use the hard link to a deleted temporary file as the cached copy, so that this machine need not download it."""
+    """Use the hard link to a deleted temporary file as the cached copy, to avoid downloading the payload."""
     snapshot = local_cache().root / reference.id / "snapshot"
     with suppress(OSError, KeyError):
         if snapshot.stat().st_nlink == 1 and has_content(snapshot, reference, dict(_sources(reference))[snapshot]):

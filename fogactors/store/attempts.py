@@ -105,7 +105,7 @@ class AttemptOperations(Operations):
         return int(count)
 
     async def claim_attempt(self, start: AttemptStart, *, ttl_s: float, limit_s: float) -> tuple[ClaimState, int]:
-        """Record the start of an attempt, only if it is the first. `start.mark` identifies the submission.
+        """Record an attempt's start, unless it has already started. `start.mark` identifies the submission.
 
         Args:
             start: The record to write.

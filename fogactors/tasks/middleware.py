@@ -28,7 +28,7 @@ from fogactors.wire.messages import Reason
 class Outgoing:
     """A task, flow, event, call or actor message that is about to be sent. `Middleware.submit` receives it.
 
-    Only changes to `headers` and `traceparent` affect the message. A flow's steps keep the values of their flow.
+    Only changes to `headers` and `traceparent` affect the message. Steps always use their flow's values.
 
     Attributes:
         kind: `task`, `flow`, `event`, `call` or `actor`.

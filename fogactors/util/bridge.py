@@ -230,7 +230,7 @@ def in_event_loop() -> bool:
 
 
 async def with_calling_thread(function: Callable[[], Awaitable[T]]) -> T:
-    """Run a function that has no calling thread, and provide a new thread for its uses of `run_in_calling_thread`."""
+    """Run a function that has no calling thread, and start a thread to serve its calls to `run_in_calling_thread`."""
     thread, done = _CallingThread(), Future[None]()
     threading.Thread(target=thread.serve_until, args=(done,), name="fogactors hooks", daemon=True).start()
     token = _calling_thread.set(thread)

@@ -140,6 +140,7 @@ def test_crontab_is_due_when_it_is_in_celery(app, options, expected):
     ("config", "expected"),
     [
         ({}, ["normal", "normal", "high", "high"]),
+        ({"task_default_priority": 0}, ["normal", "high", "high", "high"]),
         ({"task_default_priority": 5}, ["low", "low", "normal", "high"]),
         (
             {"task_default_priority": 5, "broker_transport_options": {"queue_order_strategy": "priority"}},

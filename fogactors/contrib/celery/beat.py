@@ -26,7 +26,7 @@ def uses_other_scheduler(app: Any) -> bool:
 
 
 def entries_of(app: Any) -> dict[str, Any]:
-    """Return the entries of `beat_schedule`, and the one that `celery beat` adds to delete expired results."""
+    """Return the entries of `beat_schedule`, plus the entry that `celery beat` adds to delete expired results."""
     entries = dict(app.conf.beat_schedule)
     if app.conf.result_backend and app.conf.result_expires and not app.backend.supports_autoexpire:
         name = "celery.backend_cleanup"
@@ -47,7 +47,7 @@ def timing_of(schedule: Any, app: Any) -> tuple[str, TimingOptions] | None:
         "*" if len(each) == size else ",".join(map(str, sorted(each)))
         for each, size in zip(values, (60, 24, 31, 12, 7), strict=True)
     ]
-    if fields[2] != "*":  # Cron accepts either the day or the weekday, but Celery requires both.
+    if fields[2] != "*":  # Cron matches either the day of the month or the weekday, but Celery requires both.
         fields[4] = "*"
     timing = " ".join(fields), TimingOptions(tz=str(app.timezone))
     try:
@@ -58,7 +58,7 @@ def timing_of(schedule: Any, app: Any) -> tuple[str, TimingOptions] | None:
 
 
 def is_on_weekday(schedule: Any, due: datetime) -> bool:
-    """Apply the weekdays that `timing_of` omits from a schedule that also has days of the month."""
+    """Return whether `due` matches the weekdays, which `timing_of` omits if a schedule has days of the month."""
     has_days = isinstance(schedule, schedules.crontab) and len(schedule.day_of_month) < 31
     return not has_days or due.isoweekday() % 7 in schedule.day_of_week
 

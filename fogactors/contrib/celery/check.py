@@ -32,7 +32,7 @@ _DIFFERENT: Final = {
     "broker_transport_options": "has no effect, except that Redis's priority options make 0 the highest priority",
 }
 _REPLACED: Final = re.compile(r"(beat|broker|control|event|worker)_.*|task_.*(queue_type|delivery_mode)")
-"""The settings for the parts that fogactors replaces. Celery itself applies all other settings."""
+"""The settings for the components that fogactors replaces. Celery itself applies all other settings."""
 _APPLIED: Final = re.compile(
     r"beat_scheduler?|broker_(.*url|transport|pool_.*)|worker_(concurrency|disable_rate_limits|max_tasks_per_child|pool)"
 )
@@ -42,7 +42,7 @@ _ACKNOWLEDGMENT: Final = ("acks_on_failure_or_timeout", "acks_on_failure", "acks
 
 
 def find_problems(worker: Worker, settings: Settings) -> list[Finding]:
-    """Return the findings that a worker prints at startup. It does not start if there is an error."""
+    """Return the findings that a worker prints at startup. Any error prevents the worker from starting."""
     return list(_problems(worker, worker.app.conf, settings.bus.max_time_limit_s))
 
 
@@ -50,13 +50,17 @@ def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
     if url_of(worker.app) is None:
         yield Finding("error", "broker_url", f'tasks would go to another broker; set broker_url = "{SCHEME}"')
     if conf.task_protocol != 2:
-        yield Finding("error", "task_protocol", "only version 2 is supported")
+        yield Finding("error", "task_protocol", f"version {conf.task_protocol} is not supported; set it to 2")
     if str(conf.result_backend).startswith("rpc"):
         yield Finding("error", "result_backend", "rpc:// requires an AMQP broker; use Redis or a database")
         return
     for queue in worker.app.amqp.queues.values():
         if is_broadcast(queue):
-            yield Finding("warning", f"queue {queue.alias or queue.name}", "publishing to a Broadcast queue fails")
+            yield Finding(
+                "warning",
+                f"queue {queue.alias or queue.name}",
+                "Broadcast queues are not supported; use one queue for each worker",
+            )
     for name, entry in beat.entries_of(worker.app).items() if worker.has_beat else ():
         if beat.timing_of(entry["schedule"], worker.app) is None:
             text = f"{entry['schedule']!r} is not supported; to run it, use --no-beat and `celery beat`"
@@ -97,7 +101,7 @@ def _setting_differences(worker: Worker) -> Iterator[tuple[str, str]]:
     for name in _UNSENT:
         if getattr(signals, name).receivers:
             yield f"signal {name}", "is never sent"
-    django_receivers = "DJANGO_SETTINGS_MODULE" in os.environ  # Celery's Django integration adds one.
+    django_receivers = "DJANGO_SETTINGS_MODULE" in os.environ  # Celery's Django integration adds a receiver.
     if signals.celeryd_init.receivers or len(signals.worker_init.receivers or ()) > django_receivers:
         yield "signals celeryd_init and worker_init", "are sent again in the process that forks the prefork pool"
 

@@ -1,4 +1,4 @@
-"""Celery's remote control commands. The client carries them out, and replies on behalf of the workers."""
+"""Celery's remote control commands. The client executes them and replies on behalf of the workers."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ _log: Final = logging.getLogger("fogactors.celery")
 
 
 def run(service: Service, app: Any, method: str, arguments: Any, destination: list[str] | None) -> list[Any]:
-    """Carry out a command, and return a reply of the form `{hostname: value}` for each worker."""
+    """Execute a command, and return a reply of the form `{hostname: value}` for each worker."""
     if method == "revoke":
         ids = arguments["task_id"] if isinstance(arguments["task_id"], list) else [arguments["task_id"]]
         running = call(service, lambda _: _revoke(service, ids, bool(arguments.get("terminate"))))
-        for each in set(ids) - running:  # A worker repeats this when it receives the task, which may be much later.
+        for each in set(ids) - running:  # A worker also marks the task on delivery, but that may be much later.
             with suppress(NotImplementedError, AttributeError):  # There may be no result backend.
                 if app.backend.get_state(each) in (states.PENDING, states.RECEIVED, states.RETRY):
                     app.backend.mark_as_revoked(each, "revoked")
@@ -56,7 +56,7 @@ def run(service: Service, app: Any, method: str, arguments: Any, destination: li
 
 
 async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]:
-    """Prevent tasks from starting, or also stop them. Return the IDs of those that were running."""
+    """Revoke tasks, and stop them if `terminate` is true. Return the IDs of the tasks that were running."""
     running: set[str] = set()
 
     async def revoke(celery_id: str) -> None:

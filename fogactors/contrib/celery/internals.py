@@ -1,4 +1,4 @@
-"""The only module that uses Celery's private APIs, chiefly its tracer. The tests run it on each supported version."""
+"""The only module that uses Celery's private APIs, chiefly its tracer. It is tested on each supported version."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def create_tracer(app: Any, task: Any, hostname: str) -> Callable[..., tuple[Any
     """
     from celery.app import trace  # Clients do not need this module.
 
-    trace.setup_worker_optimizations(app, hostname)  # This lets a custom `__call__` keep the request.
+    trace.setup_worker_optimizations(app, hostname)  # This preserves the request in a custom `__call__`.
     traced = trace.build_tracer(task.name, task, app.loader, hostname, app=app)
 
     def run(*arguments: Any) -> tuple[Any, Any]:

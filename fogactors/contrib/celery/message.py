@@ -55,7 +55,7 @@ class Message(Struct):
 
     @classmethod
     def decode(cls, raw: Raw | bytes) -> Self:
-        """Reverse `encode`. Raises `TaskArgumentError`."""
+        """Decode the task arguments that `encode` returns. Raises `TaskArgumentError`."""
         _, named = SIGNATURE.decode_args(raw)
         return cls(*json.loads(named["envelope"]), body=named["body"])
 
@@ -74,7 +74,7 @@ class Message(Struct):
 
 
 def encodable(text: object) -> str:
-    """Escape the lone surrogates in a representation, such as those in the name of a file that is not in UTF-8."""
+    """Escape the lone surrogates in a representation, such as those in a file name that is not valid UTF-8."""
     return str(text or "").encode(errors="backslashreplace").decode()
 
 
@@ -100,7 +100,7 @@ current_run: Final[ContextVar[Run | None]] = ContextVar("fogactors Celery run", 
 def _service(name: str, is_direct: bool) -> Service:
     service = Service(name)
     service.is_direct = is_direct
-    service.origin = Path()  # The project is the application's, rather than that of this module.
+    service.origin = Path()  # Discovery must use the application's project, not this module's.
     service.missing_broker = f"{SCHEME} found no broker; start `fogactors up --celery APP`, or set FOGACTORS_URL"
     return service
 
@@ -132,7 +132,7 @@ def url_of(app: Any) -> str | None:
 
 
 def options_of(task: Any) -> dict[str, Any]:
-    """Return the fogactors options that a Celery task has opted in to."""
+    """Return the options in a Celery task's `fogactors` attribute."""
     return dict(getattr(task, "fogactors", None) or ())
 
 

@@ -1,4 +1,4 @@
-"""Run one Celery task, and translate its outcome in both directions."""
+"""Run one Celery task, and translate outcomes between Celery and fogactors."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class CeleryTask(SyncTaskDef[..., str]):
         self._worker, self._task = worker, task
 
     def time_limit_of(self, task: TaskMessage) -> float | None:
-        # A thread cannot be stopped, so it would succeed after its failure. Celery also ignores its time limit.
+        # A thread cannot be stopped, so a task could succeed after it timed out. Celery also ignores this limit.
         return super().time_limit_of(task) if self.mode == "process" else self.settings.time_limit
 
     def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -120,9 +120,9 @@ def _request_of(worker: Worker, message: Message) -> dict[str, Any]:
 
 
 def report_abort(worker: Worker, aborted: Aborted) -> None:
-    """Pass an outcome that the tracer has not seen to the result backend, the error callbacks and the signals."""
+    """Report an outcome that bypassed the tracer to the result backend, the error callbacks and the signals."""
     request, error = {"id": aborted.task.id, "task": aborted.task.name}, aborted.error
-    with suppress(Exception):  # The arguments may be the reason for the failure.
+    with suppress(Exception):  # Invalid arguments may have caused the failure.
         request = (message := Message.decode(aborted.task.args)).headers
         request = _request_of(worker, message)
     if (task := worker.app.tasks.get(aborted.task.name)) is None:

@@ -57,10 +57,10 @@ def submit(service: Service, app: Any, message: Message, submission: str) -> Non
         **{name: options.get(name) for name in ("cpu", "memory_mb", "result_ttl")},
     }
     if (delay_s := message.seconds_until("eta") or 0.0) > 0:
-        fields["delay_s"] = delay_s + MIN_STEP_S  # A delayed task may start this much early, unlike one in Celery.
+        fields["delay_s"] = delay_s + MIN_STEP_S  # Delays can expire this much early, but Celery never starts early.
     if run is not None and (run.about.id != task_id or run.next is not None):
         run = None
-    if run is not None:  # The task continues itself.
+    if run is not None:  # The task is resubmitting its own ID, so this is its next attempt.
         fields |= {"submission": run.about.submission, "generation": run.about.generation}
         fields["attempt"] = fields["max_attempts"] = run.about.attempt + 1
     args = message.encode()
@@ -72,14 +72,14 @@ def submit(service: Service, app: Any, message: Message, submission: str) -> Non
 def _priority_of(level: int | None, app: Any) -> Priority:
     """Compare a priority with the default. Without a default, distinguish two levels, as a quorum queue does."""
     default, level = app.conf.task_default_priority, level or 0
-    above = level - default if default else int(level > 4)
+    above = level - default if default is not None else int(level > 4)
     if {"priority_steps", "queue_order_strategy"} & set(app.conf.broker_transport_options or ()):
         above = -above  # These options are for Redis, where 0 is the highest priority.
     return "high" if above > 0 else "low" if above < 0 else "normal"
 
 
 class Channel(virtual.Channel):
-    """A channel that submits tasks, and that answers remote control commands itself."""
+    """A channel that submits tasks and replies to remote control commands locally."""
 
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -96,7 +96,7 @@ class Channel(virtual.Channel):
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         headers, body = dict(message["headers"]), message["body"]
         kind, encoding = message["content-type"], message["content-encoding"]
-        if exchange == self._app.conf.event_exchange or exchange.startswith("reply."):  # Nothing consumes these.
+        if exchange == self._app.conf.event_exchange or exchange.startswith("reply."):  # These have no consumer.
             return None
         if exchange.endswith(".pidbox"):
             return self._reply(loads(body, kind, encoding, accept=[kind]))
@@ -150,12 +150,12 @@ class Channel(virtual.Channel):
         return _replies[queue].popleft()
 
     def _purge(self, queue: str) -> int:
-        _log.warning("Celery cannot purge the queue %s; revoke its tasks instead", queue)
+        _log.warning("fogactors does not support purging the Celery queue %s; revoke its tasks instead", queue)
         return 0
 
 
 class Transport(virtual.Transport):
-    """The transport. Celery retries a publish after a connection error, as `task_publish_retry_policy` specifies."""
+    """The `fogactors://` transport. After a connection error, Celery applies `task_publish_retry_policy`."""
 
     Channel = Channel
     driver_type = driver_name = "fogactors"

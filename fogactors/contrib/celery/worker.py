@@ -33,7 +33,7 @@ from fogactors.tasks.task import Aborted, Limit, TaskOptions
 from fogactors.tasks.times import SETTLE_MARGIN_S
 
 NEVER: Final = 10**9
-"""A number of tasks that no child process reaches."""
+"""A task count that no child process reaches, which disables recycling."""
 SIGNAL_S: Final = 3.0
 """The timeout for the receivers of `worker_shutting_down`, in seconds."""
 
@@ -75,7 +75,7 @@ class Worker:
         self.has_beat = has_beat and not beat.uses_other_scheduler(self.app)
 
     def start(self) -> None:
-        """Send the signals that precede the pool, and define the tasks. The template process repeats this."""
+        """Send the initialization signals, and define the tasks. The template process also calls this method."""
         options = {"queues": list(self.app.amqp.queues.consume_from), "pool": self.pool_cls}
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options=options)
         signals.worker_init.send(sender=self)
@@ -94,7 +94,7 @@ class Worker:
             self.service.registry.add(definition)
 
     def prepare(self, settings: Settings) -> Service:
-        """Complete the service in a worker process, and derive the defaults of its settings from Celery's."""
+        """Finish configuring the service in a worker process, and derive its default settings from Celery's."""
         conf, service, longest_s = self.app.conf, self.service, settings.bus.max_time_limit_s
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)  # This may add queues.
         for each in service.registry.definitions():
@@ -115,13 +115,13 @@ class Worker:
         return service
 
     def celery_worker(self) -> Iterator[None]:
-        """Send the signals that surround the life of a worker process."""
+        """Send the startup and shutdown signals of a worker process."""
         self._set_up_logging()
         yield
         signals.worker_shutdown.send(sender=self)
 
     async def celery_signals(self) -> None:
-        """Send the signals for the start and the end of consuming. Their receivers may block."""
+        """Send the signals when the worker starts and stops consuming. Their receivers may block."""
         await anyio.to_thread.run_sync(partial(signals.worker_ready.send, sender=self), abandon_on_cancel=True)
         try:
             await anyio.sleep_forever()
@@ -131,7 +131,7 @@ class Worker:
                 await anyio.to_thread.run_sync(send, abandon_on_cancel=True)
 
     def celery_child(self) -> Iterator[None]:
-        """Send the signals that surround the life of a child process."""
+        """Send the startup and shutdown signals of a child process."""
         forbid_waiting()
         self._set_up_logging()
         self.app.loader.init_worker_process()

@@ -252,7 +252,7 @@ class Attempt:
                 return await self._succeeded(task, policy, Raw(value))
             case Mismatched(reason):
                 return Mismatch(reason)
-            case Failed(error=error, is_import=True) if task.submission:  # The other system has not seen this error.
+            case Failed(error=error, is_import=True) if task.submission:  # The adapter has not seen this error.
                 return NotRun(f"a child process cannot import the application: {brief(error)}", may_have_run=False)
             case Failed(error=error):
                 if interceptor is not None:

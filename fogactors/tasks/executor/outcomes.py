@@ -75,7 +75,7 @@ class Returned(Struct, frozen=True):
 class NotRun(Struct, frozen=True):
     """The task could not run to completion here, and is requeued after a short delay. No attempt is used.
 
-    `may_have_run` is false if the attempt started, but certainly did not reach the task's function.
+    `may_have_run` is false if the attempt started, but is known not to have called the task's function.
     """
 
     reason: str

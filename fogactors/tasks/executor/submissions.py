@@ -2,7 +2,7 @@
 
 Normally, all messages with the same ID are copies of one task. If a message has a `submission`, only the messages with
 the same value are its copies. Just before such a task starts, the executor claims the first generation of the ID that
-no other submission has used. Each submission then has a separate outcome, as a replay does.
+no other submission has used. Like a replay, each submission then has a separate outcome.
 
 The claim is also a durable record of the start, which prevents a task with `at_most_once` from starting again.
 These tasks therefore wait during a store outage.
@@ -61,7 +61,7 @@ def _lost(cause: str) -> FailedPermanently:
 
 
 class Submissions(ExecutorHooks):
-    """The hooks for tasks that have a `submission`. They must be the last, because a claim counts as a start."""
+    """The hooks for tasks that have a `submission`. They must run last, because a claim counts as a start."""
 
     def __init__(self, executor: ExecutorContext) -> None:
         super().__init__(executor)

@@ -7,7 +7,7 @@ preloaded: Final[list[str]] = []
 
 
 fork_safe: Final[set[str]] = set()
-"""The modules of applications that are known to tolerate a fork after their import, whatever that import has opened."""
+"""The application modules that are known to be safe to fork after import, even if they have opened resources."""
 
 
 def preload(module: str) -> None:

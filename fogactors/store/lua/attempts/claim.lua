@@ -20,7 +20,7 @@ if known_attempt == attempt then
   local starts = redis.call('TYPE', starts_key).ok == 'set' and redis.call('SCARD', starts_key) or 0
   -- The client may have repeated its request.
   if starts > 0 and redis.call('SISMEMBER', starts_key, start) == 1 then return {'claimed', generation} end
-  -- Recording a result removes the starts. A later submission's result may have replaced that of this one.
+  -- Recording a result removes the starts. A later submission's result may have replaced this submission's result.
   if starts == 0 and finished > generation then return {'finished', generation} end
   local is_within_limit = redis.call('PTTL', attempt_key) > ttl_ms - limit_ms
   return {starts == 0 and is_within_limit and 'detached' or 'started', generation}
