@@ -59,7 +59,8 @@ def _installed(version: str) -> str | None:
 def lowest_requirements() -> list[str]:
     """Return the runtime dependencies, pinned to their lower bounds."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    requirements = [*project["dependencies"], *project["optional-dependencies"]["web"]]
+    extras = project["optional-dependencies"]
+    requirements = [*project["dependencies"], *extras["web"], *extras["celery"]]
     return [re.sub(r">=([\d.]+)[^;]*", r"==\1", each) for each in requirements]
 
 

@@ -18,9 +18,14 @@ import pytest
 from tests.integration.conftest import VARIABLES
 from tests.integration.fog import Services, apply_topology, own_vhost
 from tests.services import service_url
-from tests.support.cache import ROOT, cached
+from tests.support.cache import CONSTRAINTS, ROOT, cached
 
-pytestmark = pytest.mark.services
+pytestmark = [
+    pytest.mark.services,
+    pytest.mark.skipif(
+        f"celery=={version('celery')}" not in CONSTRAINTS.read_text(), reason="the harness is for the pinned Celery"
+    ),
+]
 
 FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
 PAGE = ROOT / "docs/celery-reference.md"
