@@ -35,7 +35,8 @@ for name in "fcntl grp pty pwd resource syslog termios tty uvloop".split():
 import fogactors
 
 for module in pkgutil.walk_packages(fogactors.__path__, "fogactors."):
-    if not module.name.endswith("__main__") and ".django" not in module.name:
+    # Celery selects its imports by the name of the platform, which this test does not change.
+    if not module.name.endswith("__main__") and ".django" not in module.name and ".celery." not in module.name:
         importlib.import_module(module.name)
 
 from fogactors import EventBus, task

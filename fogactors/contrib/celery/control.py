@@ -28,7 +28,6 @@ STATUS_S: Final = 0.3
 """The time in seconds after which a task that has no status is assumed not to be running."""
 
 _REPRESENTATION: Final = re.compile(rb'"(args|kwargs)":("(?:[^"\\]|\\.)*")')
-_log: Final = logging.getLogger("fogactors.celery")
 
 
 def run(service: Service, app: Any, method: str, arguments: Any, destination: list[str] | None) -> list[Any]:
@@ -47,7 +46,9 @@ def run(service: Service, app: Any, method: str, arguments: Any, destination: li
         call(service, lambda _: asyncio.gather(*map(service.cancel, stamp_revocations(arguments["headers"]))))
         return [{"fogactors": {"ok": f"headers {arguments['headers']} flagged as revoked, but not terminated"}}]
     if method not in ("ping", "active", "registered"):
-        _log.warning("fogactors does not support Celery's remote control command %s; it has no effect", method)
+        logging.getLogger("fogactors.celery").warning(
+            "fogactors does not support Celery's remote control command %s; it has no effect", method
+        )
         return []
     service = connection_of(service, can_relay=False)
     by_node = call(service, lambda link: _inspect(link, service.name, method))

@@ -38,7 +38,6 @@ _AMQP_PROPERTIES: Final = dict(amqp.Message.PROPERTIES)
 """The properties that an AMQP broker carries. Celery also passes any unknown option of `apply_async` as a property."""
 _replies: Final[dict[str, deque[Any]]] = {}
 """The replies to remote control commands, by queue. Each thread has its own queue, but may use several connections."""
-_log: Final = logging.getLogger("fogactors.celery")
 
 
 def submit(service: Service, app: Any, message: Message, submission: str) -> None:
@@ -150,7 +149,9 @@ class Channel(virtual.Channel):
         return _replies[queue].popleft()
 
     def _purge(self, queue: str) -> int:
-        _log.warning("fogactors does not support purging the Celery queue %s; revoke its tasks instead", queue)
+        logging.getLogger("fogactors.celery").warning(
+            "fogactors does not support purging the Celery queue %s; revoke its tasks instead", queue
+        )
         return 0
 
 

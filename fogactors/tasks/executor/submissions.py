@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import math
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import anyio
 import anyio.to_thread
@@ -40,8 +40,6 @@ from fogactors.tasks.task import Aborted, TaskDef
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage
-
-_log: Final = logging.getLogger("fogactors.tasks")
 
 
 def without_rerun(held: HeldTask, outcome: Outcome) -> Outcome:
@@ -134,4 +132,6 @@ class Submissions(ExecutorHooks):
             with anyio.fail_after(REPORT_S):
                 await anyio.to_thread.run_sync(report, aborted, abandon_on_cancel=True, limiter=limiter)
         except Exception:
-            _log.exception("cannot report the outcome of task %s %s", aborted.task.name, aborted.task.id)
+            logging.getLogger("fogactors.tasks").exception(
+                "cannot report the outcome of task %s %s", aborted.task.name, aborted.task.id
+            )
