@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -88,21 +88,7 @@ class AttemptOperations(Operations):
             Otherwise, the number of times this copy has been started without finishing, including the current start.
             Each earlier start was recorded by a process that either crashed or has not yet called `release_start`.
         """
-        count = await _START.run(
-            self.transport,
-            "start an attempt",
-            attempt_key=attempt_key(start.generation, start.task_id),
-            result_key=result_key(start.task_id),
-            starts_key=_starts_key(start),
-            released_key=_released_key(start),
-            attempt=start.attempt,
-            mark=start.mark,
-            hops=start.hops,
-            ttl_ms=ttl_ms(ttl_s),
-            generation=start.generation,
-            start=start.start,
-        )
-        return int(count)
+        return int(await _START.run(self.transport, "start an attempt", **_record_of(start, ttl_s)))
 
     async def claim_attempt(self, start: AttemptStart, *, ttl_s: float, limit_s: float) -> tuple[ClaimState, int]:
         """Record an attempt's start, unless it has already started. `start.mark` identifies the submission.
@@ -115,21 +101,8 @@ class AttemptOperations(Operations):
         Returns:
             The state of the attempt, and the generation to try next if this one is `taken`.
         """
-        state, generation = await _CLAIM.run(
-            self.transport,
-            "claim an attempt",
-            attempt_key=attempt_key(start.generation, start.task_id),
-            result_key=result_key(start.task_id),
-            starts_key=_starts_key(start),
-            released_key=_released_key(start),
-            attempt=start.attempt,
-            mark=start.mark,
-            hops=start.hops,
-            ttl_ms=ttl_ms(ttl_s),
-            limit_ms=ttl_ms(limit_s),
-            generation=start.generation,
-            start=start.start,
-        )
+        arguments = _record_of(start, ttl_s) | {"limit_ms": ttl_ms(limit_s)}
+        state, generation = await _CLAIM.run(self.transport, "claim an attempt", **arguments)
         return state.decode(), int(generation)
 
     async def count_starts(self, start: AttemptStart) -> Starts:
@@ -159,6 +132,22 @@ class AttemptOperations(Operations):
             ttl_ms=ttl_ms(LATE_START_S),
             is_revocable=start.is_revocable,
         )
+
+
+def _record_of(start: AttemptStart, ttl_s: float) -> dict[str, Any]:
+    """Return the keys and arguments of the scripts that record a start."""
+    return {
+        "attempt_key": attempt_key(start.generation, start.task_id),
+        "result_key": result_key(start.task_id),
+        "starts_key": _starts_key(start),
+        "released_key": _released_key(start),
+        "attempt": start.attempt,
+        "mark": start.mark,
+        "hops": start.hops,
+        "ttl_ms": ttl_ms(ttl_s),
+        "generation": start.generation,
+        "start": start.start,
+    }
 
 
 def _released_key(start: AttemptStart) -> str:
