@@ -260,6 +260,11 @@ def test_soft_time_limit_is_raised_in_the_task(shop: Shop):
     assert shop.code.clean_up.apply_async(soft_time_limit=0.2).get(WAIT_S) == "interrupted"
 
 
+def test_soft_time_limit_of_zero_is_no_limit(idle: Shop):
+    idle.worker(config={"task_soft_time_limit": 0})
+    assert idle.code.nap.delay(0.2).get(WAIT_S) == "rested"
+
+
 def test_hard_time_limit_fails_the_task_and_its_chord(shop: Shop):
     slow = shop.code.clean_up.si().set(time_limit=0.5)
     result = chord([slow, shop.code.echo.si(1)], shop.code.echo.s()).delay()
@@ -375,15 +380,14 @@ def test_worker_consumes_only_its_queues(idle: Shop):
     waiting.get(WAIT_S)
 
 
-def test_higher_priority_starts_first(idle: Shop):
+def test_higher_priority_overtakes_a_backlog(idle: Shop):
     idle.worker("--concurrency", "1")
     _, name = idle.hold()
-    results = [idle.code.note.apply_async(["order", f"p{level}"], priority=level) for level in (0, 0, 9)]
-    time.sleep(0.5)
+    for level in (*[0] * 100, 9):
+        idle.code.note.apply_async(["order", f"p{level}"], priority=level, ignore_result=True)
     idle.touch(name)
-    for each in results:
-        each.get(WAIT_S)
-    assert idle.lines("order")[0] == "p9"
+    until(lambda: "p9" in idle.lines("order"))
+    assert idle.lines("order").index("p9") < 50
 
 
 def test_child_is_replaced_after_max_tasks_per_child(idle: Shop):

@@ -41,7 +41,7 @@ class CeleryTask(SyncTaskDef[..., str]):
         self._worker, self._task = worker, task
 
     def time_limit_of(self, task: TaskMessage) -> float | None:
-        # A thread cannot be stopped, so a task could succeed after it timed out. Celery also ignores this limit.
+        # A thread cannot be stopped, so a task could succeed after its timeout. Celery also ignores this limit.
         return super().time_limit_of(task) if self.mode == "process" else self.settings.time_limit
 
     def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -66,7 +66,7 @@ class CeleryTask(SyncTaskDef[..., str]):
         if (rest_s := message.seconds_until("expires")) is not None and rest_s <= 0:
             _revoke(task, Context(request), "expired")
             raise Skip("the task expired before it could start")
-        soft_s = (request.get("timelimit") or (None, None))[1] or task.soft_time_limit
+        soft_s = (request.get("timelimit") or (None, None))[1] or task.soft_time_limit or None
         token = current_run.set(run)
         try:
             with soft_time_limit(soft_s if self.mode == "process" else None, exceptions.SoftTimeLimitExceeded):
