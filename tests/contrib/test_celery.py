@@ -169,6 +169,13 @@ def test_unroutable_task_raises_an_error(app, published, route):
         app.send_task("work", **route)
 
 
+def test_revoke_needs_no_result_backend(app, published):
+    (result := app.send_task("work", countdown=60)).revoke()
+    revocation = published[0].revocations[0]
+    assert result.id == published[0].id
+    assert service_at(app.conf.broker_url).blocking.handle(revocation).outcome(5).state == "cancelled"
+
+
 def test_unknown_publish_option_need_not_be_serializable(app, published):
     app.send_task("work", [1], tenant=object())
     assert json.decode(published[0].args)["args"] == "[1]"

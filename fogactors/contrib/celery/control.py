@@ -6,12 +6,12 @@ import asyncio
 import json
 import logging
 import re
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 import msgspec
 from celery import states
+from celery.backends.base import DisabledBackend
 
 from fogactors.bus.commands import CommandClient
 from fogactors.contrib.celery.message import call, connection_of, revocation_of, stamp_revocations, task_id_of
@@ -35,10 +35,10 @@ def run(service: Service, app: Any, method: str, arguments: Any, destination: li
     if method == "revoke":
         ids = arguments["task_id"] if isinstance(arguments["task_id"], list) else [arguments["task_id"]]
         running = call(service, lambda _: _revoke(service, ids, bool(arguments.get("terminate"))))
-        for each in set(ids) - running:  # A worker also marks the task on delivery, but that may be much later.
-            with suppress(NotImplementedError, AttributeError):  # There may be no result backend.
-                if app.backend.get_state(each) in (states.PENDING, states.RECEIVED, states.RETRY):
-                    app.backend.mark_as_revoked(each, "revoked")
+        # A worker also marks the task on delivery, but that may be much later.
+        for each in () if isinstance(app.backend, DisabledBackend) else set(ids) - running:
+            if app.backend.get_state(each) in (states.PENDING, states.RECEIVED, states.RETRY):
+                app.backend.mark_as_revoked(each, "revoked")
         return [{"fogactors": {"ok": f"tasks {', '.join(map(str, ids))} flagged as revoked"}}]
     if method == "revoke_by_stamped_headers":
         if arguments.get("terminate"):
