@@ -193,7 +193,7 @@ class Service:
         self.connection = ServiceConnection(self.title, self._open_link)
         self.origin = _caller_directory()
         self.is_direct = False
-        """Whether a child process opens its own connections, instead of using those of its worker."""
+        """If true, a child process opens its own connections instead of using its worker's connections."""
         self.missing_broker = ""
         """If set, connecting without a broker raises `BusUnavailable` with this text instead of running in memory."""
         services[name] = self

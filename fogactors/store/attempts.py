@@ -91,7 +91,7 @@ class AttemptOperations(Operations):
         return int(await _START.run(self.transport, "start an attempt", **_record_of(start, ttl_s)))
 
     async def claim_attempt(self, start: AttemptStart, *, ttl_s: float, limit_s: float) -> tuple[ClaimState, int]:
-        """Record an attempt's start, unless it has already started. `start.mark` identifies the submission.
+        """Record an attempt's start, unless the attempt has already started. `start.mark` identifies the submission.
 
         Args:
             start: The record to write.

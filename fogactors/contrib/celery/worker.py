@@ -121,7 +121,7 @@ class Worker:
         signals.worker_shutdown.send(sender=self)
 
     async def celery_signals(self) -> None:
-        """Send the signals when the worker starts and stops consuming. Their receivers may block."""
+        """Send signals when the worker starts and stops consuming. Their receivers may block."""
         await anyio.to_thread.run_sync(partial(signals.worker_ready.send, sender=self), abandon_on_cancel=True)
         try:
             await anyio.sleep_forever()
