@@ -56,7 +56,7 @@ class Guarantee(StrEnum):
     CANCELLED_TIMER = "A replaced or cancelled timer never runs, even if it was already due."
     PAYLOAD = "A payload is stored before its message is confirmed, and is kept for as long as anything needs it."
     PAYLOAD_CLEANUP = "The payload store is empty once everything has expired, even if processes were killed."
-    SUBMISSION = "Every confirmed publish runs or becomes a dead letter, even if its task ID is used again."
+    SUBMISSION = "Every confirmed publish runs or becomes a dead letter, even if its task ID is reused."
     AT_MOST_ONCE = "A task without `acks_late` starts at most once"
     DRAINS = "On SIGTERM, a worker stops taking tasks, finishes as many as it can, and requeues the rest."
     NO_INTERNAL_ERROR = "No fault causes an internal error"
