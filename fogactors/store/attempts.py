@@ -101,7 +101,7 @@ class AttemptOperations(Operations):
         Returns:
             The state of the attempt, and the generation to try next if this one is `taken`.
         """
-        arguments = _record_of(start, ttl_s) | {"limit_ms": ttl_ms(limit_s)}
+        arguments: dict[str, Any] = {**_record_of(start, ttl_s), "limit_ms": ttl_ms(limit_s)}
         state, generation = await _CLAIM.run(self.transport, "claim an attempt", **arguments)
         return state.decode(), int(generation)
 
