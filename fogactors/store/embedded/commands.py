@@ -228,13 +228,13 @@ def hgetall(db: Database, key: bytes) -> list[bytes]:
 
 @_command("reads")
 def hscan(db: Database, key: bytes, cursor: bytes, *words: bytes) -> list[Any]:
-    # A hash can hold millions of actors, so this command returns batches. Its cursor is a position, which is reliable
-    # only while the hash is unchanged, as it is within a script.
+    # A hash can hold millions of actors, so this command returns batches. The cursor is a position that moves toward
+    # the start of the hash. If fields are deleted during a scan, other fields may be repeated but are never skipped.
     _options(words, COUNT=1)
-    fields, start = db.collection("hash", key).fields, _integer(cursor, minimum=0)
-    end = start + 1000
-    batch = [word for pair in islice(fields.items(), start, end) for word in pair]
-    return [b"%d" % (end if end < len(fields) else 0), batch]
+    fields = db.collection("hash", key).fields
+    end = _integer(cursor, minimum=0) or len(fields)
+    start = max(0, end - 1000)
+    return [b"%d" % start, [word for pair in islice(fields.items(), start, end) for word in pair]]
 
 
 @_command("allocates")
@@ -373,6 +373,8 @@ def zremrangebyscore(db: Database, key: bytes, low: bytes, high: bytes) -> int:
 
 # -- Lists. Each item is keyed by its big-endian sequence number.
 
+_FIRST_ITEM: Final = 1 << 63
+
 
 @_command("reads")
 def lrange(db: Database, key: bytes, first: bytes, last: bytes) -> list[bytes]:
@@ -388,8 +390,15 @@ def lindex(db: Database, key: bytes, index: bytes) -> bytes | None:
 @_command("allocates")
 def rpush(db: Database, key: bytes, *values: bytes) -> int:
     order = db.collection("list", key).order
-    for number, value in enumerate(values, int.from_bytes(order[-1]) + 1 if order else 0):
+    for number, value in enumerate(values, int.from_bytes(order[-1]) + 1 if order else _FIRST_ITEM):
         db.put("list", key, number.to_bytes(8), value)
+    return _length("list", db, key)
+
+
+@_command("allocates")
+def lpush(db: Database, key: bytes, value: bytes) -> int:
+    order = db.collection("list", key).order
+    db.put("list", key, (int.from_bytes(order[0]) - 1 if order else _FIRST_ITEM).to_bytes(8), value)
     return _length("list", db, key)
 
 
