@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from fogactors.errors import NoTierFits
+from fogactors.tasks.isolation import Isolation
 from fogactors.tasks.tiers import Amount, Tier
 from fogactors.wire.messages import Priority
 
@@ -75,11 +76,13 @@ class Budget:
         owned: The capacity that it has now.
         free: The part of `owned` that no task has reserved.
         stuck: The reservations of stuck threads, which may never be released.
+        isolation: The lock for running a suspect alone, which executors share with the hosts of durable actors.
     """
 
     def __init__(self, size: Amount) -> None:
         self.size = self.limit = self.owned = self.free = size
         self.stuck: dict[object, Amount] = {}
+        self.isolation = Isolation()
         self._reservations = 0
         self._line: dict[object, Callable[[], None]] = {}
 

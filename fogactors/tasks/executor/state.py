@@ -299,6 +299,7 @@ class WorkerState(Generic[T]):
         """Release all capacity, because other executors may share the budget."""
         for task in (*self.tasks, *self.stuck):
             self._reclaim(task)
+        self.budget.isolation.release(self)
         self.budget.leave_line(self)
         self._offer(self.budget.free, None)
 
@@ -676,6 +677,9 @@ class WorkerState(Generic[T]):
             and budget.free.fits(suspect.amount)
             and all(task is suspect or task.stage in ("suspended", "resuming", "orphaned") for task in self.tasks)
         ):
+            if not budget.isolation.acquire(self):
+                self._wake_by(now + RECHECK_S)
+                return
             self._reserve(suspect)
             self._move(suspect, "prepare")
             self._instructions.append(("prepare", suspect))
@@ -824,6 +828,7 @@ class WorkerState(Generic[T]):
     def _end_isolation(self, task: T) -> None:
         if task is self.suspect:
             self.suspect = None
+            self.budget.isolation.release(self)
             self.unblock(ISOLATING)
 
     def _refusal(self, source: Source[T]) -> str | None:
