@@ -30,7 +30,7 @@ from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import flow_key
-from fogactors.wire.messages import TaskMessage
+from fogactors.wire.messages import Headers, TaskMessage
 
 if TYPE_CHECKING:
     from fogactors.tasks.client.submitter import DirectRoute, Submitter
@@ -96,6 +96,11 @@ class Submission(Generic[R]):
         self._last_batch: list[FlowNode] = []
         self._has_started = False
         self._is_finished = False
+
+    @property
+    def stamp(self) -> tuple[Headers | None, str | None]:
+        """The headers and the `traceparent` that `hooks` has set."""
+        return self._whole.headers, self._whole.traceparent
 
     async def run(self, batch_size: int = PAGE) -> None:
         """Submit the whole flow. Raises the same errors as `Flow.submit`."""

@@ -10,9 +10,10 @@ from fogactors.errors import StoreError, TaskResultError, WireError
 from fogactors.flows.loss import finish_if_lost
 from fogactors.flows.store import FlowStore
 from fogactors.store.breaker import is_corrupt
+from fogactors.store.loss import mark_of
 from fogactors.tasks.client.hooks import ResultHooks
 from fogactors.tasks.client.tracker import TaskStatus
-from fogactors.wire.ids import FLOW, node_of
+from fogactors.wire.ids import FLOW, is_generated, node_of
 from fogactors.wire.messages import TaskResult, TaskState
 
 REMEMBERED_FLOWS: Final = 10_000
@@ -51,6 +52,8 @@ class FlowTracking(ResultHooks):
         return await FlowStore(self.store).generation(*node) if (node := node_of(task_id)) else 0
 
     async def cancelling(self, task_id: str) -> None:
+        if is_generated(task_id) and mark_of(task_id) is None:
+            return  # A flow that an actor has submitted has no mark, and may still be in an outbox.
         if task_id.endswith(FLOW) and await self._is_missing(task_id) and not await self.store.expired([task_id]):
             raise TaskResultError(f"cannot cancel flow {task_id}: it has finished and expired, or it never existed")
 

@@ -56,6 +56,10 @@ class Clock:
             return utc_now()
         return datetime.fromtimestamp(boot_time() + ahead_s + (epochs.offset if epochs else 0.0), UTC)
 
+    def steady_now(self) -> float | None:
+        """Return the store's steady time in seconds, or `None` if it has not been measured."""
+        return None if self._ahead_s is None else boot_time() + self._ahead_s
+
     @property
     def epochs(self) -> Epochs | None:
         """The history of the store's clock, or `None` if the store keeps none."""

@@ -86,6 +86,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
 
 Mode = Literal["async", "thread", "process"]
 """The execution mode of a task: the event loop, a thread or a child process."""
@@ -721,7 +722,7 @@ class TaskDef(Generic[P, R]):
             raise WireError(f"task {self.name}: the result does not match the return annotation: {error}") from error
 
 
-class Work(Generic[R]):
+class Work(Generic[R_co]):
     """A task call or a flow. If a step returns `Work`, that work replaces the step and provides the step's result."""
 
     __slots__ = ()

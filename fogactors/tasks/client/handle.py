@@ -258,6 +258,11 @@ def use_prefetched(handle: Handle[Any], result: TaskResult, returns: Any) -> Any
     return handle._decode(_value(result), returns)  # pyright: ignore[reportPrivateUsage]
 
 
+async def encoded_value(handle: Handle[Any], result: TaskResult) -> Raw:
+    """Return the JSON of a result's value without downloading its payloads. Raises the errors of `Handle.result`."""
+    return await handle._value_of(result)  # pyright: ignore[reportPrivateUsage]
+
+
 def unread_ttl_s(handle: Handle[Any], default_s: float) -> float | None:
     """Return the time to live of a handle's result in seconds, or `None` if the result has been read."""
     task, is_read = handle._task, handle._is_read  # pyright: ignore[reportPrivateUsage]

@@ -579,6 +579,15 @@ class Submitter:
             return await self._outcomes.results(task_ids)
         return []  # `wait` retries, and explains the problem.
 
+    async def peek(self, task_id: str) -> TaskResult | None:
+        """Return a task's result, or `None` if it has not finished. Raises `ResultExpired` and `StoreError`.
+
+        :meta private:
+        """
+        if (result := await self._tracker.result(task_id)) is None and await self._tracker.has_expired(task_id):
+            raise _expired(task_id)
+        return result
+
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
         self._unawaited = 0
         (self._has_waited if is_generated(task_id) else self._has_custom_ids).set()
@@ -593,10 +602,7 @@ class Submitter:
                         if (result := await self._tracker.result(task_id)) is not None:
                             return result
                         if is_woken and await self._tracker.has_expired(task_id):
-                            raise ResultExpired(
-                                f"{task_id} has finished, but its result has expired or was evicted; read it sooner, "
-                                "increase the task's result_ttl, or check `fogactors status` for low memory or damage"
-                            )
+                            raise _expired(task_id)
                     self._store_error = unreadable = ""
                 except StoreError as error:
                     self._store_error = _explain(error)
@@ -806,3 +812,10 @@ def _until(not_before: datetime, now: datetime) -> float:
     if (problem := delay_error(rest_s)) is not None:
         raise TaskDefinitionError(f"not_before={not_before.isoformat()}: {problem}")
     return max(0.0, rest_s)
+
+
+def _expired(task_id: str) -> ResultExpired:
+    return ResultExpired(
+        f"{task_id} has finished, but its result has expired or was evicted; read it sooner, increase the task's "
+        "result_ttl, or check `fogactors status` for low memory or damage"
+    )
