@@ -10,7 +10,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from fogactors.actors.context import NamedTimer, TurnContext
     from fogactors.actors.define import ActorRef, Durable
+    from fogactors.actors.outcomes import TaskFailure
+    from fogactors.actors.queries import query
+    from fogactors.actors.store import KeyPage
     from fogactors.compat.taskqueue import QueueTask, TaskQueue
     from fogactors.config.settings import Settings
     from fogactors.config.settings import load as load_settings
@@ -75,6 +79,11 @@ __all__ = [
     # durable actors
     "ActorRef",
     "Durable",
+    "KeyPage",
+    "TaskFailure",
+    "NamedTimer",
+    "TurnContext",
+    "query",
     # tasks
     "Cancellation",
     "Context",
@@ -151,7 +160,11 @@ __all__ = [
 ]
 
 _EXPORTS = {
+    "actors.context": ("NamedTimer", "TurnContext"),
     "actors.define": ("ActorRef", "Durable"),
+    "actors.outcomes": ("TaskFailure",),
+    "actors.queries": ("query",),
+    "actors.store": ("KeyPage",),
     "compat.taskqueue": ("QueueTask", "TaskQueue"),
     "config.settings": ("Settings", "load_settings"),
     "core": ("Actor", "ActorSystem", "ChildSpec", "Ref", "Stop", "SupervisorSpec"),

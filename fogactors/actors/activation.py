@@ -6,16 +6,19 @@ import asyncio
 from collections.abc import Coroutine
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec import Raw, json
 from msgspec.structs import replace
 
 from fogactors.actors.events import AskFailed, TurnDeadLettered, TurnRetried
 from fogactors.actors.handoff import Offer
+from fogactors.actors.outcomes import TaskFailure, with_outcome
+from fogactors.actors.queries import check_read_only
 from fogactors.actors.store import (
-    ALONE_CRASHES,
     DELETE,
+    HOLDER,
     MAX_CRASHES,
     MAYBE_LOST,
     ActorClaim,
@@ -23,12 +26,13 @@ from fogactors.actors.store import (
     record_bytes,
     timer_name,
 )
+from fogactors.actors.timers import INTERNAL, ActorTimer, next_check, next_tick, overtaken, rescheduled
 from fogactors.actors.turn import (
     MAX_MESSAGE_BYTES,
     MAX_STATE_BYTES,
+    RELEASE_KIND,
     ActorProblem,
     ActorRecord,
-    ActorTimer,
     Turn,
     check_size,
     reply_id,
@@ -67,6 +71,10 @@ if TYPE_CHECKING:
 
 MAX_PAUSE_S: Final = 4
 """The longest interval between the attempts of a blocked actor, in seconds."""
+EXPIRED_ASK_S: Final = 3.0
+"""The seconds that an ask for an unknown method waits for a compatible worker, even if its caller has timed out."""
+BACKLOG_PAUSE_S: Final = 0.5
+"""The interval in seconds at which an actor with an overdue timer checks whether the fallback queue has drained."""
 YIELD_S: Final = 0.005
 """The time in seconds after which turns that never await let other actors run."""
 STATE_SLACK_BYTES: Final = 256
@@ -110,14 +118,15 @@ class Activation:
     """A claimed actor. It adds the effects of each turn to the host's next commit.
 
     Attributes:
-        is_alone: Whether the worker must not claim other actors while this one runs.
+        crashes: The number of crashes in which the actor's first message was involved.
         has_started: Whether there was time to start a turn before the claim had to be released.
     """
 
     def __init__(self, host: Host, kind: ActorType, address: str, claim: ActorClaim) -> None:
         self._host, self._kind, self._claim, self.address = host, kind, claim, address
+        self.path = kind.path
         self.is_outbox = is_outbox(address)
-        self.is_alone, self.has_started = claim.crashes >= ALONE_CRASHES, False
+        self.crashes, self.has_started = 0 if self.is_outbox else claim.crashes, False
         self._problem = _read_problem(claim.problem)
         self._unknown_s = self._problem.unknown_s if self._problem else 0.0
         """The time in seconds that the actor has waited for a compatible worker."""
@@ -129,16 +138,18 @@ class Activation:
         """An instance that has the record's state, if one is available."""
         self._is_loaded = False
         self._stored_bytes = 0
+        self._timer_name: str | None = None
+        """The name of the timer that the current message comes from, if any."""
 
     async def run(self, deadline: float) -> None:
         """Handle the claimed messages, and release the actor. No turn starts after the monotonic time `deadline`."""
         host, pause_s, yielded = self._host, 0.0, monotonic()
         try:
             for index, body in enumerate(self._claim.bodies, 1):
-                if monotonic() - yielded > YIELD_S:
+                if (now := monotonic()) - yielded > YIELD_S:
                     await asyncio.sleep(0)
-                    yielded = monotonic()
-                must_release = monotonic() > deadline or not host.may_start_turn()
+                    now = yielded = monotonic()
+                must_release = now > deadline or not host.may_start_turn()
                 if self._expired is not None and (must_release or index == len(self._claim.bodies)):
                     # Record the timeout so that the next claim does not wait again. A problem can be stored only while
                     # the mailbox has an unhandled message.
@@ -146,14 +157,15 @@ class Activation:
                 if must_release:
                     break
                 self.has_started = True
-                await _Isolated(self._handle(body))
+                await _Isolated(self._handle(body, index))
         except _Pause as pause:
             pause_s = pause.delay_s
         # Do not await between the last turn and the release, because a held actor's mailbox must never be empty.
         report = host.report_for(self.address)
         report.is_released, report.pause_ms = True, round(pause_s * 1000)
 
-    async def _handle(self, body: bytes) -> None:
+    async def _handle(self, body: bytes, index: int) -> None:
+        self._timer_name = None
         try:
             if not self.is_outbox:  # A sender can bypass the limit, and the dead letter must still fit in a turn.
                 check_size("the message", len(body), 4 * MAX_MESSAGE_BYTES)
@@ -165,10 +177,10 @@ class Activation:
         join(message.correlation_id or message.id, message.id, message.traceparent)
         unreadable = None if self._is_loaded else self._load()
         if message.due_ms is not None and unreadable is None:
-            timer = self._record.timers.get(message.method)
-            if timer is None or timer.id != message.id:  # The timer was replaced or cancelled after it became due.
-                return self._remove(body)
-            message.args = timer.args
+            if not await self._fill_from_timer(body, message, message.due_ms):
+                return None
+        elif self._record.timers and message.sent_ms is not None:
+            self._yield_to_timer(message.sent_ms, index)
         # Skipping a tick would lose its timer, because an unreadable record cannot be updated.
         if self._problem is not None and self._problem.skip and (unreadable is None or message.due_ms is None):
             error = ActorError(f"an operator skipped the message; {self._problem.error}")
@@ -181,6 +193,42 @@ class Activation:
             error = WorkerLost(f"{crashes} workers died or froze while they held this message")
             return await self._fail(body, message, error, "worker_lost")
         return await self._run_turn(body, message)
+
+    async def _fill_from_timer(self, body: bytes, message: ActorMessage, due_ms: int) -> bool:
+        """Fill in a due timer's message from the record. If nothing should run, remove it and return `False`."""
+        name, timer = next((each for each in self._record.timers.items() if each[1].id == message.id), ("", None))
+        if timer is None:  # The timer has changed or already run.
+            self._remove(body)
+            return False
+        self._timer_name, message.args, message.headers = name, timer.args, timer.headers
+        if timer.period_ms:
+            message.id = f"{timer.series}.{timer.tick_ms}"
+        if (awaited := timer.awaited) is None:
+            return True
+        holder = HOLDER + timer_name(self.address, timer.method, timer.id)
+        task_id, outcome = await self._host.config.read_outcome(awaited.service, awaited.task_id, holder)
+        if outcome is None:
+            awaited = replace(awaited, task_id=task_id, checked_ms=max(due_ms, self._now_ms))
+            self._reschedule(body, message, next_check(timer, awaited, self._now_ms))
+            return False
+        if isinstance(outcome, TaskFailure):
+            message.method, message.args = awaited.on_failure, awaited.failure_args
+        method = self._kind.methods.get(message.method)
+        message.args = with_outcome(message.args, outcome, next(iter(method.function.parameters), "") if method else "")
+        return True
+
+    def _yield_to_timer(self, sent_ms: int, index: int) -> None:
+        """If a timer was due before the message was sent, put it at the front of the mailbox and release the actor."""
+        if self._problem is not None or self.crashes >= MAX_CRASHES:  # Both belong to the current first message.
+            return
+        later = filter(None, map(_read_message, islice(self._claim.bodies, index, None)))
+        if (timer := overtaken(self._record.timers, min(sent_ms, self._now_ms), later)) is None:
+            return
+        if self._host.holds_timers:
+            raise _Pause(BACKLOG_PAUSE_S)
+        due = ActorMessage(id=timer.id, method=timer.method, due_ms=timer.due_ms)
+        self._host.report_for(self.address).first = json.encode(due).decode()
+        raise _Pause(0.0)
 
     def _load(self) -> Exception | None:
         """Decode and upgrade the stored state. If that fails, return the error, and leave the state as it is."""
@@ -218,7 +266,7 @@ class Activation:
         return self._remove(body)
 
     async def _run_turn(self, body: bytes, message: ActorMessage) -> None:
-        kind, turn = self._kind, Turn(self.address, message.depth)
+        kind, turn = self._kind, self._new_turn(message)
         try:
             if (method := kind.methods.get(message.method)) is None:
                 raise UnknownMethod(f"actor {kind.name} has no method {message.method!r} on this worker")
@@ -228,13 +276,20 @@ class Activation:
         except Exception as error:  # A user's validator may raise anything.
             mismatch = TaskArgumentError(f"{kind.name}.{message.method}: {reason(error)}")
             return await self._postpone(body, message, mismatch, "bad_arguments")
+        if message.delay_ms:
+            return await self._delay(body, message, turn)
         interceptor = self._intercept(message, is_started=True)
         running.set(turn)
         try:
             # The instance is reused only after a successful turn, because a failed turn may have changed it.
             actor, self._actor = self._actor or kind.state.decode(self._record.state), None
             call, subject = partial(getattr(actor, method.name), *args, **kwargs), method.function.subject
+            if (wrap_turn := self._host.config.wrap_turn) is not None:
+                call = wrap_turn(f"{kind.name}.{method.name}", call)
+            before = method.is_query and to_json(actor)
             value = await invoke(call, subject, kind.time_limit, self._host.limits, interceptor, uses=method.uses)
+            if before:
+                check_read_only(method, turn, actor, before)
             reply = self._encode_reply(method, value) if message.reply_to or message.idempotency_key else _NULL
             state = self._encode_state(actor)
             turn.is_over = True
@@ -252,6 +307,20 @@ class Activation:
         finally:
             turn.is_over = True
             running.set(None)
+
+    async def _delay(self, body: bytes, message: ActorMessage, turn: Turn) -> None:
+        """Convert a delayed message to a timer."""
+        due_ms = turn.unused_ms(min(message.sent_ms or self._now_ms, self._now_ms) + message.delay_ms)
+        timer = ActorTimer(random_hex(8), message.method, message.args, due_ms, headers=message.headers)
+        turn.timers[INTERNAL + timer.id] = timer
+        try:
+            await self._host.wait_for_next_commit_if_full()
+            self._commit(body, message, turn, self._record.state, Raw(_NULL))
+        except (MessageTooLarge, StoreFull) as error:  # A retry would delay the timers that could free the space.
+            await self._fail(body, message, error, "rejected")
+
+    def _new_turn(self, message: ActorMessage) -> Turn:
+        return Turn(self.address, message, self._host.clock, self._record.timers, self._attempts + 1)
 
     def _encode_reply(self, method: Method, value: Any) -> bytes:
         try:
@@ -278,12 +347,18 @@ class Activation:
 
     def _commit(self, body: bytes, message: ActorMessage, turn: Turn, state: Raw, value: Raw) -> None:
         """Add a successful turn to the next commit, or raise an exception if it exceeds a limit."""
-        timers = {} if turn.forgets else self._timers_after(message, turn)
+        timers = {} if turn.forgets else self._timers_after(turn)
         record = ActorRecord(self._kind.version, state, timers)
         # Reading a new actor stores nothing. An assigned value is stored even if it is the default, which may change.
         is_default = not (self._stored or timers or turn.has_assigned) and bytes(state) == self._kind.initial
         stored = b"" if turn.forgets or is_default else json.encode(record)
         if len(stored) > len(self._stored):
+            if len(stored) > max(MAX_STATE_BYTES, 2 * len(state)):
+                raise MessageTooLarge(
+                    f"the state of {self._kind.name} and its {len(timers)} timers, delayed messages and awaited tasks "
+                    f"have {len(stored)} bytes, over the limit of {MAX_STATE_BYTES}; submit tasks in batches or as one "
+                    "gather flow, or spread the timers over several actors"
+                )
             check_size(f"the state of {self._kind.name}", len(stored), MAX_STATE_BYTES)
             if (
                 not self._host.accepts_state
@@ -294,50 +369,50 @@ class Activation:
                     text = "the store has no memory for the new state; run `fogactors status`"
                     raise self._block(message, StoreFull(text))
                 raise StoreFull("actor states have reached their share of the store's memory; run `fogactors status`")
-        if turn.size > len(body) and not self._host.reserve(turn.size - len(body), turn.depth):
+        if turn.size > len(body) and not self._host.reserve(turn.size - len(body), message.depth):
             self._actor = None
             text = "the store has no memory for the turn's messages; run `fogactors status`"
             raise self._block(message, StoreFull(text))
         reply = self._encode(message, ActorReply(id=reply_id(message), value=value))
-        self._save(message, turn, record, stored)
+        self._save(turn, record, stored)
         self._remove(body, message, turn, reply)
         if turn.forgets:
             self._is_loaded = False
 
-    def _timers_after(self, message: ActorMessage, turn: Turn, *, was_skipped: bool = False) -> dict[str, ActorTimer]:
+    def _timers_after(self, turn: Turn, *, was_skipped: bool = False) -> dict[str, ActorTimer]:
         """Return the actor's timers as they will be after a turn."""
-        timers = self._record.timers
-        if message.due_ms is None and not turn.timers:
-            return timers
-        timers = dict(timers)
-        if message.due_ms is not None:
-            if not (timer := timers[message.method]).period_ms:
-                del timers[message.method]
-            elif timer.was_skipped != was_skipped:
-                timers[message.method] = replace(timer, was_skipped=was_skipped)
-        for name, change in turn.timers.items():
-            timers.pop(name, None)
-            if change is not None:
-                timers[name] = change[0]
-        return timers
+        timers, changes = self._record.timers, turn.timers
+        if (name := self._timer_name) is not None:
+            changes = {name: next_tick(timers[name], self._now_ms, was_skipped=was_skipped)} | changes
+        return {name: timer for name, timer in (timers | changes).items() if timer} if changes else timers
 
-    def _save(self, message: ActorMessage, turn: Turn, record: ActorRecord, stored: bytes) -> None:
+    def _save(self, turn: Turn, record: ActorRecord, stored: bytes) -> None:
         """Add a changed record to the next commit, and schedule or cancel its timers."""
-        report, before = self._host.report_for(self.address), self._record.timers
-        for name, timer in before.items():
-            if name not in record.timers or record.timers[name].id != timer.id:
-                report.timers.append((timer_name(self.address, name, timer.id), -1, 0))
-            elif message.due_ms is not None and name == message.method:
-                report.timers.append((timer_name(self.address, name, timer.id), timer.period_ms, message.due_ms))
-        for name, change in turn.timers.items():
-            if change is not None and name in record.timers:
-                report.timers.append((timer_name(self.address, name, change[0].id), change[1], 0))
+        report = self._host.report_for(self.address)
+        if record.timers is not self._record.timers:
+            report.timers += self._timer_changes(turn, self._record.timers, record.timers)
         if stored != self._stored:
             size = record_bytes(self.address, stored, len(record.timers))
             self._host.add_bytes(len(stored) - len(report.record))
             report.record, report.growth = stored.decode() or DELETE, report.growth + size - self._stored_bytes
             self._stored, self._stored_bytes = stored, size
         self._record = record
+
+    def _timer_changes(
+        self, turn: Turn, before: dict[str, ActorTimer], after: dict[str, ActorTimer]
+    ) -> list[tuple[str, int, bool]]:
+        """Return the items for `TurnReport.timers`, and release the results that are no longer needed."""
+        changes, kept = list[tuple[str, int, bool]](), {timer.id for timer in after.values()}
+        for timer in (*before.values(), *filter(None, turn.timers.values() if turn.forgets else ())):
+            if timer.id not in kept:
+                changes.append((member := timer_name(self.address, timer.method, timer.id), -1, False))
+                if timer.awaited is not None:
+                    method = f"{RELEASE_KIND} {timer.awaited.service}"
+                    turn.enqueue(ActorMessage(id=timer.id, method=method, holder=HOLDER + member), timer.awaited.outbox)
+        for name, timer in after.items():
+            if before.get(name) is not timer:  # A result may have made the timer due since the last check.
+                changes.append((timer_name(self.address, timer.method, timer.id), timer.due_ms, bool(timer.awaited)))
+        return changes
 
     def _encode(self, message: ActorMessage, reply: ActorReply) -> str:
         return json.encode(reply).decode() if message.reply_to or message.idempotency_key else ""
@@ -367,27 +442,45 @@ class Activation:
         if isinstance(error, StartFailed):  # As with tasks, an unavailable resource does not use up an attempt.
             raise self._block(message, error)
         if isinstance(error, Skip) and not message.reply_to:
-            return self._discard(body, message, Turn(self.address), ActorReply(id=reply_id(message)))
+            return self._discard(body, message, self._new_turn(message), ActorReply(id=reply_id(message)))
         policy, attempt = NO_RETRIES if message.reply_to else self._kind.retry, self._attempts + 1
         cause = reason_of(type(error).__name__)
         if (delay_s := delay_after(error, policy, attempt, self._host.ctx.system.rng)) is None:
             return await self._fail(body, message, error, cause, attempts=attempt, interceptor=interceptor)
-        info = error_info(error)
+        info, timer = error_info(error), self._timer
+        if timer is not None and timer.period_ms:
+            delay_s = min(delay_s, timer.period_ms / 1000)
         if interceptor is not None:
             await interceptor.report(info, cause, is_final=False)
         info = replace(info, traceback=retry_traceback(info, attempt))
         retried = TurnRetried(address=self.address, method=message.method, attempt=attempt, delay_s=delay_s, error=info)
         self._host.ctx.emit(retried)
-        raise self._pause(ActorProblem(brief(info), attempt), 0.0 if self._host.config.skips_retry_delays else delay_s)
+        delay_s = 0.0 if self._host.config.skips_retry_delays else delay_s
+        if timer is None or not timer.period_ms:
+            raise self._pause(ActorProblem(brief(info), attempt), delay_s)
+        # Ticks are interchangeable, so the other messages do not need to wait for the retry.
+        retry = rescheduled(timer, self._now_ms + round(delay_s * 1000))
+        return self._reschedule(body, message, replace(retry, attempts=attempt))
+
+    def _reschedule(self, body: bytes, message: ActorMessage, timer: ActorTimer) -> None:
+        """Remove a timer's message from the mailbox, and let the timer run again later."""
+        turn = self._new_turn(message)
+        turn.timers[cast("str", self._timer_name)] = timer
+        self._discard(body, message, turn, ActorReply(id=message.id))
 
     async def _postpone(self, body: bytes, message: ActorMessage, error: Exception, cause: Reason) -> None:
         """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
-        if message.due_ms is not None and self._record.timers[message.method].was_skipped:
+        if self._timer is not None and self._timer.was_skipped:
             # Fail immediately. Otherwise, a periodic timer for a removed method would block its actor on every tick.
             return await self._fail(body, message, error, cause)
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
-        if (waited_s := self._unknown_s) < self._host.config.unknown_for_s or self._early_s:
+        waited_s, limit_s = self._unknown_s, self._host.config.unknown_for_s
+        asked_s = waited_s if message.sent_ms is None else max(waited_s, (self._now_ms - message.sent_ms) / 1000)
+        is_abandoned = message.reply_to is not None and asked_s > message.timeout_s
+        if waited_s < (min(limit_s, EXPIRED_ASK_S) if is_abandoned else limit_s) or self._early_s:
             raise self._block(message, error, is_unknown=True)
+        if is_abandoned:  # No caller would receive the error, so keep the message as a dead letter.
+            message.reply_to, message.timeout_s = None, 0.0
         self._expired = ActorProblem(str(error), waited_s=waited_s, unknown_s=waited_s)
         return await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
 
@@ -402,7 +495,7 @@ class Activation:
         interceptor: Interceptor | None = None,
     ) -> None:
         """Fail a message permanently. The caller of an ask receives the error, and a tell becomes a dead letter."""
-        host, turn, info, config = self._host, Turn(self.address), error_info(error), self._host.config
+        host, turn, info, config = self._host, self._new_turn(message), error_info(error), self._host.config
         if not self.is_outbox and (interceptor := interceptor or self._intercept(message, is_started=False)):
             await interceptor.report(info, cause, is_final=True)
         if message.reply_to:
@@ -411,6 +504,7 @@ class Activation:
             # A replay is a new message, so it must not be discarded as a duplicate or as a cancelled timer.
             id_, now = random_hex(12), config.now()
             replay = replace(message, id=id_, address=self.address, idempotency_key=None, due_ms=None, depth=0)
+            replay.sent_ms = replay.holder = None
             dead_letter = DeadLetter(
                 id=f"actor-{id_}",
                 reason=cause,
@@ -437,9 +531,9 @@ class Activation:
         self, body: bytes, message: ActorMessage, turn: Turn, reply: ActorReply, *, was_skipped: bool = False
     ) -> None:
         """Remove a message without changing the state. A periodic timer still gets its next tick."""
-        if message.due_ms is not None and self._is_loaded:
-            record = replace(self._record, timers=self._timers_after(message, turn, was_skipped=was_skipped))
-            self._save(message, turn, record, json.encode(record))
+        if self._timer_name is not None:
+            record = replace(self._record, timers=self._timers_after(turn, was_skipped=was_skipped))
+            self._save(turn, record, json.encode(record))
         self._remove(body, message, turn, self._encode(message, reply))
 
     def _block(self, message: ActorMessage, error: Exception, *, is_unknown: bool = False) -> _Pause:
@@ -461,7 +555,17 @@ class Activation:
 
     @property
     def _attempts(self) -> int:
+        if self._timer_name is not None and (timer := self._record.timers[self._timer_name]).period_ms:
+            return timer.attempts
         return self._problem.attempts if self._problem else 0
+
+    @property
+    def _timer(self) -> ActorTimer | None:
+        return None if self._timer_name is None else self._record.timers[self._timer_name]
+
+    @property
+    def _now_ms(self) -> int:
+        return self._host.clock.latest_ms()
 
     @property
     def _early_s(self) -> float:
@@ -490,6 +594,13 @@ def _without_cancellation(error: BaseException) -> BaseException:
     while task is not None and task.cancelling():
         task.uncancel()
     return StrayCancellation().with_traceback(error.__traceback__)
+
+
+def _read_message(body: bytes) -> ActorMessage | None:
+    try:
+        return _decode_message(body)
+    except BAD_VALUE:
+        return None
 
 
 def _read_problem(stored: bytes) -> ActorProblem | None:

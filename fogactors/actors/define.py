@@ -8,18 +8,21 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import Field, dataclass, replace
-from numbers import Real
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar
 
 import msgspec
 from msgspec import Raw, Struct, StructMeta
 from msgspec.structs import fields
+from msgspec.structs import replace as replace_fields
 
+from fogactors.actors.context import TurnContext, required_turn
+from fogactors.actors.queries import QUERY, load, run_query
 from fogactors.actors.store import OUTBOX
-from fogactors.actors.turn import ActorTimer, Turn, current_turn, running
+from fogactors.actors.turn import MAX_STATE_BYTES, ActorSnapshot, check_key, check_size, current_turn, running
+from fogactors.clock import loop_time
 from fogactors.entropy import random_hex
-from fogactors.errors import ConfigError, RemoteError, TaskArgumentError, WireError
+from fogactors.errors import AskTimeout, ConfigError, RemoteError, TaskArgumentError, WireError
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.placement import check_label
 from fogactors.tasks.resources import Use
@@ -36,8 +39,6 @@ A = TypeVar("A", bound="Durable")
 P = ParamSpec("P")
 R = TypeVar("R")
 
-MAX_KEY_LENGTH: Final = 200
-MIN_PERIOD_S: Final = 0.01
 _NAME: Final = re.compile(r"\w[\w.-]{0,99}")
 _types: Final[dict[type[Durable], ActorType]] = {}
 
@@ -96,9 +97,7 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
         Raises:
             ConfigError: The key is invalid, or the class has not been registered with `Service.actor`.
         """
-        _check_key("actor key", key)
-        if key.startswith(OUTBOX):
-            raise ConfigError(f"invalid actor key {key!r}: the prefix {OUTBOX} is reserved", code="invalid_name")
+        check_key("actor key", key, OUTBOX)
         return ActorRef(type_of(cls), key)
 
     @classmethod
@@ -120,15 +119,22 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
     @property
     def key(self) -> str:
         """The actor's key. Reading it outside a turn raises `ConfigError`."""
-        return _turn("key").address.split("/", 2)[2]
+        return required_turn("key").address.split("/", 2)[2]
+
+    @property
+    def ctx(self) -> TurnContext:
+        """The context of the running turn. Reading it outside a turn raises `ConfigError`."""
+        return _context(self, "ctx")
 
     def after(
         self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """Run one of this actor's methods after a delay. This replaces any timer that the method already has.
+        """Run one of this actor's methods after a delay. This replaces the timer that has the method's name.
+
+        To set several timers for one method, use `TurnContext.timer`.
 
         Args:
-            seconds: The delay from the end of this turn, up to one year.
+            seconds: The delay, up to one year.
             method: The method, such as `self.expire`.
             *args: Positional arguments for the method.
             **kwargs: Keyword arguments for the method.
@@ -137,14 +143,14 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
             ConfigError: The delay or the method is invalid, or no turn is running.
             TaskArgumentError: The arguments do not match the method's signature.
         """
-        _set_timer(type_of(type(self)).method(method), args, kwargs, to_seconds(seconds), repeats=False)
+        _context(self, "after").timer(method).after(seconds, method, *args, **kwargs)
 
     def every(
         self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
     ) -> None:
-        """Run one of this actor's methods periodically. This replaces any timer that the method already has.
+        """Run one of this actor's methods periodically. This replaces the timer that has the method's name.
 
-        The first run is one period after this turn. If several periods are missed, the method runs only once.
+        The first run is one period from now. If several periods are missed, the method runs only once.
 
         Args:
             seconds: The period, from 0.01 seconds to one year.
@@ -156,7 +162,7 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
             ConfigError: The period or the method is invalid, or no turn is running.
             TaskArgumentError: The arguments do not match the method's signature.
         """
-        _set_timer(type_of(type(self)).method(method), args, kwargs, to_seconds(seconds), repeats=True)
+        _context(self, "every").timer(method).every(seconds, method, *args, **kwargs)
 
     def cancel_timer(self, method: Callable[..., Awaitable[Any]]) -> None:
         """Cancel a method's timer, even if it is already due. Do nothing if the method has no timer.
@@ -167,7 +173,7 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
         Raises:
             ConfigError: The method is invalid, or no turn is running.
         """
-        _turn("cancel_timer").timers[type_of(type(self)).method(method).name] = None
+        _context(self, "cancel_timer").timer(method).cancel()
 
     def forget(self) -> None:
         """Delete the actor's state and timers when this turn commits. The next message starts with the defaults.
@@ -175,27 +181,12 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
         Raises:
             ConfigError: No turn is running.
         """
-        _turn("forget").forgets = True
+        required_turn("forget").forgets = True
 
 
-def _turn(name: str) -> Turn:
-    if (turn := current_turn()) is None:
-        raise ConfigError(f"Durable.{name} is only available during a turn; call the method with ref(key).ask(...)")
-    return turn
-
-
-def _set_timer(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any], seconds: float, *, repeats: bool) -> None:
-    turn, least = _turn("every" if repeats else "after"), MIN_PERIOD_S if repeats else 0
-    if not isinstance(seconds, Real) or not least <= seconds <= MAX_DELAY_S:
-        raise ConfigError(f"the timer for {method.name} must be {least} to {MAX_DELAY_S:.0f} seconds, not {seconds!r}")
-    delay_ms = round(seconds * 1000)
-    turn.timers[method.name] = ActorTimer(random_hex(4), method.encode(args, kwargs), repeats * delay_ms), delay_ms
-
-
-def _check_key(what: str, key: object) -> None:
-    if not isinstance(key, str) or not 0 < len(key) <= MAX_KEY_LENGTH or not key.isprintable():
-        text = f"invalid {what} {key!r:.80}: use a string of 1 to {MAX_KEY_LENGTH} printable characters"
-        raise ConfigError(text, code="invalid_name")
+def _context(actor: Durable, name: str) -> TurnContext:
+    turn = required_turn(name)
+    return TurnContext(type_of(type(actor)), turn)
 
 
 class Method:
@@ -209,6 +200,9 @@ class Method:
         self.function = function = Function(MethodType(getattr(cls, name), cls), f"{cls.__name__}.{name}")
         function.allows_files = False
         self.uses = function.pop_injected(Use)
+        self.is_query = hasattr(getattr(cls, name), QUERY)
+        if self.is_query and self.uses:
+            raise function.definition_error("a query runs in its caller's process, so it cannot use resources")
         self.arguments = Arguments(function)
         self.result = Decoder(function, lambda: function.typed("the return value", function.hint(function.returns)))
 
@@ -221,6 +215,12 @@ class Method:
                 text += f"; keyword arguments go to the method, so set this option with ref.options({min(options)}=...)"
             raise TaskArgumentError(text) from None
 
+    def decode_reply(self, reply: ActorReply | None) -> Any:
+        assert reply is not None  # noqa: S101
+        if error := reply.error:
+            raise RemoteError(error.type, error.message, traceback=error.traceback)
+        return self.decode_result(reply.value)
+
     def decode_result(self, raw: Raw | bytes) -> Any:
         try:
             return self.result.decode(raw)
@@ -229,12 +229,20 @@ class Method:
             raise WireError(text) from error
 
 
+class ActorClient(Protocol):
+    """The operations that actors need from their service. See `fogactors.service.actors`."""
+
+    async def send(self, message: ActorMessage) -> ActorReply | None: ...
+    async def read(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot: ...
+    async def submit(self, work: object, succeeded: Method, failed: Method, holder: str) -> tuple[str, str]: ...
+
+
 @dataclass(eq=False, kw_only=True)
 class ActorType:
     """An actor class that is registered with a service. See `Service.actor` for the options.
 
     Attributes:
-        send: Sends a message. If the message has a timeout, it returns the reply.
+        client: Returns the service's client, which is imported on first use.
         run_blocking: Runs a coroutine function in the service's event loop, from a thread.
         fields: The name and annotation of each field, and whether a part of it is untyped. Available after `ready`.
     """
@@ -246,7 +254,8 @@ class ActorType:
     retry: RetryPolicy
     time_limit: float
     on: str | None
-    send: Callable[[ActorMessage], Awaitable[ActorReply | None]]
+    concurrency: int
+    client: Callable[[], ActorClient]
     run_blocking: Callable[[Callable[[], Awaitable[Any]]], Any]
 
     def __post_init__(self) -> None:
@@ -316,6 +325,8 @@ class ActorType:
             raise ConfigError(f"{subject}: version must be a positive integer, not {self.version!r}")
         if not 0 < self.time_limit < math.inf:
             raise ConfigError(f"{subject}: time_limit must be a positive number of seconds, not {self.time_limit!r}")
+        if type(self.concurrency) is not int or self.concurrency < 1:
+            raise ConfigError(f"{subject}: concurrency must be a positive integer, not {self.concurrency!r}")
         if self.on is not None:
             check_label(self.on)
 
@@ -347,7 +358,9 @@ def _is_async(value: object) -> bool:
 def type_of(cls: type[Durable]) -> ActorType:
     """Return the registration of an actor class. Raises `ConfigError` if it has none."""
     if (found := _types.get(cls)) is None:
-        raise ConfigError(f"{cls.__name__} is not registered with a service; decorate it with `@service.actor`")
+        raise ConfigError(
+            f"{getattr(cls, '__name__', repr(cls))} is not registered with a service; decorate it with `@service.actor`"
+        )
     return found
 
 
@@ -384,6 +397,7 @@ class ActorRef(Generic[A]):
     key: str
     _timeout: float = 30.0
     _idempotency_key: str | None = None
+    _delay_s: float = 0.0
 
     def __repr__(self) -> str:
         return f"<ActorRef {self._type.path}/{self.key}>"
@@ -393,13 +407,18 @@ class ActorRef(Generic[A]):
         def __getattr__(self, name):
             raise _attribute_error(self, name, None if name.startswith("_") else self._type)
 
-    def options(self, *, timeout: Duration | None = None, idempotency_key: str | None = None) -> Self:
+    def options(
+        self, *, timeout: Duration | None = None, idempotency_key: str | None = None, delay_s: Duration | None = None
+    ) -> Self:
         """Return a copy of this reference that sends messages with the given options.
 
         Args:
             timeout: How long `ask` waits for the reply, in seconds. Defaults to 30.
-            idempotency_key: A string of up to 200 characters that identifies a message to this actor. For one day,
-                later messages with the same key are not handled, and `ask` returns the reply to the first one.
+            idempotency_key: A string of up to 200 characters that identifies a message to this actor. Until the key
+                expires, later messages with the same key are not handled, and `ask` returns the reply to the first
+                one. Keys expire after `[store] idempotency_ttl_s`, which is one day by default.
+            delay_s: The number of seconds after which the actor handles a `tell`, up to one year. Until then, the
+                message is one of the actor's timers.
 
         Returns:
             The new reference.
@@ -411,10 +430,11 @@ class ActorRef(Generic[A]):
         if timeout is not None and not 0 < timeout <= MAX_DELAY_S:
             raise ConfigError(f"timeout must be a positive number of seconds up to one year, not {timeout!r}")
         if idempotency_key is not None:
-            _check_key("idempotency key", idempotency_key)
-        return replace(
-            self, _timeout=timeout or self._timeout, _idempotency_key=idempotency_key or self._idempotency_key
-        )
+            check_key("idempotency key", idempotency_key)
+        if not 0 <= (delay_s := self._delay_s if delay_s is None else to_seconds(delay_s)) <= MAX_DELAY_S:
+            raise ConfigError(f"delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {delay_s!r}")
+        key = idempotency_key or self._idempotency_key
+        return replace(self, _timeout=timeout or self._timeout, _idempotency_key=key, _delay_s=delay_s)
 
     @property
     def blocking(self) -> BlockingActorRef[A]:
@@ -442,11 +462,17 @@ class ActorRef(Generic[A]):
                 has an idempotency key, it is safe to send it again.
             ConfigError: The method is not one of this actor's messages, or the service is not connected.
         """
-        await self._type.send(self._message(self._type.method(method), args, kwargs, 0.0))
+        message = self._message(self._type.method(method), args, kwargs, 0.0)
+        if self._delay_s:
+            check_size(f"the delayed message {message.method}", len(message.args), MAX_STATE_BYTES // 2)
+            message.delay_ms = math.ceil(self._delay_s * 1000)
+        await self._type.client().send(message)
 
     @step_decoder(lambda self, stored, call: self._type.method(call.args[0]).decode_result(stored))
     async def ask(self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Send a message, and return the method's result once its turn has committed.
+
+        If the method is a `query`, it runs on the last committed state instead, without waiting for earlier messages.
 
         Args:
             method: The method to run, such as `Counter.add`.
@@ -462,21 +488,68 @@ class ActorRef(Generic[A]):
             AskTimeout: No reply arrived in time. The message is not withdrawn.
             ResultExpired: A message with this idempotency key was already handled, but the store did not have enough
                 memory to keep its reply.
-            ConfigError: The caller is itself a turn. This is not allowed, because actors could deadlock.
+            ConfigError: The caller is itself a turn, and the method is not a query. This could cause a deadlock.
             FogError: Any error that `tell` raises.
         """
         found = self._type.method(method)
-        if (turn := current_turn()) is not None:
-            raise ConfigError(
-                f"actor {turn.address} cannot ask {found.function.subject}, because actors that wait for each other "
-                "can deadlock; use tell and have the other actor reply with another tell, or ask from a task",
-                code="deadlock",
-            )
-        reply = await self._type.send(self._message(found, args, kwargs, self._timeout))
-        assert reply is not None  # noqa: S101
-        if error := reply.error:
-            raise RemoteError(error.type, error.message, traceback=error.traceback)
-        return found.decode_result(reply.value)
+        message = self._message(found, args, kwargs, self._timeout)
+        if self._delay_s:
+            raise ConfigError(f"cannot ask {found.function.subject} with delay_s; use tell, or remove the delay")
+        client = self._type.client()
+        if found.is_query:
+            return await self._query(found, message, await client.read(message.address, None, self._timeout))
+        _check_may_wait(found)
+        return found.decode_reply(await client.send(message))
+
+    async def wait_until(
+        self,
+        condition: Callable[[R], object],
+        method: Callable[Concatenate[A, P], Awaitable[R]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> R:
+        """Wait until the result of a query meets a condition, and return that result.
+
+        The query runs now, and again whenever the state changes. It may miss a state that lasts only briefly.
+        To wait for the next change, use a condition such as `lambda value: value != previous`.
+
+        Args:
+            condition: A function that receives the query's result, and returns true to stop waiting.
+            method: A method that is marked with `query`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The first result that meets the condition.
+
+        Raises:
+            AskTimeout: The condition was not met within the reference's timeout, which is 30 seconds by default.
+            ConfigError: The method is not a query, or the caller is a turn.
+            FogError: Any error that `ask` raises.
+        """
+        found, client, deadline = self._type.method(method), self._type.client(), loop_time() + self._timeout
+        if not found.is_query:
+            raise ConfigError(f"wait_until requires a query; decorate {found.function.subject} with @fogactors.query")
+        _check_may_wait(found)
+        message = self._message(found, args, kwargs, self._timeout)
+        snapshot = await client.read(message.address, None, self._timeout)
+        while not condition(value := await self._query(found, replace_fields(message, id=random_hex(12)), snapshot)):
+            known = snapshot.record
+            while snapshot.record == known:
+                if (rest_s := deadline - loop_time()) <= 0:
+                    raise AskTimeout(
+                        f"{found.function.subject} of actor {message.address} did not meet the condition within "
+                        f"{self._timeout:g} s; its last result was {value!r:.200}"
+                    )
+                snapshot = await client.read(message.address, known, rest_s)
+        return value
+
+    async def _query(self, method: Method, message: ActorMessage, snapshot: ActorSnapshot) -> Any:
+        if (loaded := load(self._type, snapshot)) is not None:
+            return await run_query(method, message, *loaded, snapshot)
+        _check_may_wait(method)
+        return method.decode_reply(await self._type.client().send(message))
 
     def _message(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any], timeout: float) -> ActorMessage:
         return ActorMessage(
@@ -486,6 +559,15 @@ class ActorRef(Generic[A]):
             args=method.encode(args, kwargs),
             timeout_s=timeout,
             idempotency_key=self._idempotency_key,
+        )
+
+
+def _check_may_wait(method: Method) -> None:
+    if (turn := current_turn()) is not None:
+        raise ConfigError(
+            f"actor {turn.address} cannot ask {method.function.subject}, because actors that wait for each other can "
+            "deadlock; use tell and have the other actor reply with another tell, or use ask with a @query method",
+            code="deadlock",
         )
 
 
@@ -531,3 +613,24 @@ class BlockingActorRef(Generic[A]):
             The method's return value.
         """
         return self._run(lambda: self._ref.ask(method, *args, **kwargs))
+
+    def wait_until(
+        self,
+        condition: Callable[[R], object],
+        method: Callable[Concatenate[A, P], Awaitable[R]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> R:
+        """Block until the result of a query meets a condition. See `ActorRef.wait_until`.
+
+        Args:
+            condition: A function that receives the query's result. It runs in the service's event loop.
+            method: A method that is marked with `query`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The first result that meets the condition.
+        """
+        return self._run(lambda: self._ref.wait_until(condition, method, *args, **kwargs))

@@ -13,8 +13,10 @@ from contextlib import suppress
 from typing import Final
 
 from msgspec import Raw, json, msgpack
+from msgspec.structs import replace
 
 from fogactors.actors.store import PREFIX, record_bytes, wake_channel
+from fogactors.actors.turn import ActorRecord
 from fogactors.errors import FogError
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.scripts import LuaScript
@@ -75,4 +77,17 @@ class ActorSource:
         service, name, key = address.split("/", 2)
         record = self._read("HGET", f"{PREFIX}state:{service}/{name}", key) or b""
         bodies = self._read("LRANGE", f"{PREFIX}box:{address}", 0, -1)
-        return await copy_actor(target, address, record, self._timers.get(address, []), bodies)
+        timers = self._timers.get(address, [])
+        return await copy_actor(target, address, _rescheduled(record, timers), timers, bodies)
+
+
+def _rescheduled(stored: bytes, timers: list[tuple[str, str]]) -> bytes:
+    """Return the record with the due times of its timers converted to the target's clock."""
+    due_ms = {name.rpartition("\n")[2]: int(due) for name, due in timers}
+    with suppress(*BAD_VALUE):  # A record that cannot be decoded is copied as it is.
+        record = json.decode(stored, type=ActorRecord)
+        for name, timer in record.timers.items():
+            shift_ms = due_ms.get(timer.id, timer.due_ms) - timer.due_ms
+            record.timers[name] = replace(timer, due_ms=timer.due_ms + shift_ms, tick_ms=timer.tick_ms + shift_ms)
+        return json.encode(record) if record.timers else stored
+    return stored

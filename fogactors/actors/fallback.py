@@ -5,6 +5,7 @@ Replayed dead letters also return to their actors through this queue.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, Final
 
 import anyio
@@ -12,10 +13,9 @@ from msgspec import Raw, json
 
 from fogactors.actors.store import ActorStore, Batch
 from fogactors.actors.turn import reply_id
-from fogactors.bus.base import Bus
+from fogactors.bus.base import Bus, Delivery
 from fogactors.bus.consuming import ConsumerActor
-from fogactors.errors import StoreError, WireError
-from fogactors.store import Store
+from fogactors.errors import BusError, StoreError, WireError
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import ActorBatch, ActorMessage
@@ -31,31 +31,60 @@ def batch_item(message: ActorMessage, body: bytes) -> tuple[str, str, str]:
     return message.address, body.decode(), reply_id(message) if message.idempotency_key else ""
 
 
+@dataclass(eq=False)
+class FallbackQueue:
+    """One worker's view of a service's fallback queue.
+
+    Attributes:
+        unposted: The number of batches that the worker has received but has not stored yet.
+    """
+
+    service: str
+    bus: Bus
+    unposted: int = 0
+
+    async def has_backlog(self) -> bool:
+        """Return whether any batches may still be on their way to the store."""
+        try:
+            return (await self.bus.inspect(actor_queue(self.service))).ready > 0 or self.unposted > 0
+        except BusError:
+            return True
+
+
 class FallbackConsumer(ConsumerActor):
     """An actor that moves batches from a service's fallback queue to the mailboxes in the store."""
 
-    def __init__(self, service: str, bus: Bus, store: Store) -> None:
-        super().__init__(bus)
-        self._service = service
+    def __init__(self, queue: FallbackQueue, store: ActorStore) -> None:
+        super().__init__(queue.bus)
+        self._queue, self._service = queue, queue.service
         self._store = store
 
     async def on_start(self) -> None:
         queue = actor_queue(self._service)
         await self.bus.declare(work_topology(queue.partition(".")[2], levels=True))
-        await self.consume(queue, self.put, prefetch=16)
+        self._queue.unposted = 0
+        await self.consume(queue, self._receive, prefetch=16)
+
+    def _receive(self, delivery: Delivery) -> None:
+        self._queue.unposted += 1
+        self.put(delivery)
 
     async def on_message(self, message: Any) -> None:
+        await self._post(message)
+        self._queue.unposted -= 1
+
+    async def _post(self, delivery: Delivery) -> None:
         try:
-            batch = self._read(message.body)
+            batch = self._read(delivery.body)
         except (WireError, *BAD_VALUE):
-            return await message.reject()  # The broker dead-letters it.
+            return await delivery.reject()  # The broker dead-letters it.
         while not self.ctx.stop_requested:
             try:
-                await ActorStore(self._store).post_queued(self._service, batch)
+                await self._store.post_queued(self._service, batch)
             except StoreError:  # The host reports the outage.
                 await anyio.sleep(RETRY_S)
             else:
-                return await message.ack()
+                return await delivery.ack()
         return None
 
     def _read(self, body: bytes) -> Batch:

@@ -18,24 +18,33 @@ INSPECTION_GRANTS: Final[RedisGrants] = {
     ("dlq-reaper", "operator"): (
         "~fog:actor:types +smembers",
         "~fog:actor:state:* +hlen",
-        "~fog:actor:ready:* ~fog:actor:suspects:* +llen",
+        "~fog:actor:ready:* ~fog:actor:suspects:* ~fog:actor:outboxes:* +llen",
         "~fog:actor:problems:* +hscan",
     ),
     ("operator",): (
         "~fog:actor:state:* ~fog:actor:crashes:* +hget",
-        "~fog:actor:state:* ~fog:actor:fence:* +hscan",
-        "~fog:actor:box:* ~fog:actor:ready:* ~fog:actor:suspects:* +lindex",
-        "~fog:actor:box:* +lrange",
+        "~fog:actor:state:* ~fog:actor:fence:* ~fog:actor:holders:* +hscan",
+        "~fog:actor:box:* ~fog:actor:ready:* ~fog:actor:suspects:* ~fog:actor:outboxes:* +lindex +lrange",
         "~fog:actor:lease:* +exists",
         "~fog:actor:timers:* ~fog:actor:wakeups:* +zcount +zscore",
-        # These two selectors allow `fogactors actor skip`. Operators cannot change a state or remove a message.
+        # These two selectors allow `fogactors actor skip`.
         "~fog:actor:problems:* +hset",
         "~fog:actor:wakeups:* +zadd",
+        # The remaining selectors allow `fogactors actor purge` and `delete`. Operators cannot write a state.
+        "~fog:actor:state:* ~fog:actor:problems:* ~fog:actor:crashes:* ~fog:actor:holders:* +hdel +hget",
+        "~fog:actor:box:* ~fog:actor:reply:* +unlink",
+        "~fog:actor:ready:* ~fog:actor:suspects:* ~fog:actor:outboxes:* +ltrim",
+        "~fog:actor:timers:* ~fog:actor:wakeups:* ~fog:actor:held:* +zrem",
+        "~fog:actor:fence:* +hset",
+        "~fog:actor:types +srem",
+        "~fog:actor:watched:* +exists",
+        "&fog:actor:changes:* +publish",
     ),
 }
 
 _SUMMARY: Final = LuaScript("actors/summary")
-_KEYS: Final = LuaScript("actors/keys")
+_SLOWEST: Final = LuaScript("actors/slowest")
+_REMOVE: Final = LuaScript("actors/remove")
 _UNCLAIMED: Final = LuaScript("actors/unclaimed")
 _IS_OVERDUE: Final = LuaScript("actors/is_overdue")
 _READ: Final = LuaScript("actors/read")
@@ -61,10 +70,25 @@ class ActorInspection(FeatureStore):
         counts = {name.decode(errors="replace"): ActorCounts(*numbers) for name, *numbers in types}
         return counts, {address.decode(errors="replace"): problem for address, problem in problems}
 
-    async def keys(self, actor_type: str, limit: int) -> list[str]:
-        """Return the keys of up to `limit` arbitrarily selected actors that have a stored state."""
-        found = await _KEYS.run(self.transport, "list actors", actor_type=actor_type, count=limit, durable=False)
+    async def ready(self, actor_type: str) -> list[str]:
+        """Return the addresses of a type's ready actors and outboxes."""
+        found = list[bytes]()
+        for kind in ("ready", "suspects", "outboxes"):
+            found += await self.transport.command("list actors", "LRANGE", f"{PREFIX}{kind}:{actor_type}", 0, -1)
         return [each.decode(errors="replace") for each in found]
+
+    async def slowest(self, actor_type: str) -> tuple[str, float]:
+        """Return the address of the sampled actor whose next message has waited longest, and the wait in seconds."""
+        address, wait_ms = await _SLOWEST.run(self.transport, "find slow actors", actor_type=actor_type, durable=False)
+        return address.decode(errors="replace"), wait_ms / 1000
+
+    async def remove(self, address: str, *, deletes: bool) -> None:
+        """Discard an actor's messages. With `deletes`, also delete its state and timers."""
+        await _REMOVE.run(self.transport, "remove an actor's data", address=address, deletes=deletes)
+
+    async def unlist(self, actor_type: str) -> None:
+        """Remove a type from the summary until it receives another message."""
+        await self.transport.command("remove an actor type", "SREM", f"{PREFIX}types", actor_type)
 
     async def unclaimed(self, actor_type: str) -> bytes | None:
         """Return a value that identifies a type's next message, or `None` if any worker holds the service's actors."""
@@ -81,12 +105,6 @@ class ActorInspection(FeatureStore):
         return StoredActor(
             *await _READ.run(self.transport, "read an actor", address=address, count=limit, durable=False)
         )
-
-    async def due_ms(self, timer: str) -> float | None:
-        """Return the due time of a timer, given its `timer_name`, or `None` if it is already in the mailbox."""
-        key = f"{PREFIX}timers:{timer.partition('/')[0]}"
-        score = await self.transport.command("read an actor's timer", "ZSCORE", key, timer, durable=False)
-        return None if score is None else float(score)
 
     async def resume(self, address: str, expected: bytes, problem: bytes) -> bool:
         """Replace a paused actor's problem if it equals `expected`, and resume the actor. Return `True` on success."""

@@ -7,7 +7,7 @@ operator acknowledges the damage. See `fogactors.store.damage`.
 
 from __future__ import annotations
 
-from fogactors.actors.store import PREFIX
+from fogactors.actors.store import PREFIX, is_outbox
 from fogactors.journal import Loss
 from fogactors.store.damage import ALL_CLASSES, CLASSES, REPORTS
 from fogactors.store.embedded.commands import rpush
@@ -20,7 +20,7 @@ def _keys(database: Database, prefix: str) -> list[bytes]:
 
 def release_actors(database: Database) -> None:
     """Release all leases, and mark each actor that has messages as ready."""
-    for prefix in ("ready:", "held:", "holders:", "fence:"):
+    for prefix in ("ready:", "outboxes:", "held:", "holders:", "fence:"):
         for key in _keys(database, PREFIX + prefix):
             database.delete(key)
     actors = PREFIX.encode()
@@ -29,7 +29,11 @@ def release_actors(database: Database) -> None:
         service, name = address.partition(b"/")[0], b"/".join(address.split(b"/")[:2])
         is_paused = b"paused " + address in database.collection("zset", actors + b"wakeups:" + service).fields
         if not is_paused and address not in database.collection("list", actors + b"suspects:" + name).fields.values():
-            rpush(database, actors + b"ready:" + name, address)
+            rpush(
+                database,
+                actors + (b"outboxes:" if is_outbox(address.decode(errors="replace")) else b"ready:") + name,
+                address,
+            )
 
 
 def damaged_classes(database: Database, loss: Loss) -> list[str]:

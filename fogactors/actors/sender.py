@@ -11,9 +11,10 @@ import asyncio
 import math
 import os
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
 from copy import copy
+from datetime import datetime
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -21,8 +22,19 @@ import anyio
 from msgspec import Raw, Struct, json
 
 from fogactors.actors.fallback import BATCH_TYPE, batch_item
-from fogactors.actors.store import MAILBOX_LIMIT, MAILBOX_SHARE, NOT_KEPT, ActorStore, Batch, ReplyBatch, reply_channel
-from fogactors.actors.turn import MAX_MESSAGE_BYTES, ActorProblem, check_size, reply_id
+from fogactors.actors.store import (
+    MAILBOX_LIMIT,
+    MAILBOX_SHARE,
+    NOT_KEPT,
+    ActorStore,
+    Batch,
+    ReplyBatch,
+    StateChanged,
+    change_channel,
+    reply_channel,
+)
+from fogactors.actors.timers import ActorClock
+from fogactors.actors.turn import MAX_MESSAGE_BYTES, ActorProblem, ActorSnapshot, check_size, reply_id
 from fogactors.bus.base import Bus, Message
 from fogactors.clock import loop_time, unix_time
 from fogactors.core.owner import OwnedTaskGroup
@@ -38,6 +50,7 @@ from fogactors.errors import (
     StoreUnavailable,
 )
 from fogactors.store import Store
+from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import encode
@@ -52,6 +65,8 @@ EXPIRE_S: Final = 0.05
 """The minimum interval in seconds between scans for overdue asks, unless a new ask has an earlier deadline."""
 CONFIRM_S: Final = 600
 """The interval in seconds at which an idle sender checks that its queued batches have reached the store."""
+WATCH_S: Final = 30.0
+"""The interval in seconds at which a client that is watching a state renews its request for change notifications."""
 POSITION_S: Final = 86_400
 """The lifetime of a closed sender's position, in seconds. The store must keep the sender's record for longer."""
 
@@ -94,16 +109,30 @@ A new sender continues from the saved position, so that its messages cannot over
 
 
 class Sender:
-    """A client that sends messages to one service's actors. Create it with `Sender.open`.
+    """A client that sends messages to one service's actors. Use it within `async with sender.open()`.
 
     Args:
         bus: The connection for the fallback queue, or `None` to fail while the store is unavailable.
         location: A value that is equal for senders whose mailboxes are in the same store.
+        now: A function that returns the current time. Defaults to the store's clock.
     """
 
-    def __init__(self, service: str, store: Store, bus: Bus | None, location: object, timings: Timings) -> None:
-        self.location = location
+    def __init__(
+        self,
+        service: str,
+        store: Store,
+        bus: Bus | None,
+        location: object,
+        timings: Timings = DEFAULT_TIMINGS,
+        idempotency_ttl_s: float = IDEMPOTENCY_TTL_S,
+        now: Callable[[], datetime] | None = None,
+    ) -> None:
+        self.location, self._clock = location, ActorClock(now or store.clock.now, lambda: store.clock.offset)
         self._service, self._store, self._bus, self._timings = service, store, bus, timings
+        self._has_own_clock = now is not None
+        self._actors = ActorStore(store, idempotency_ttl_s)
+        self._watchers: dict[str, set[asyncio.Event]] = {}
+        self._has_watched = asyncio.Event()
         self._id, self._loop = random_hex(8), asyncio.get_running_loop()
         self._number = self._after = 0
         self._unsent: deque[_Call] = deque()
@@ -118,23 +147,20 @@ class Sender:
         self._closed = StoreUnavailable(f"service {service} was disconnected; the message may still be handled")
         self._is_closed = False
 
-    @classmethod
     @asynccontextmanager
-    async def open(
-        cls, service: str, store: Store, bus: Bus | None, location: object, timings: Timings = DEFAULT_TIMINGS
-    ) -> AsyncGenerator[Sender]:
-        """Run a sender. On exit, the calls that are still waiting raise `StoreUnavailable`."""
-        sender = cls(service, store, bus, location, timings)
-        async with sender._keeping_position(), OwnedTaskGroup(f"actors of {service}") as tasks:
-            for loop in (sender._send_batches, sender._listen, sender._poll, sender._expire):
+    async def open(self) -> AsyncGenerator[Sender]:
+        """Run the sender. On exit, the calls that are still waiting raise `StoreUnavailable`."""
+        async with self._keeping_position(), OwnedTaskGroup(f"actors of {self._service}") as tasks:
+            for loop in (self._send_batches, self._listen, self._listen_for_changes, self._poll, self._expire):
                 tasks.start_soon(loop)
             try:
-                yield sender
+                yield self
             finally:
-                sender._is_closed = True
-                sender._settle(len(sender._unsent), sender._closed)
-                for call in chain.from_iterable(sender._waiting.values()):
-                    call.fail(sender._closed)
+                self._is_closed = True
+                self._settle(len(self._unsent), self._closed)
+                for call in chain.from_iterable(self._waiting.values()):
+                    call.fail(self._closed)
+                self._wake_watchers()
 
     @asynccontextmanager
     async def _keeping_position(self) -> AsyncGenerator[None]:
@@ -175,6 +201,7 @@ class Sender:
     def _post(self, message: ActorMessage) -> _Call:
         if self._is_closed:
             raise copy(self._closed)
+        message.sent_ms = self._stamp()
         body = json.encode(message)
         check_size(f"the message {message.method} for actor {message.address}", len(body), MAX_MESSAGE_BYTES)
         deadline = self._loop.time() + message.timeout_s if message.timeout_s else math.inf
@@ -183,16 +210,73 @@ class Sender:
         self._has_unsent.set()
         return call
 
+    def _stamp(self) -> int | None:
+        """Return the send time. It is unknown until the store's clock is read, because the local one may be wrong."""
+        if not self._has_own_clock and (steady_s := self._store.clock.steady_now()) is not None:
+            return round(steady_s * 1000)
+        return self._clock.to_ms(self._clock.now()) if self._store.clock.is_shared else None
+
     async def _explain(self, address: str) -> str:
         with anyio.move_on_after(self._timings.store_timeout_s):
             try:
-                if problem := await ActorStore(self._store).problem(address):
-                    return f"the actor is waiting: {json.decode(problem, type=ActorProblem).error}"
+                if problem := await self._actors.problem(address):
+                    found = json.decode(problem, type=ActorProblem)
+                    note = "; an ask that no worker accepts in time becomes a dead letter" * bool(found.unknown_s)
+                    return f"the actor is waiting: {found.error}{note}"
             except (StoreError, *BAD_VALUE) as error:
                 return str(error)
             cause = f"it was queued in the broker ({self._outage[0]}); " if self._after and self._outage else ""
             return f"{cause}check that a worker runs the actor, or run `fogactors actor show {address}`"
         return "the store is not responding"
+
+    # -- queries
+
+    async def read(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
+        """Return an actor's record as soon as it differs from `known`, or `known` after `timeout_s` seconds.
+
+        Raises:
+            StoreUnavailable: `known` is `None` and the store did not reply in time, or the sender was closed.
+        """
+        record, changed, cause = known, asyncio.Event(), "the store is not responding"
+        watchers = self._watchers.setdefault(address, set())
+        watchers.add(changed)
+        if (watch_s := None if known is None else 2 * WATCH_S) is not None:
+            self._has_watched.set()
+        try:
+            with anyio.move_on_after(timeout_s):
+                while not self._is_closed:
+                    changed.clear()
+                    try:
+                        record, wait_s = (await self._actors.record(address, watch_s)).decode(errors="replace"), WATCH_S
+                    except StoreUnavailable as error:
+                        cause, wait_s = str(error), self._timings.retry_s
+                    if record != known:
+                        break
+                    with anyio.move_on_after(wait_s):
+                        await changed.wait()
+                else:
+                    raise StoreUnavailable(f"service {self._service} was disconnected")
+        finally:
+            watchers.remove(changed)
+            if not watchers:
+                del self._watchers[address]
+        if record is None:
+            raise StoreUnavailable(f"could not read the state of actor {address} within {timeout_s:g} s: {cause}")
+        return ActorSnapshot(record, self._clock.now(), self._store.clock.offset or 0.0)
+
+    async def _listen_for_changes(self) -> None:
+        await self._has_watched.wait()
+        await self._store.subscribe(
+            change_channel(self._service),
+            StateChanged,
+            lambda change: self._wake_watchers(change.address),
+            retry_s=self._timings.retry_s,
+            on_subscribed=self._wake_watchers,
+        )
+
+    def _wake_watchers(self, address: str | None = None) -> None:
+        for event in self._watchers.get(address, ()) if address else chain.from_iterable(self._watchers.values()):
+            event.set()
 
     # -- batches
 
@@ -223,7 +307,7 @@ class Sender:
             return
         self._number += 1
         with suppress(StoreError):
-            if (await ActorStore(self._store).post(Batch(self._id, self._number, self._after, []))).status != "early":
+            if (await self._actors.post(Batch(self._id, self._number, self._after, []))).status != "early":
                 self._after, self._outage = 0, None
 
     def _settle(self, count: int, error: FogError | None) -> None:
@@ -262,7 +346,7 @@ class Sender:
         """Store a batch, and reject the messages that do not fit. Return `False` if an earlier batch is missing."""
         while unsent:
             batch = Batch(self._id, self._number, self._after, [each.item for each in unsent])
-            status, full = await ActorStore(self._store).post(batch, self._take_received())
+            status, full = await self._actors.post(batch, self._take_received())
             if status == "duplicates":  # The reply to the original message may already be stored.
                 self._poll_now.set()
             if not full:
@@ -333,10 +417,10 @@ class Sender:
         """Deliver this sender's stored replies, and the replies that are kept for the given idempotency keys."""
         kept: dict[str, bytes] = {}
         for start in range(0, len(keyed), BATCH_MESSAGES):
-            kept |= await ActorStore(self._store).kept_replies(keyed[start : start + BATCH_MESSAGES])
+            kept |= await self._actors.kept_replies(keyed[start : start + BATCH_MESSAGES])
         # Read this sender's replies last and deliver them first, so that the original ask receives its reply even if
         # the store did not keep a copy for the idempotency key.
-        for body in await ActorStore(self._store).replies(self._id, self._take_received()):
+        for body in await self._actors.replies(self._id, self._take_received()):
             self._receive(json.decode(body, type=ReplyBatch))
         for id_, body in kept.items():
             if body != NOT_KEPT.encode():

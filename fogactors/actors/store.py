@@ -9,7 +9,8 @@ its mailbox until its turn commits. Senders append with `post`, and workers do e
 | `box:<address>` | list | The unhandled messages |
 | `state:<type>` | hash | The record (state and timers) of each key |
 | `ready:<type>` | list | The addresses that workers may claim |
-| `suspects:<type>` | list | The addresses that were held in two crashes. A worker claims only one at a time |
+| `suspects:<type>` | list | The ready addresses that were held in two or more crashes. See `SUSPECT_CRASHES` |
+| `outboxes:<type>` | list | The ready outboxes. They do not count toward the type's concurrency |
 | `types` | set | The types that have ever received a message |
 | `timers:<service>` | sorted set | The timers, named `<address>\\n<method>\\n<id>` and scored by due time |
 | `wakeups:<service>` | sorted set | When to resume `paused <address>`, check `worker <id>` or release batches |
@@ -22,6 +23,7 @@ its mailbox until its turn commits. Senders append with `post`, and workers do e
 | `sender:<id>` | hash | The number of a sender's `last` batch, and any `skipped` numbers |
 | `early:<id>` | sorted set | A sender's batches that have overtaken an earlier one in the broker |
 | `replies:<id>` | hash | The replies that a sender has not acknowledged, with one field for each step |
+| `watched:<address>`, `watched:<service>` | string | Keys that exist while a client waits for a state to change |
 | `reply:<id>` | string | The reply to a message that has an idempotency key. It is empty until the turn commits |
 
 Fencing tokens are described in Martin Kleppmann's "How to do distributed locking" (2016). Times are in milliseconds.
@@ -38,14 +40,16 @@ from msgspec.structs import asdict
 
 from fogactors.errors import LeaseLost
 from fogactors.store.budget import KEY_BYTES
-from fogactors.store.client import FeatureStore
+from fogactors.store.client import FeatureStore, Store
 from fogactors.store.scripts import LuaScript
-from fogactors.store.transport import BlockingTransport, transient
-from fogactors.wire.access import RedisGrants
+from fogactors.store.transport import BlockingTransport, transient, ttl_ms
+from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S
+from fogactors.wire.access import RECORDERS, RedisGrants
 from fogactors.wire.messages import ActorReply
 
 PREFIX: Final = "fog:actor:"
 _LEASE: Final = transient(f"{PREFIX}lease:")
+transient(f"{PREFIX}watched:")
 
 LEASE_S: Final = 5
 CLAIM_MESSAGES: Final = 100
@@ -54,17 +58,26 @@ STEP_BYTES: Final = 1 << 20
 """The size at which a step stops claiming actors, and at which a worker stops adding turns to its next commit."""
 MAX_CRASHES: Final = 4
 """The number of crashes after which an actor's first message fails permanently."""
+SUSPECT_CRASHES: Final = 2
+"""The crash count at which an actor becomes a suspect. A worker runs up to `SUSPECT_GROUP` suspects at once."""
+SUSPECT_GROUP: Final = 16
+"""The number of suspects that a worker runs at once. This size finds one faulty actor among 256 in the fewest rounds.
+
+Suspects run one at a time only if their group crashes again. This is group testing; see R. Dorfman, "The detection of
+defective members of large populations" (1943).
+"""
 ALONE_CRASHES: Final = MAX_CRASHES - 1
-"""The crash count at which a suspect starts to run alone, so that it is not blamed for another actor's crash."""
+"""The crash count at which a suspect starts to run alone, so that it is not blamed for crashes caused by other work."""
 MAILBOX_LIMIT: Final = 10_000
 MAILBOX_SHARE: Final = 0.02
 """The size limit of one mailbox, as a fraction of the available memory.
 
 The limit applies only while all mailboxes together use more than half of their share of the memory.
 """
-IDEMPOTENCY_S: Final = 86_400
 SENDER_S: Final = 7 * 86_400
 """The store's retention period for the number of a sender's last batch, in seconds."""
+SENDER_BYTES: Final = KEY_BYTES + 80
+"""The approximate size of a sender's record. It counts toward the memory of idempotency keys."""
 GAP_S: Final = 600
 """The timeout in seconds for a sender's previous batch to arrive. It may have been purged from the broker."""
 EARLY_BATCHES: Final = 100
@@ -80,6 +93,8 @@ OUTBOX: Final = "$outbox."
 
 They are mailboxes like any other, so they commit with the turn. This is the transactional outbox pattern.
 """
+HOLDER: Final = "actor "
+"""The prefix of the name under which an actor holds a result. The rest is a `timer_name`."""
 DELETE: Final = "-"
 """The value of `TurnReport.record` or `TurnReport.problem` that deletes the stored value."""
 MAYBE_LOST: Final = "?"
@@ -97,7 +112,6 @@ Removing the handled message from the mailbox frees about as much memory as such
 
 ACTOR_GRANTS: Final[RedisGrants] = {
     ("task-submitter", "site", "operator"): (
-        # Senders can read neither states nor messages.
         "~fog:actor:box:* ~fog:actor:ready:* +llen +rpush",
         "~fog:actor:types +sadd",
         "~fog:actor:sender:* +hget +hset +pexpire",
@@ -107,9 +121,17 @@ ACTOR_GRANTS: Final[RedisGrants] = {
         "&fog:actor:wake:* +publish",
         "&fog:actor:replies:* +subscribe",
     ),
+    ("task-submitter", "task-worker", "operator"): (
+        # These selectors allow queries. A site can read no states, and no sender can read messages.
+        "~fog:actor:state:* +hget +hscan",
+        "~fog:actor:watched:* +set",
+        "~fog:damage:classes +sismember",
+        "&fog:actor:changes:* +subscribe",
+    ),
+    RECORDERS: ("~fog:hold:on:* +smembers", "~fog:actor:timers:* +zadd", "&fog:actor:wake:* +publish"),
     ("task-worker",): (
         "~fog:actor:* +exists +mget +pexpire +pttl +set +unlink +hdel +hget +hincrby +hset +sadd",
-        "~fog:actor:* +llen +lrange +ltrim +rpush +zadd +zrange +zrem +zremrangebyrank",
+        "~fog:actor:* +llen +lpush +lrange +ltrim +rpush +zadd +zrange +zrem +zremrangebyrank",
         "~fog:actor:replies:* +hgetall",
         "~fog:actor:wakeups:* ~fog:actor:held:* +zscore",
         "~fog:damage:classes +exists +sadd +sismember",
@@ -121,12 +143,25 @@ ACTOR_GRANTS: Final[RedisGrants] = {
 _POST: Final = LuaScript("actors/post")
 _POST_QUEUED: Final = LuaScript("actors/post_queued")
 _READ_REPLIES: Final = LuaScript("actors/read_replies")
+_QUERY: Final = LuaScript("actors/query")
+_SCAN: Final = LuaScript("actors/scan")
 STEP: Final = LuaScript("actors/step")
 
 
 def wake_channel(service: str) -> str:
     """Return the channel that notifies a service's workers of ready actors and of offers (see `HostStep.offers`)."""
     return f"{PREFIX}wake:{service}"
+
+
+class StateChanged(Struct, frozen=True, array_like=True):
+    """The notification that the record of a watched actor has changed."""
+
+    address: str
+
+
+def change_channel(service: str) -> str:
+    """Return the channel that carries a service's `StateChanged` notifications."""
+    return f"{PREFIX}changes:{service}"
 
 
 class ReplyBatch(Struct, frozen=True, array_like=True):
@@ -193,8 +228,8 @@ class TurnReport(Struct, omit_defaults=True):
         record, problem: The new value, `DELETE`, or an empty string to keep the stored value.
         growth: The change in the memory that the record and its timers use, in bytes.
         tells: The address and the body of each message to append.
-        timers: The name, the delay (negative to cancel) and the start time of each timer. If the timer would already
-            be due, the delay starts now instead.
+        timers: The name and the due time (negative to cancel) of each timer, and whether to keep an earlier due time.
+        first: A message to put at the front of the mailbox. The actor must be released with an unhandled message.
         replies: The ID and the body of each reply to a message that has an idempotency key.
         is_released: Whether the worker stops holding the actor. It must do so when it has handled all claimed messages.
         pause_ms: How long a released actor must wait before it is claimed again.
@@ -206,7 +241,8 @@ class TurnReport(Struct, omit_defaults=True):
     record: str = ""
     growth: int = 0
     tells: list[tuple[str, str]] = []
-    timers: list[tuple[str, int, int]] = []
+    timers: list[tuple[str, int, bool]] = []
+    first: str = ""
     replies: list[tuple[str, str]] = []
     problem: str = ""
     is_released: bool = False
@@ -221,7 +257,10 @@ class HostStep(Struct):
         number: A number that increases with each step. It becomes the next token.
         types: The actor types that the worker runs.
         slots: The maximum number of ready and offered actors to claim.
-        takes_suspect: Whether to claim a suspect too.
+        suspect_slots, outbox_slots: The maximum number of suspects and of outboxes to claim.
+        class_slots: The maximum number of actors to claim for each of the `types`. By default, there is no limit.
+        is_isolated: Whether the worker may claim a suspect that must run alone.
+        timers_until: If set, only the timers that are due by this time may fire.
         former: The IDs of workers whose actors to release without counting a crash.
         pardoned: The addresses for which a crash was counted although the worker had only lost its connection.
         offers: The encoded offers for the blocked actors that this step pauses, or an empty string if there are none.
@@ -235,7 +274,11 @@ class HostStep(Struct):
     reports: list[TurnReport]
     types: list[str]
     slots: int
-    takes_suspect: bool
+    suspect_slots: int
+    outbox_slots: int = 0
+    class_slots: list[int] = []
+    is_isolated: bool = False
+    timers_until: int | None = None
     former: list[str] = []
     pardoned: list[str] = []
     offers: str = ""
@@ -271,16 +314,19 @@ class Stepped(NamedTuple):
     """The outcome of a step.
 
     Attributes:
+        now_ms: The store's time.
         wait_ms: The time until a timer or another wakeup is due.
         gaps: The number of senders whose batches were appended although an earlier batch never arrived.
         checked: The number of addresses in `HostStep.wanted` that were checked. The others did not fit in the step.
         spare: The unused memory for live data in bytes. It is negative if the `overdraft` is in use.
         accepts_state, fires_timers: Whether the memory budget allows states to grow, and timers to add messages.
         is_full: Whether the store has reached its memory limit.
+        needs_isolation: Whether a suspect is waiting for a worker on which it can run alone.
     """
 
     token: int
     claims: list[ActorClaim]
+    now_ms: int
     wait_ms: int
     gaps: int
     checked: int
@@ -289,20 +335,43 @@ class Stepped(NamedTuple):
     accepts_state: bool
     fires_timers: bool
     is_full: bool
+    needs_isolation: bool
+
+
+class KeyPage(Struct, frozen=True):
+    """A page of actor keys, as returned by `Service.actor_keys`.
+
+    Attributes:
+        keys: Up to about 1,000 keys. A page may be empty even if it is not the last one.
+        cursor: The cursor for the next page, or an empty string if this is the last page.
+    """
+
+    keys: list[str]
+    cursor: str
 
 
 class ActorStore(FeatureStore):
     """The store operations that senders and workers of durable actors use."""
 
+    def __init__(self, store: Store, idempotency_ttl_s: float = IDEMPOTENCY_TTL_S) -> None:
+        super().__init__(store)
+        self._idempotency_ms = ttl_ms(idempotency_ttl_s)
+
     async def post(self, batch: Batch, received: Sequence[str] = ()) -> Posted:
         """Append all of a batch or none of it, and delete the `Replies` that were `received`. Raises `StoreFull`."""
-        status, *full = await _POST.run(self.transport, "send to actors", batch=batch, received=received)
+        status, *full = await _POST.run(
+            self.transport, "send to actors", batch=batch, received=received, idempotency_ms=self._idempotency_ms
+        )
         return Posted(status.decode(), frozenset(each.decode() for each in full))
 
     async def post_queued(self, service: str, batch: Batch) -> None:
         """Append a batch that the broker has confirmed, even to full mailboxes, or keep it if it is early."""
         await _POST_QUEUED.run(
-            self.transport, "send queued messages to actors", service=service, batch=json.encode(batch)
+            self.transport,
+            "send queued messages to actors",
+            service=service,
+            batch=json.encode(batch),
+            idempotency_ms=self._idempotency_ms,
         )
 
     async def step(self, step: HostStep, replies: Iterable[Replies] = (), *, publishes: bool = False) -> Stepped:
@@ -315,13 +384,23 @@ class ActorStore(FeatureStore):
             "commit actor turns",
             sender_replies=chain.from_iterable(replies),
             publishes=publishes,
+            idempotency_ms=self._idempotency_ms,
             **asdict(step),
         )
         if reply is None:
             raise LeaseLost("the lease on this worker's actors has expired; their uncommitted turns will run again")
-        token, claims, wait_ms, gaps, checked, spare, overdraft, flags = reply
-        claims = list(starmap(ActorClaim, claims))
-        return Stepped(token, claims, wait_ms, gaps, checked, spare, overdraft, *map(bool, flags))
+        token, claims, *numbers, flags = reply
+        return Stepped._make((token, list(starmap(ActorClaim, claims)), *numbers, *map(bool, flags)))
+
+    async def record(self, address: str, watch_s: float | None = None) -> bytes:
+        """Return an actor's record in the format of `ActorClaim`. Enable change notifications for `watch_s` seconds."""
+        return await _QUERY.run(self.transport, "query an actor", address=address, watch_ms=watch_s and ttl_ms(watch_s))
+
+    async def keys(self, name: str, cursor: str = "", kind: str = "state") -> KeyPage:
+        """Return a page of the fields of the hash `<kind>:<name>`. By default, these are a type's stored actor keys."""
+        key = f"{PREFIX}{kind}:{name}"
+        following, fields = await _SCAN.run(self.transport, "list actors", key=key, cursor=cursor or 0, durable=False)
+        return KeyPage(sorted(each.decode(errors="replace") for each in fields), str(int(following) or ""))
 
     async def replies(self, sender: str, received: Sequence[str] = ()) -> list[bytes]:
         """Delete the `Replies` that a sender has `received`, and return the bodies of the remaining ones."""

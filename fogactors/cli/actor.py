@@ -1,23 +1,46 @@
-"""The `fogactors actor` commands, which inspect and unblock durable actors. They connect only to the store."""
+"""The `fogactors actor` commands, which inspect and manage durable actors. They connect only to the store."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Annotated
 
 import typer
+from msgspec import Raw
 
 from fogactors.actors.inspection import ActorInspection
-from fogactors.actors.turn import ActorProblem
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_store
-from fogactors.errors import ActorError, ConfigError
+from fogactors.actors.turn import ActorProblem, check_key
+from fogactors.cli.common import (
+    Arguments,
+    ArgumentsJson,
+    Json,
+    in_loop,
+    print_json,
+    print_line,
+    print_result,
+    print_stderr,
+    remote_settings,
+    remote_store,
+    run_main,
+    task_arguments,
+)
+from fogactors.entropy import random_hex
+from fogactors.errors import ActorError, ConfigError, RemoteError
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops import actors
 from fogactors.ops.formats import clock, span
+from fogactors.ops.problems import count_of
+from fogactors.runtime.boot import run_loop
+from fogactors.util.text import printable
+from fogactors.wire.calls import to_json
+from fogactors.wire.messages import ActorMessage
 
-actor = typer.Typer(help="List, show and unblock durable actors.", no_args_is_help=True)
+actor = typer.Typer(help="Inspect and manage durable actors.", no_args_is_help=True)
 
 Address = Annotated[str, typer.Argument(metavar="SERVICE/CLASS/KEY", help="The actor, such as shop/Cart/alice.")]
+Target = Annotated[str, typer.Argument(metavar="SERVICE/CLASS[/KEY]", help="One actor, or all actors of a class.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
 @actor.command("list")
@@ -32,7 +55,7 @@ async def list_(
         raise ConfigError(f"expected an actor type, such as shop/Cart, not {actor_type!r}")
     async with remote_store("actor") as store:
         if actor_type:
-            keys = await ActorInspection(store).keys(actor_type, limit + 1)
+            keys = await actors.list_keys(store, actor_type, limit + 1)
             print_result(json, keys[:limit], *keys[:limit])
             if not keys:
                 print_stderr(f"no actor of type {actor_type} has a stored state")
@@ -70,6 +93,81 @@ async def skip(address: Address, json: Json = False) -> None:
     print_result(json, {"address": address, "skipped": message}, text)
 
 
+@actor.command()
+@in_loop
+async def send(
+    address: Address,
+    method: Annotated[str, typer.Argument(metavar="METHOD", help="The name of the method.")],
+    arguments: Arguments = None,
+    args: ArgumentsJson = None,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait for the turn, and print its result.")] = False,
+    timeout: Annotated[float, typer.Option(min=0.001, max=1e6, metavar="SECONDS", help="Timeout for --wait.")] = 30.0,
+    idempotency_key: Annotated[str | None, typer.Option(metavar="KEY", help="Key that prevents duplicates.")] = None,
+    json: Json = False,
+) -> None:
+    """Send a message to an actor.
+
+    Use --wait to find mistakes: a message that no worker accepts blocks the actor until it is skipped or times out."""
+    settings, encoded = remote_settings(), Raw(to_json(task_arguments(arguments, args)))
+    if idempotency_key is not None:
+        check_key("idempotency key", idempotency_key)
+    message = ActorMessage(id=random_hex(12), address=address, method=method, args=encoded)
+    message.timeout_s, message.idempotency_key = timeout * wait, idempotency_key
+    async with remote_store("actor", settings) as store:
+        name = "/".join(address.split("/")[:2])
+        if address.count("/") > 1 and name not in (await ActorInspection(store).summary())[0]:
+            print_stderr(
+                f"this is the first message for {name}; if it is misspelled, run `fogactors actor delete {name}`"
+            )
+        reply = await actors.send(store, message, settings.store.idempotency_ttl_s)
+    if reply is None:
+        return print_result(json, {"address": address, "id": message.id}, f"sent {method} to {address}")
+    if reply.error is not None:
+        if json:
+            print_json({"error": reply.error})
+        for line in () if json else (reply.error.traceback or "").splitlines():
+            print(printable(line), file=sys.stderr)
+        raise RemoteError(reply.error.type, reply.error.message)
+    return print_result(json, reply.value, bytes(reply.value).decode())
+
+
+@actor.command()
+def purge(target: Target, yes: Yes = False, json: Json = False) -> None:
+    """Discard the unhandled messages of an actor or a class. States and timers are kept."""
+    _remove(target, deletes=False, yes=yes, json=json)
+
+
+@actor.command()
+def delete(target: Target, yes: Yes = False, json: Json = False) -> None:
+    """Delete the states, timers and messages of an actor or a class, even if the class no longer exists."""
+    _remove(target, deletes=True, yes=yes, json=json)
+
+
+def _remove(target: str, *, deletes: bool, yes: bool, json: bool) -> None:
+    settings = remote_settings()
+
+    async def plan() -> actors.Removal:
+        async with remote_store("actor", settings) as store:
+            return await actors.plan_removal(store, target, deletes=deletes)
+
+    async def remove() -> int:
+        async with remote_store("actor", settings) as store:
+            await actors.remove(store, removal)
+        counts = {"target": target, "states": removal.states, "messages": removal.messages}
+        print_result(json, counts, f"removed {what}")
+        return 0
+
+    removal = run_loop(plan)
+    what = (
+        f"{count_of(removal.states, 'state')} and " * deletes + f"{count_of(removal.messages, 'message')} of {target}"
+    )
+    if removal.addresses and not yes:
+        if not sys.stdin.isatty():
+            raise ConfigError(f"cannot ask for confirmation without a terminal; use --yes to remove {what}")
+        typer.confirm(f"Permanently remove {what}?", abort=True, err=True)
+    run_main(remove)
+
+
 def _print_summary(found: actors.ActorSummary) -> None:
     if not found.types:
         print_stderr("no actors found; an actor type appears once it has received a message")
@@ -83,6 +181,8 @@ def _print_summary(found: actors.ActorSummary) -> None:
         print_line(f"{name}: no worker claims the ready actors; start a worker for the service")
     for service in found.overdue:
         print_line(f"{service}: timers or retries are overdue; check that a worker runs and the store is not full")
+    for address, wait_s in found.slow.values():
+        print_line(f"{address}: a message has waited {span(wait_s)} for its turn")
     for address, problem in found.problems.items():
         print_line(f"{address}: {_describe(problem)}")
 
@@ -97,10 +197,15 @@ def _fields(found: actors.ActorReport) -> Iterator[tuple[str, str]]:
     yield "version", str(found.version) if found.version is not None else found.state and "(undecodable record)"
     yield "state", found.state or "(not stored)"
     for each in found.timers:
-        due = "in the mailbox" if each.due is None else f"due {clock(each.due)} UTC"
-        yield "timer", f"{each.method} {each.args}, {due}{f', every {span(each.period_s)}' if each.period_s else ''}"
+        call = f"{each.name!r}: " * (each.name not in ("", each.method)) + f"{each.method} {each.args}"
+        period = f", every {span(each.period_s)}" if each.period_s else ""
+        yield (
+            ("awaits", f"{each.awaits}, for {call}")
+            if each.awaits
+            else ("timer", f"{call}, due {clock(each.due or 0)} UTC{period}")
+        )
     yield "problem", _describe(found.problem) if found.problem else ""
     yield "crashes", str(found.crashes or "")
     yield "mailbox", f"{found.mailbox:,}"
     for each in found.messages:
-        yield "message", f"{each.method or '(undecodable)'} {each.args}"
+        yield "message", f"{each.method or '(undecodable)'} {'(a timer is due)' if each.name else each.args}"

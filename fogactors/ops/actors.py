@@ -1,7 +1,8 @@
-"""Inspect durable actors and skip their messages, for `fogactors actor`, `fogactors status` and the console."""
+"""Inspect and manage durable actors, for `fogactors actor`, `fogactors status` and the console."""
 
 from __future__ import annotations
 
+import sys
 from typing import Final, TypeVar
 
 import anyio
@@ -9,13 +10,16 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from fogactors.actors.inspection import ActorInspection
-from fogactors.actors.store import timer_name
-from fogactors.actors.turn import ActorProblem, ActorRecord
+from fogactors.actors.sender import Sender
+from fogactors.actors.store import HOLDER, OUTBOX, ActorStore, is_outbox, timer_name
+from fogactors.actors.timers import INTERNAL
+from fogactors.actors.turn import ActorProblem, ActorRecord, check_key
 from fogactors.clock import loop_time
 from fogactors.errors import ActorError, ConfigError
 from fogactors.store import Store
+from fogactors.store.results import RESULT_TTL_S
 from fogactors.wire.calls import BAD_VALUE
-from fogactors.wire.messages import ActorCounts, ActorMessage
+from fogactors.wire.messages import ActorCounts, ActorMessage, ActorReply
 
 T = TypeVar("T")
 
@@ -26,6 +30,8 @@ An actor counts as stalled only while no worker holds any actor of its service.
 """
 OVERDUE_S: Final = 10.0
 """The delay in seconds after which a late timer or retry counts as overdue."""
+SLOW_S: Final = 30.0
+"""The message wait time in seconds above which an actor type is reported as slow. It is an ask's default timeout."""
 SKIP_S: Final = 5.0
 """The time in seconds that `skip` waits for a worker to release the actor."""
 
@@ -37,12 +43,14 @@ class ActorSummary(Struct, frozen=True, kw_only=True):
         problems: The problems of the first few blocked or retrying actors, by address. Blocked actors come first.
         stalled: The actor types whose ready actors are not claimed by any worker.
         overdue: The services with overdue timers or retries, including the unfinished turns of a crashed worker.
+        slow: For each slow type, the address of one actor and the time in seconds that its next message has waited.
     """
 
     types: dict[str, ActorCounts]
     problems: dict[str, ActorProblem] = {}
     stalled: tuple[str, ...] = ()
     overdue: tuple[str, ...] = ()
+    slow: dict[str, tuple[str, float]] = {}
 
 
 class ActorCall(Struct, frozen=True, kw_only=True):
@@ -50,12 +58,16 @@ class ActorCall(Struct, frozen=True, kw_only=True):
 
     Attributes:
         args: The arguments, as JSON text.
-        due: A timer's due time in Unix seconds, or `None` if the timer is already in the mailbox.
+        name: A timer's name, or `timer` for the message of a due timer. It is empty for a delayed message.
+        awaits: The ID of the task or flow whose outcome the timer delivers, if any.
+        due: A timer's due time in Unix seconds.
         period_s: A timer's period in seconds, or 0 if it runs once.
     """
 
     method: str
     args: str
+    name: str = ""
+    awaits: str = ""
     due: float | None = None
     period_s: float = 0.0
 
@@ -79,6 +91,21 @@ class ActorReport(Struct, frozen=True, kw_only=True):
     crashes: int
 
 
+class Removal(Struct, kw_only=True):
+    """The data that `fogactors actor purge` or `delete` removes.
+
+    Attributes:
+        target: An actor's address, or an actor type.
+        deletes: Whether states and timers are removed as well as messages.
+    """
+
+    target: str
+    deletes: bool
+    addresses: list[str] = []
+    states: int = 0
+    messages: int = 0
+
+
 async def summarize(store: Store, limit: int) -> ActorSummary:
     """Return the actor types and up to `limit` problems. This takes `STALLED_S` longer if a type may be stalled."""
     inspection = ActorInspection(store)
@@ -93,7 +120,64 @@ async def summarize(store: Store, limit: int) -> ActorSummary:
         problems={address: _problem(body) for address, body in problems.items()},
         stalled=tuple([name for name, first in waiting.items() if await inspection.unclaimed(name) == first]),
         overdue=tuple([service for service in overdue if await inspection.is_overdue(service, OVERDUE_S)]),
+        slow={name: found for name in types if (found := await inspection.slowest(name))[1] > SLOW_S},
     )
+
+
+async def list_keys(store: Store, name: str, limit: int = sys.maxsize, kind: str = "state") -> list[str]:
+    """Return up to `limit` arbitrarily selected keys from the pages of `ActorStore.keys`, in sorted order."""
+    found = set((page := await ActorStore(store).keys(name, "", kind)).keys)
+    while page.cursor and len(found) < limit:
+        found.update((page := await ActorStore(store).keys(name, page.cursor, kind)).keys)
+    return sorted(found)[:limit]
+
+
+async def _busy(store: Store, actor_type: str) -> set[str]:
+    """Return the addresses of a type's actors and outboxes that are ready, paused or held."""
+    found, service = await ActorInspection(store).ready(actor_type), actor_type.partition("/")[0]
+    for kind in ("problems", "holders"):
+        found += await list_keys(store, service, kind=kind)
+    return {each for each in found if each.startswith(f"{actor_type}/")}
+
+
+async def plan_removal(store: Store, target: str, *, deletes: bool) -> Removal:
+    """Find the data that `remove` would remove from one actor, or from all actors of a type."""
+    inspection, removal = ActorInspection(store), Removal(target=target, deletes=deletes)
+    if target.count("/") == 1:
+        # A class that has been removed from the code may still have outboxes, which no worker would ever publish.
+        addresses = {each for each in await _busy(store, target) if deletes or not is_outbox(each)}
+        addresses |= {f"{target}/{key}" for key in (await list_keys(store, target) if deletes else ())}
+    else:
+        addresses = {_checked(target)}
+    for address in sorted(addresses):
+        stored = await inspection.read(address, 1)
+        if stored.length or (deletes and stored.record):
+            removal.addresses.append(address)
+            removal.states += deletes and bool(stored.record)
+            removal.messages += stored.length
+    return removal
+
+
+async def remove(store: Store, removal: Removal) -> None:
+    """Remove the data in a plan from `plan_removal`, including messages that its actors have received since then."""
+    inspection = ActorInspection(store)
+    for address in removal.addresses:
+        record = _decode((await inspection.read(address, 1)).record, ActorRecord) if removal.deletes else None
+        await inspection.remove(address, deletes=removal.deletes)
+        for timer in record.timers.values() if record else ():
+            if timer.awaited is not None:
+                await store.holds.release(HOLDER + timer_name(address, timer.method, timer.id), RESULT_TTL_S)
+    if removal.deletes and removal.target.count("/") == 1 and not await _busy(store, removal.target):
+        await inspection.unlist(removal.target)
+
+
+async def send(store: Store, message: ActorMessage, idempotency_ttl_s: float) -> ActorReply | None:
+    """Send a message without importing the actor's class. Only a worker can check the method and its arguments."""
+    service, _, key = _checked(message.address).split("/", 2)
+    check_key("actor key", key, OUTBOX)
+    await store.read_clock()
+    async with Sender(service, store, None, None, idempotency_ttl_s=idempotency_ttl_s).open() as sender:
+        return await sender.send(message)
 
 
 async def report(store: Store, address: str, limit: int) -> ActorReport | None:
@@ -102,10 +186,17 @@ async def report(store: Store, address: str, limit: int) -> ActorReport | None:
     if not (stored.record or stored.length):
         return None
     record, timers = _decode(stored.record, ActorRecord), list[ActorCall]()
-    for method, timer in record.timers.items() if record else ():
-        due_ms = await ActorInspection(store).due_ms(timer_name(address, method, timer.id))
-        due = None if due_ms is None else due_ms / 1000 + (store.clock.offset or 0.0)
-        timers.append(ActorCall(method=method, args=_text(bytes(timer.args)), due=due, period_s=timer.period_ms / 1000))
+    for name, timer in record.timers.items() if record else ():
+        timers.append(
+            ActorCall(
+                method=timer.method,
+                args=_text(bytes(timer.args)),
+                name="" if name.startswith(INTERNAL) else name,
+                awaits=timer.awaited.task_id if timer.awaited else "",
+                due=timer.due_ms / 1000 + (store.clock.offset or 0.0),
+                period_s=timer.period_ms / 1000,
+            )
+        )
     return ActorReport(
         address=address,
         version=record.version if record else None,
@@ -170,4 +261,6 @@ def _problem(body: bytes) -> ActorProblem:
 
 def _call(body: bytes) -> ActorCall:
     message = _decode(body, ActorMessage)
+    if message is not None and message.due_ms is not None:
+        return ActorCall(method=message.method, args="", name="timer")
     return ActorCall(method=message.method if message else "", args=_text(bytes(message.args) if message else body))

@@ -549,7 +549,8 @@ def _check_actors(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             "actors_stalled",
             f"{name}: {count_of(ready, 'actor')} {_are(ready)} waiting for a worker",
-            "No worker runs this class. The messages stay in their mailboxes, and asks time out.",
+            "No worker runs this class. The messages stay in their mailboxes, and asks time out. If the class no "
+            f"longer exists, run `{shlex.join(['fogactors', 'actor', 'delete', name])}`.",
             _service_command(name.partition("/")[0]),
         )
     for service in actors.overdue:
@@ -559,6 +560,15 @@ def _check_actors(snapshot: SystemStatus) -> Iterator[Problem]:
                 f"{service}: actor timers or retries are overdue",
                 "No worker runs this service's actors, or the store is full. The timers and retries will run late.",
                 _service_command(service),
+            )
+    for name, (address, wait_s) in actors.slow.items():
+        if name not in actors.stalled:
+            yield Problem(
+                "actors_slow",
+                f"{name}: a message has waited {span(wait_s)} for its turn",
+                "Messages arrive faster than they are handled, and asks may time out. Move slow work to tasks, spread "
+                "the messages over more keys, increase the class's concurrency, or add workers.",
+                shlex.join(["fogactors", "actor", "show", address]),
             )
     for name, counts in actors.types.items():
         if blocked := counts.blocked - counts.blocked_outboxes:

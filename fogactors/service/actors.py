@@ -9,28 +9,45 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 import anyio
-from msgspec import json
+from msgspec import Raw, json
+from msgspec.structs import replace
 
-from fogactors.actors.fallback import FallbackConsumer
+from fogactors.actors.context import required_turn
+from fogactors.actors.fallback import FallbackConsumer, FallbackQueue
 from fogactors.actors.host import RELEASE_S, Host, HostConfig
-from fogactors.actors.turn import MAX_MESSAGE_BYTES, OUTGOING, Turn, check_size, current_turn
+from fogactors.actors.store import ActorStore
+from fogactors.actors.turn import (
+    FLOW_KIND,
+    MAX_MESSAGE_BYTES,
+    OUTGOING,
+    RELEASE_KIND,
+    ActorSnapshot,
+    Turn,
+    check_size,
+    current_turn,
+)
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
 from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError
 from fogactors.messaging.events import create_event, event_of
 from fogactors.payloads.index import Holder
 from fogactors.roles.background import CoroutineActor
+from fogactors.tasks.capacity import Budget
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.deadletter import publish_dead_letter
-from fogactors.tasks.interception import relayed, sending
+from fogactors.tasks.interception import sending
 from fogactors.tasks.process.target import services
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
+from fogactors.tasks.tiers import Amount
 from fogactors.util.tracing import correlation_id
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.messages import ActorMessage, ActorReply, DeadLetter, EventMessage, TaskMessage
+from fogactors.wire.messages import ActorMessage, ActorReply, DeadLetter, EventMessage
 from fogactors.wire.topology import DLX, EVENTS
 
 if TYPE_CHECKING:
+    from fogactors.actors.define import Method
+    from fogactors.actors.outcomes import TaskFailure
+    from fogactors.flows.define import Flow
     from fogactors.messaging import Session
     from fogactors.messaging.event import Event
     from fogactors.service.link import Link
@@ -40,21 +57,49 @@ if TYPE_CHECKING:
 _BACKOFF: Final = Backoff(max_s=2.0)
 
 
-async def send(service: Service, message: ActorMessage) -> ActorReply | None:
-    """Send a message to one of a service's actors, or add it to the caller's turn."""
-    message.correlation_id, turn = correlation_id(), current_turn()
-    async with sending(message, message.address):
-        if turn is None:
-            return await service.connection.run(lambda link: link.send_to_actor(message), creates_work=True)
-        if message.idempotency_key:
-            raise ConfigError("a message that a turn sends is delivered exactly once; remove its idempotency_key")
-        if (own := turn.address.partition("/")[0]) != service.name:
-            await _check_same_store(_find(own), service)
-        message.depth = turn.depth + 1
-        body = json.encode(message)
-        check_size(f"the message {message.method} for actor {message.address}", len(body), MAX_MESSAGE_BYTES)
-        turn.tell(message.address, body)
-        return None
+class ServiceActors:
+    """The `ActorClient` of a service."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+
+    async def send(self, message: ActorMessage) -> ActorReply | None:
+        """Send a message to one of the service's actors, or add it to the caller's turn."""
+        service, message.correlation_id, turn = self._service, correlation_id(), current_turn()
+        async with sending(message, message.address):
+            if turn is None:
+                return await service.connection.run(lambda link: link.send_to_actor(message), creates_work=True)
+            if message.idempotency_key:
+                raise ConfigError("a message that a turn sends is delivered exactly once; remove its idempotency_key")
+            if (own := turn.address.partition("/")[0]) != service.name:
+                await _check_same_store(_find(own), service)
+            message.depth, message.sent_ms = turn.message.depth + 1, turn.clock.latest_ms()
+            body = json.encode(message)
+            check_size(f"the message {message.method} for actor {message.address}", len(body), MAX_MESSAGE_BYTES)
+            turn.tell(message.address, body)
+            return None
+
+    async def read(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
+        """Return an actor's record. See `Sender.read`."""
+        return await self._service.connection.run(lambda link: link.read_actor(address, known, timeout_s))
+
+    async def submit(self, work: object, succeeded: Method, failed: Method, holder: str) -> tuple[str, str]:
+        """Add work to the caller's turn, and return its service and ID."""
+        from fogactors.service.outcomes import check_work
+
+        task, turn = check_work(work, succeeded, failed), required_turn("ctx")
+        if task is None:
+            return self._service.name, (await cast("Flow[Any]", work).submit()).id
+        service = cast("Service", task.service)
+
+        async def submit(link: Link) -> str:
+            staged = TurnLink(service.name, link, turn, holder)
+            is_call = isinstance(work, TaskCall)
+            return (
+                (await staged.submit(cast("Any", work))).id if is_call else await staged.submit_flow(cast("Any", work))
+            )
+
+        return service.name, await service.connection.run(submit)
 
 
 async def _check_same_store(own: Service, other: Service) -> None:
@@ -77,14 +122,14 @@ def _find(name: str) -> Service:
 class TurnLink:
     """The replacement for a service's `Link` and its `Submitter` during a turn. It adds messages to the turn."""
 
-    def __init__(self, service: str, link: Link, turn: Turn) -> None:
-        self._service, self._link, self._turn = service, link, turn
+    def __init__(self, service: str, link: Link, turn: Turn, holder: str | None = None) -> None:
+        self._service, self._link, self._turn, self._holder = service, link, turn, holder
         self.submitter = self
 
     def __getattr__(self, name: str) -> NoReturn:
         raise ConfigError(
-            f"actor {self._turn.address}: a turn can only commit messages, tasks and events; move other operations, "
-            "such as starting a flow or changing a schedule, to a task"
+            f"actor {self._turn.address}: a turn can only commit messages, tasks, flows and events; move other "
+            "operations, such as changing a schedule, to a task"
         )
 
     async def submit(self, task: TaskDef[..., Any] | TaskCall[Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
@@ -96,9 +141,16 @@ class TurnLink:
             task = self._link.submitter.validate(call)
             async with sending(task, task.origin or ""):
                 await self._link.submitter.store_payloads(task)
-                self._turn.publish(self._service, task.id, task)
+                self._turn.publish(self._service, task.id, task, self._holder)
             handles.append(Handle(task.id, call.task, self._link.submitter, name=task.name))
         return handles
+
+    async def submit_flow(self, flow: Flow[Any]) -> str:
+        from fogactors.service.outcomes import stage_flow
+
+        message = await stage_flow(self._link, flow)
+        self._turn.enqueue(replace(message, method=f"{FLOW_KIND} {self._service}", holder=self._holder), ".flows")
+        return message.id
 
     async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
         event = create_event(source, event_type, data)
@@ -111,23 +163,35 @@ class TurnLink:
 
 async def _publish(own: Service, session: Session, message: ActorMessage) -> None:
     """Publish a message from an outbox. Its submit hooks have already run in the turn."""
-    if not session.bus.is_open:
-        raise BusUnavailable("the broker is unavailable")
     (kind, _, name), body = message.method.partition(" "), bytes(message.args)
+    if not session.bus.is_open and kind != RELEASE_KIND:
+        raise BusUnavailable("the broker is unavailable")
     if kind == OUTGOING[DeadLetter]:
         return await publish_dead_letter(session.bus, DLX, decode(body, DeadLetter), timeout=PUBLISH_TIMEOUT_S)
 
     async def publish(link: Link) -> None:
+        from fogactors.service import outcomes
+
         if kind == OUTGOING[EventMessage]:
             event = decode(body, EventMessage)
             outgoing = Message(body, type="event", correlation_id=event.correlation_id)
             await link.session.publish(EVENTS, event.event_type, outgoing, mandatory=False)
+        elif kind == RELEASE_KIND:
+            await outcomes.release(link, message.holder or "")
         else:
-            task = decode(body, TaskMessage)
-            with relayed((task.headers, task.traceparent)):
-                await link.submitter.resubmit(Message(body), redirect=True)
+            await outcomes.publish_work(link, message, is_flow=kind == FLOW_KIND)
 
     return await (own if name == own.name else _find(name)).connection.run(publish)
+
+
+async def _read_outcome(own: Service, name: str, task_id: str, holder: str) -> tuple[str, Raw | TaskFailure | None]:
+    from fogactors.service.outcomes import read_outcome
+
+    try:
+        service = own if name == own.name else _find(name)
+        return await read_outcome(service, task_id, holder)
+    except FogError:  # The timer will poll again.
+        return task_id, None
 
 
 @asynccontextmanager
@@ -140,14 +204,18 @@ async def serve_actors(
     node: str,
     labels: Collection[str] | None,
     now: Callable[[], datetime],
+    budget: Budget | None,
+    idempotency_ttl_s: float,
     unknown_for_s: float,
-    skips_retry_delays: bool = False,
+    **test_options: Any,
 ) -> AsyncGenerator[None]:
     """Run a service's durable actors, and wait for running turns on exit.
 
     Args:
         service: The service. Its resources must be open.
         labels: The worker's labels and node name, or `None` to run every actor class.
+        budget: The capacity that the process's executors share, if they share one.
+        **test_options: The `HostConfig` fields that only the test kit sets.
     """
     types = [each for each in service.actor_types.values() if labels is None or each.on in (None, *labels)]
     if not types:
@@ -155,16 +223,21 @@ async def serve_actors(
         return
     for each in types:
         each.ready()
+    fallback = FallbackQueue(service.name, session.bus)
     config = HostConfig(
         service=service.name,
         node=node,
         types=types,
         store=store,
         publish=partial(_publish, service, session),
+        read_outcome=partial(_read_outcome, service),
+        has_backlog=fallback.has_backlog,
+        budget=budget or Budget(Amount(1, 1)),
         now=now,
+        idempotency_ttl_s=idempotency_ttl_s,
         unknown_for_s=unknown_for_s,
         timings=session.timings,
-        skips_retry_delays=skips_retry_delays,
+        **test_options,
     )
 
     async def connect() -> None:
@@ -177,7 +250,8 @@ async def serve_actors(
         ChildSpec(id="connect", factory=lambda: CoroutineActor(connect), restart="temporary"),
         ChildSpec(id="host", factory=lambda: Host(config), shutdown_s=session.timings.event_drain_s + RELEASE_S + 1),
     )
-    await session.start(ChildSpec(id="actors", factory=lambda: FallbackConsumer(service.name, session.bus, store)))
+    consumer = partial(FallbackConsumer, fallback, ActorStore(store, idempotency_ttl_s))
+    await session.start(ChildSpec(id="actors", factory=consumer))
     tree = SupervisorSpec(id=f"actors-{service.name}", children=children, exceeded="pause", backoff=_BACKOFF)
     root = await system.start(tree, context=service.connection.lend())
     try:

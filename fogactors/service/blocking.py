@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator, Iterable
     from functools import partial
 
+    from fogactors.actors.define import Durable
+    from fogactors.actors.store import KeyPage
     from fogactors.flows.define import Flow
     from fogactors.messaging.event import Event
     from fogactors.service.nodes import Node
@@ -206,6 +208,18 @@ class BlockingService(Facade["Service"]):
             The nodes, sorted by name.
         """
         return self.ask(lambda service: service.nodes(label))
+
+    def actor_keys(self, cls: type[Durable], cursor: str = "") -> KeyPage:
+        """List one page of actor keys for a class. See `Service.actor_keys`.
+
+        Args:
+            cls: The actor class.
+            cursor: The `cursor` of the previous page, or an empty string for the first page.
+
+        Returns:
+            The keys, and the cursor for the next page.
+        """
+        return self.ask(lambda service: service.actor_keys(cls, cursor))
 
     def handle(self, task_id: str) -> BlockingHandle[Any]:
         """Return a handle for an existing task, even one that was submitted by another process.

@@ -41,6 +41,7 @@ from fogactors.tasks.routes import TaskRoutes
 
 if TYPE_CHECKING:
     from fogactors.actors.sender import Sender
+    from fogactors.actors.turn import ActorSnapshot
     from fogactors.flows.submit import FlowSubmitter
     from fogactors.messaging.event import Event
     from fogactors.schedules.manage import ScheduleClient
@@ -114,11 +115,25 @@ class Link:
             raise BusUnavailable(f"call to {function}: the request could not be sent within {timeout:g} s")
         raise CallTimeout(f"call to {function}: no reply within {timeout:g} s; the handler may have run")
 
-    async def send_to_actor(self, message: ActorMessage) -> ActorReply | None:
+    def send_to_actor(self, message: ActorMessage) -> Awaitable[ActorReply | None]:
         """Send a message to a durable actor. See `Sender.send`."""
+        return self._sender(message.address).send(message)
+
+    async def read_actor(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
+        """Return a durable actor's record. See `Sender.read`."""
+        from fogactors.actors.store import MAYBE_LOST
+        from fogactors.actors.turn import ActorSnapshot
+
+        if self.site_store is None:
+            return await self._sender(address).read(address, known, timeout_s)
+        if known is not None:
+            raise ConfigError(f"an edge site cannot wait for the central actor {address}; ask it periodically instead")
+        return ActorSnapshot(MAYBE_LOST, self.store.clock.now(), 0.0)  # A site may not read states, so it must ask.
+
+    def _sender(self, address: str) -> Sender:
         if self.actors is None:
-            raise ConfigError(f"actor {message.address} was defined after its service connected; import it earlier")
-        return await self.actors.send(message)
+            raise ConfigError(f"actor {address} was defined after its service connected; import it earlier")
+        return self.actors
 
     async def _client(self, kind: Callable[..., C], **options: Any) -> C:
         # Clients are opened on first use, because the broker user may lack permission for events or remote calls.
@@ -185,11 +200,11 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
     from fogactors.service.worker import serve_messages
     from fogactors.testing.kit import NODE
 
-    store = fog.scheduler.store
+    store, ttl_s = fog.scheduler.store, fog.settings.store.idempotency_ttl_s
     async with (
         Session.open(fog.url, name := service.name or "default") as session,
         serve_messages(service, session, None, unknown_for_s),
-        Sender.open(name, store, session.bus, fog.url) as sender,
+        Sender(name, store, session.bus, fog.url, idempotency_ttl_s=ttl_s, now=fog.now).open() as sender,
         AsyncExitStack() as stack,
         AsyncExitStack() as worker,
     ):
@@ -201,8 +216,11 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
             node=NODE,
             labels=None,
             now=fog.now,
+            budget=None,
+            idempotency_ttl_s=ttl_s,
             unknown_for_s=unknown_for_s,
             skips_retry_delays=fog.skips_delays,
+            wrap_turn=fog.failures.wrap,
         )
         await worker.enter_async_context(actors)
 
@@ -238,7 +256,8 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
 
             # An edge site does not forward the fallback queue, so messages for the center require the uplink.
             bus, location = None if is_central else session.bus, (settings.store.url, is_central)
-            link.actors = await stack.enter_async_context(Sender.open(name, store, bus, location, settings.timings))
+            sender = Sender(name, store, bus, location, settings.timings, settings.store.idempotency_ttl_s)
+            link.actors = await stack.enter_async_context(sender.open())
         yield link
 
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec import Raw
 
+from fogactors.actors.turn import ActorSnapshot
 from fogactors.clock import loop_time, utc_now
 from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, PartiallySubmitted, ResultExpired, ResultTimeout, WireError
@@ -28,6 +29,7 @@ from fogactors.tasks.process.frames import (
     FetchPayloads,
     GetTaskStatus,
     PublishEvent,
+    ReadActor,
     RelayedCall,
     RelayedError,
     ReserveTasks,
@@ -65,8 +67,8 @@ class ProcessLink:
 
     def __getattr__(self, name: str) -> NoReturn:
         raise ConfigError(
-            f"service {self._service}: a task with process=True cannot call remote functions, list nodes or manage "
-            "schedules; move this operation to a task without process=True"
+            f"service {self._service}: a task with process=True cannot call remote functions, list nodes or actors, or "
+            "manage schedules; move this operation to a task without process=True"
         )
 
     @cached_property
@@ -163,6 +165,10 @@ class ProcessLink:
     async def send_to_actor(self, message: ActorMessage) -> ActorReply | None:
         return await _request(SendToActor(self._service, to_json(message)), ActorReply | None)
 
+    async def read_actor(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
+        timeout_s = timeout_s if known is None else min(timeout_s, WAIT_S)
+        return await _request(ReadActor(self._service, address, known, timeout_s), ActorSnapshot)
+
     async def _submit(self, calls: list[TaskCall[Any]]) -> list[Handle[Any] | Exception]:
         """Submit a batch, and return the handle or the error of each call.
 
@@ -256,6 +262,8 @@ async def perform(operation: ServiceOperation, link: Link) -> object:
             return await link.submitter.fetch(Raw(operation.references))
         case SendToActor():
             return await link.send_to_actor(from_json(operation.message, ActorMessage))
+        case ReadActor():
+            return await link.read_actor(operation.address, operation.known, operation.timeout_s)
         case CancelTask():
             return await link.submitter.cancel(operation.task_id, name=operation.name)
         case GetTaskStatus():

@@ -52,7 +52,8 @@ from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Function, from_json
 
 if TYPE_CHECKING:
-    from fogactors.actors.define import ActorType, Durable
+    from fogactors.actors.define import ActorClient, ActorType, Durable
+    from fogactors.actors.store import KeyPage
     from fogactors.config.settings import Settings
     from fogactors.core import ChildSpec, SupervisorSpec
     from fogactors.flows.define import Flow
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from fogactors.flows.submit import Submission
     from fogactors.messaging.event import Event
     from fogactors.schedules.timing import TimingOptions
+    from fogactors.service.actors import TurnLink
     from fogactors.service.background import BackgroundJob
     from fogactors.service.blocking import BlockingService
     from fogactors.service.link import Link
@@ -71,7 +73,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.process.frames import ServiceOperation
     from fogactors.tasks.retry import RetryPolicy
     from fogactors.testing import Fog
-    from fogactors.wire.messages import ActorMessage, ActorReply, TaskResult
+    from fogactors.wire.messages import TaskResult
 
 
 P = ParamSpec("P")
@@ -468,6 +470,7 @@ class Service:
         version: int = 1,
         retry: RetryPolicy | int = 3,
         time_limit: Duration = 60.0,
+        concurrency: int = 256,
         on: str | None = None,
     ) -> Callable[[type[A]], type[A]]: ...
     def actor(
@@ -479,6 +482,7 @@ class Service:
         version: int = 1,
         retry: RetryPolicy | int = 3,
         time_limit: Duration = 60.0,
+        concurrency: int = 256,
         on: str | None = None,
     ) -> Any:
         """Register a subclass of `Durable` as a durable actor, which the service's workers run.
@@ -503,6 +507,8 @@ class Service:
             retry: A retry policy for tells and timers, or the maximum number of retries. With a number, the delays are
                 1, 4 and 16 seconds, and so on. The actor's other messages wait in the meantime. Defaults to 3 retries.
             time_limit: The time limit for each turn, in seconds. Defaults to 60.
+            concurrency: The maximum number of this class's actors that one worker process runs at once. Other classes
+                are not affected. Defaults to 256.
             on: The label or node name that a worker must have to run the actors. By default, every worker runs them.
                 As with tasks, in-process mode and the test kit ignore this option.
 
@@ -527,7 +533,8 @@ class Service:
                 retry=_retry_policy(retry),
                 time_limit=to_seconds(time_limit),
                 on=on,
-                send=self._send_to_actor,
+                concurrency=concurrency,
+                client=lambda: self._actor_client,
                 run_blocking=lambda function: self.blocking.ask(lambda _: function()),
             )
             return given
@@ -535,10 +542,35 @@ class Service:
         return define if cls is None else define(cls)
 
     @cached_property
-    def _send_to_actor(self) -> Callable[[ActorMessage], Awaitable[ActorReply | None]]:
-        from fogactors.service.actors import send
+    def _actor_client(self) -> ActorClient:
+        from fogactors.service.actors import ServiceActors
 
-        return partial(send, self)
+        return ServiceActors(self)
+
+    async def actor_keys(self, cls: type[Durable], cursor: str = "") -> KeyPage:
+        """List one page of actor keys for a class. Only actors that have a stored state are included.
+
+        A key that exists throughout the listing appears on at least one page. The pages are in no particular order.
+
+        Args:
+            cls: The actor class.
+            cursor: The `cursor` of the previous page, or an empty string for the first page.
+
+        Returns:
+            The keys, and the cursor for the next page.
+
+        Raises:
+            StoreUnavailable: The store is unavailable.
+            ConfigError: The class is not registered, the cursor is invalid, or the service is not connected.
+        """
+        from fogactors.actors.define import type_of
+        from fogactors.actors.store import ActorStore
+
+        if (kind := type_of(cls)).service != self.name:
+            raise ConfigError(f"actor {kind.name} belongs to service {kind.service}; use that service instead")
+        if cursor and not (cursor.isascii() and cursor.isdigit()):
+            raise ConfigError(f"invalid cursor {cursor!r:.40}; pass the cursor of the previous page")
+        return await self.connection.run(lambda link: ActorStore(link.store).keys(kind.path, cursor))
 
     @property
     def has_messaging(self) -> bool:
@@ -701,7 +733,6 @@ class Service:
 
         Returns:
             A `Handle` for a task. A `FlowHandle` for a flow, or for a task whose return annotation is a flow.
-            In an actor's turn, submitting such a task returns a `Handle` instead, whose result is the flow's result.
 
         Raises:
             TaskArgumentError: The arguments do not match the task's signature.
@@ -715,13 +746,15 @@ class Service:
         if isinstance(task, Work) and not isinstance(task, TaskCall):
             if task.first is None:
                 return await task.submit()
+            if current_turn() is not None and not (args or kwargs) and self._check(task.first):
+                return task.restore_handle(
+                    await self._send(lambda link: cast("TurnLink", link).submit_flow(task)), self
+                )
             submission = await self.submission(task, *args, **kwargs)
             await self.connection.run(lambda _: submission.run())
             return submission.handle(self)
         call = call_of(task, args, kwargs)
-        # Only a step can be replaced by a flow. A turn cannot start a flow, so it submits an ordinary task, and the
-        # worker that runs the task starts the flow.
-        if call.task.returns_flow and current_turn() is None:
+        if call.task.returns_flow:  # Only a step can be replaced by a flow.
             from fogactors.flows.define import chain
 
             return await self.submit(chain(call))
@@ -821,7 +854,7 @@ class Service:
         if (turn := current_turn()) is not None:
             raise ConfigError(
                 f"actor {turn.address} cannot wait for a task, because tasks are submitted only when the turn commits; "
-                "have the task send its result to the actor with tell",
+                "use self.ctx.submit to receive the result as a message",
                 code="deadlock",
             )
         return await self.connection.run(lambda link: link.submitter.wait(task_id, timeout))

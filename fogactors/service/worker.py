@@ -45,6 +45,8 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
                 node=settings.node.name,
                 labels=labels,
                 now=program.context.now,
+                budget=program.context.budget,
+                idempotency_ttl_s=settings.store.idempotency_ttl_s,
                 unknown_for_s=settings.tasks.unknown_for_s,
             )
             await stack.enter_async_context(actors)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 from fogactors.tasks.process.pool import IdleLimit, Outcome, ProcessPool
@@ -36,6 +37,15 @@ class Failures:
             return
         # Reset the traceback, which would otherwise grow each time the same exception is raised.
         raise error.with_traceback(None) if isinstance(error, Exception) else error
+
+    def wrap(self, name: str, call: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a function that raises the next injected error for an actor's method, or else calls the method."""
+
+        def failing(**resources: Any) -> Any:
+            self.raise_next(name)
+            return call(**resources)
+
+        return failing
 
     def unused(self) -> dict[str, int]:
         """Return the number of injected errors that have not been raised yet, keyed by task name."""

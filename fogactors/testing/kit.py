@@ -27,7 +27,7 @@ import math
 import os
 import random
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -39,6 +39,8 @@ import anyio
 import anyio.lowlevel
 from msgspec import structs
 
+from fogactors.actors.define import dead_letter_names
+from fogactors.actors.queries import QUERY
 from fogactors.bus import Bus, Delivery
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.client import MemoryBus
@@ -49,7 +51,7 @@ from fogactors.config.topology import queue_limit, topology_of
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.deadletters.policy import DlqConfig
-from fogactors.errors import ActorDead, ActorError
+from fogactors.errors import ActorDead, ActorError, ConfigError
 from fogactors.logs.events import Log
 from fogactors.roles import ROLES, RoleContext, background, up_tree
 from fogactors.roles.metrics.reports import MetricsServer, Reports
@@ -115,6 +117,7 @@ class Fog:
         url: The broker URL, for connecting clients such as an `EventBus`.
         scheduler: The scheduler that `run_schedules` uses.
         skips_delays: The `skip_delays` argument of `fog`.
+        settings: The settings that the system runs with.
     """
 
     actors: ActorSystem
@@ -131,6 +134,7 @@ class Fog:
     url: str
     scheduler: Scheduler
     skips_delays: bool
+    settings: Settings
     _runs: list[RunSubmitted]
 
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -146,24 +150,36 @@ class Fog:
         """
         return await self.submitter.submit(task, *args, **kwargs)
 
-    def fail_next(self, task: TaskDef[..., Any], error: Exception | type[Exception], times: int = 1) -> None:
-        """Make the next attempts of a task raise an error instead of calling its function.
+    def fail_next(
+        self,
+        task: TaskDef[..., Any] | Callable[..., Awaitable[Any]],
+        error: Exception | type[Exception],
+        times: int = 1,
+    ) -> None:
+        """Make the next attempts of a task or an actor's method raise an error instead of calling the function.
 
         This works in every execution mode. An injected failure counts as a normal attempt and is subject to the task's
         retry policy. Pass `Retry(delay_s)` to request a retry, or `ChildCrashed("...")` to simulate a crashed worker
         process. If an injected failure is still unused when the test finishes, `fog` raises `AssertionError`.
 
         Args:
-            task: The task that should fail.
+            task: The task that should fail, or a durable actor's method such as `Cart.add`.
             error: The exception or exception class to raise.
             times: The number of attempts that should fail. Defaults to 1.
 
         Raises:
             UnknownTask: The task is not registered.
+            ConfigError: `task` is neither a task nor a method of exactly one actor class, or it is a query.
             ValueError: `times` is less than 1.
         """
-        self.registry.get(task.name)
-        self.failures.arm(task.name, error, times)
+        if isinstance(task, TaskDef):
+            name = self.registry.get(task.name).name
+        else:
+            name, *others = sorted(dead_letter_names(task))
+            if others or hasattr(task, QUERY):
+                why = f"{others[0]} is the same method" if others else "a query runs in its caller's process"
+                raise ConfigError(f"cannot inject a failure into {name}, because {why}")
+        self.failures.arm(name, error, times)
 
     def now(self) -> datetime:
         """Return the date and time on the test system's clock, for example to calculate `not_before`."""
@@ -233,6 +249,8 @@ class Fog:
         The clock pauses at each timer until its turn has committed, so a periodic timer runs once per period. If you
         skip time with `advance`, the timers behave as if all workers had been down for that period.
 
+        Unless `skip_delays` is false, this method also waits for tasks and flows submitted with `TurnContext.submit`.
+
         Args:
             days: Days to advance.
             hours: Hours to advance.
@@ -243,18 +261,26 @@ class Fog:
         Raises:
             AssertionError: An actor still had messages after `timeout`.
         """
+        await self._wait_for_actors(timeout := to_seconds(timeout))
         end = self.clock.monotonic() + timedelta(days, to_seconds(seconds), 0, 0, minutes, hours).total_seconds()
         while True:
-            with anyio.move_on_after(timeout := to_seconds(timeout)):
-                while self.store.busy_actors():  # noqa: ASYNC110 - the store emits no event when it becomes idle
-                    await anyio.sleep(0.001)
-            if busy := self.store.busy_actors():
-                raise AssertionError(f"actors still have messages after {timeout:g} s: {', '.join(busy[:5])}")
             timer_s, rest_s = self.store.until_next_timer_s(), end - self.clock.monotonic()
             self.advance(max(0.0, min(timer_s, rest_s)))
             if timer_s > rest_s:
                 return
             await anyio.sleep(0.001)
+            await self._wait_for_actors(timeout)
+
+    async def _wait_for_actors(self, timeout: float) -> None:
+        busy = partial(self.store.busy_actors, awaits=self.skips_delays)
+        with anyio.move_on_after(timeout):
+            while busy():  # noqa: ASYNC110 - the store emits no event when it becomes idle
+                await anyio.sleep(0.001)
+        if addresses := sorted(set(busy())):
+            raise AssertionError(
+                f"actors still have messages or unfinished tasks after {timeout:g} s: {', '.join(addresses[:5])}; "
+                "if they only need longer, pass a larger timeout to run_actors"
+            )
 
     async def _wait_for_run(self, task_id: str, timeout: Duration) -> TaskResult:
         # Poll the store directly. The submitter is notified only about tasks that it submitted, and would check other
@@ -558,6 +584,7 @@ async def fog(
                 url,
                 scheduler,
                 skip_delays,
+                settings,
                 runs,
             )
             async with OwnedTaskGroup("test system") as skipper:

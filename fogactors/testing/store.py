@@ -13,6 +13,7 @@ from fogactors.actors import store as actors
 from fogactors.clock import monotonic
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.protocol import to_bytes
+from fogactors.store.holds import holder_key
 from fogactors.store.idempotency import claim_key
 from fogactors.store.leases import fence_key
 from fogactors.store.results import attempt_key, result_key
@@ -41,11 +42,12 @@ class KitKeyspace(Keyspace):
 
     __slots__ = (
         "_aged_s",
+        "_keys_aged_ms",
         "_monotonic",
         "_rate_waits",
+        "_skew_s",
         "_skip",
         "_skipped_s",
-        "_timers_aged_ms",
         "defers_steps",
         "has_rate_waits",
     )
@@ -63,7 +65,8 @@ class KitKeyspace(Keyspace):
         self._monotonic = clock
         self._skipped_s = skipped_s
         self._skip = skip
-        self._timers_aged_ms = 0
+        self._keys_aged_ms = 0
+        self._skew_s = 0.0
         self._aged_s: dict[str, float] = {}
         self._rate_waits: dict[tuple[bytes, bytes], float] = {}
         """The time of the next allowed start, for the channel and key of each rate limit that a task is waiting for."""
@@ -116,9 +119,13 @@ class KitKeyspace(Keyspace):
         match to_bytes(command[:4]):
             case [b"EVALSHA", sha, *_] if not self.defers_steps and _name_of(sha) == "flows/defer":
                 return 0
-            case [b"EVALSHA", sha, *_] if sha.decode() == actors.STEP.sha:
-                self._age_timers()
-                return super().execute(*command)
+            case [b"EVALSHA", sha, *_] if (_name_of(sha) or "").startswith("actors/"):
+                self._age_actor_keys()
+                self._skew_s = self._skipped_s()
+                try:
+                    return super().execute(*command)
+                finally:
+                    self._skew_s = 0.0
             case [b"EVALSHA", sha, key_count, key] if int(key_count):
                 self._age(key.decode())
                 if key.startswith(claim_key("").encode()):
@@ -136,13 +143,19 @@ class KitKeyspace(Keyspace):
             case _:
                 return super().execute(*command)
 
+    def _time(self) -> list[bytes]:
+        """Return the reply to `TIME`. Within an actor script, it includes the skipped time."""
+        if not self._skew_s:
+            return super()._time()
+        return [b"%d" % part for part in divmod(round((self.database.now + self._skew_s) * 1e6), 1_000_000)]
+
     def until_next_start_s(self) -> float:
         """Return the time until a rate limit lets a waiting task start, or infinity if no task is waiting for one."""
         return max(0.0, min(self._rate_waits.values(), default=math.inf) - self._skewed_now())
 
     def clock_moved(self) -> None:
         """Wake actors and the tasks whose rate limit allows a start, because workers' timers run in real time."""
-        for service in self._age_timers():
+        for service in self._actor_services():
             self.publish(actors.wake_channel(service), "{}")
         for (channel, key), due in list(self._rate_waits.items()):
             if due <= self._skewed_now():
@@ -151,27 +164,26 @@ class KitKeyspace(Keyspace):
         if not self._rate_waits:
             self.has_rate_waits.clear()
 
-    def busy_actors(self) -> list[str]:
-        """Return the addresses of the durable actors that have messages."""
-        return [key.removeprefix(f"{actors.PREFIX}box:") for key in self.keys(f"{actors.PREFIX}box:*")]
+    def busy_actors(self, *, awaits: bool = False) -> list[str]:
+        """Return the addresses of the actors that have messages. With `awaits`, include those with pending outcomes."""
+        prefixes = [f"{actors.PREFIX}box:", *[holder_key(actors.HOLDER)] * awaits]
+        return [key.removeprefix(each).partition("\n")[0] for each in prefixes for key in self.keys(f"{each}*")]
 
     def until_next_timer_s(self) -> float:
         """Return the time until an actor's timer is due. It is negative if one is overdue, and may be infinite."""
-        keys = [f"{actors.PREFIX}timers:{service}" for service in self._age_timers()]
+        keys = [f"{actors.PREFIX}timers:{service}" for service in self._actor_services()]
         due = [score for key in keys for score in self.execute("ZRANGE", key, 0, 0, "WITHSCORES")[1:]]
-        return min(map(float, due), default=math.inf) / 1000 - self.database.now
+        return min(map(float, due), default=math.inf) / 1000 - self.database.now - self._skipped_s()
 
-    def _age_timers(self) -> set[str]:
-        """Age actors' timers, pauses and idempotency keys by the skipped time. Return the services that have actors."""
-        services = {each.decode().partition("/")[0] for each in self.execute("SMEMBERS", f"{actors.PREFIX}types")}
-        shift_ms = math.ceil(self._skipped_s() * 1000) - self._timers_aged_ms
-        self._timers_aged_ms += shift_ms
-        for key in (f"{actors.PREFIX}{kind}:{each}" for each in services for kind in ("timers", "wakeups") if shift_ms):
-            for member, score in list(self.database.collection("zset", key.encode()).fields.items()):
-                self.database.put("zset", key.encode(), member, score - shift_ms)
-        for key in self.keys(f"{actors.PREFIX}reply:*") if shift_ms and services else ():
+    def _actor_services(self) -> set[str]:
+        return {each.decode().partition("/")[0] for each in self.execute("SMEMBERS", f"{actors.PREFIX}types")}
+
+    def _age_actor_keys(self) -> None:
+        """Age the idempotency keys of actors' messages by the skipped time."""
+        shift_ms = math.ceil(self._skipped_s() * 1000) - self._keys_aged_ms
+        self._keys_aged_ms += shift_ms
+        for key in self.keys(f"{actors.PREFIX}reply:*") if shift_ms else ():
             self.execute("PEXPIRE", key, self.execute("PTTL", key) - shift_ms)
-        return services
 
     def _skewed_now(self) -> float:
         return self._monotonic() + self._skipped_s()

@@ -13,13 +13,12 @@ import anyio
 import msgspec
 from starlette.exceptions import HTTPException
 
-from fogactors.actors.inspection import ActorInspection
 from fogactors.actors.store import is_outbox
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import BusError, ConfigError, StoreError, WireError
 from fogactors.observe.trees import flatten
 from fogactors.ops.activity import activity_of
-from fogactors.ops.actors import no_actor, report
+from fogactors.ops.actors import list_keys, no_actor, report
 from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
 from fogactors.ops.queues import unfolded
@@ -281,7 +280,7 @@ async def letter(monitor: Monitor, query: Query) -> Values:
 
 async def actors(monitor: Monitor, query: Query) -> Values:
     chosen = query.get("name", "")
-    return {"chosen": chosen, "keys": await ActorInspection(monitor.store).keys(chosen, ROWS + 1) if chosen else []}
+    return {"chosen": chosen, "keys": await list_keys(monitor.store, chosen, ROWS + 1) if chosen else []}
 
 
 async def actor(monitor: Monitor, query: Query) -> Values:

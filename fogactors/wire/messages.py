@@ -751,24 +751,32 @@ class ActorMessage(Struct, kw_only=True, omit_defaults=True):
     """A message in a durable actor's mailbox.
 
     Attributes:
+        sent_ms: The send time in milliseconds on the store's steady clock, or `None` if the sender had not read that
+            clock yet.
         address: The actor, as `<service>/<class>/<key>`. It is empty if the message comes from a timer or is in an
             outbox.
         method: The method to run. In an outbox, it is the kind of the message in `args`, a space and a service name.
         timeout_s: How long the caller waits for the reply, or 0 if the message is a tell.
         reply_to: The ID of the sender that is waiting for the reply.
-        due_ms: The due time in Unix milliseconds, if the message comes from a timer. `id` is then the timer's ID.
+        delay_ms: The time from `sent_ms` until the method runs. The actor converts such a message to a timer.
+        due_ms: The due time on the store's steady clock, if the message comes from a timer. `id` is then the timer's
+            ID.
+        holder: In an outbox, the name under which an actor holds the result of the task or flow.
         depth: The length of the chain of turns that led to this message, or 0 if it was not sent by a turn.
     """
 
     schema: str = _schema("actor/1")
     id: Text
+    sent_ms: Count | None = None  # `slowest.lua` expects this field near the start.
     address: Text = ""
     method: Text
     args: Raw = Raw(b"{}")
     timeout_s: Seconds = 0.0
     reply_to: Text | None = None
     idempotency_key: Text | None = None
+    delay_ms: Annotated[int, Meta(ge=0, le=10**12)] = 0
     due_ms: Count | None = None
+    holder: Text | None = None
     depth: Count = 0
     correlation_id: Text | None = None
     traceparent: Text | None = None

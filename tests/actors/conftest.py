@@ -80,6 +80,10 @@ class System:
         await self.connect(service)
         return await self.stack.enter_async_context(self.worker(service, **env))
 
+    async def run_reaper(self) -> None:
+        """Run `dlq-reaper` for the rest of the test. Results and flows need it after a store outage."""
+        await self.stack.enter_async_context(Program.start(self.settings(), ("dlq-reaper",)))
+
     async def dead_letters(self, service: Service, count: int = 1) -> list[DeadLetter]:
         """Wait for a service's dead letters."""
         deliveries = []

@@ -519,11 +519,11 @@ async def test_operations_that_cannot_commit_with_a_turn_are_rejected(shop):
     async def wait_for_task(_):
         await (await ship.submit()).result(timeout=5)
 
-    functions += [wait_for_task, lambda _: chain(ship.call(), ship.call()).submit()]
+    functions += [wait_for_task, lambda _: shop.schedules.add("daily", ship.call(), "0 0 * * *")]
     async with shop.testing():
         with pytest.raises(RemoteError, match="cannot wait for a task"):
             await Box.ref("a").ask(Box.run, 0)
-        with pytest.raises(RemoteError, match="starting a flow"):
+        with pytest.raises(RemoteError, match="changing a schedule"):
             await Box.ref("a").ask(Box.run, 1)
 
 
@@ -800,7 +800,7 @@ async def test_sender_that_used_the_broker_closes_with_an_unsent_message(shop):
     message = ActorMessage(id="1", address=f"{shop.name}/Box/a", method="put", args=msgspec.Raw(b'{"text":"a"}'))
     async with shop.testing() as fog:
         fog.store.unavailable = True
-        async with sender.Sender.open(shop.name, local_store(fog.store), fog.bus, None) as closing:
+        async with sender.Sender(shop.name, local_store(fog.store), fog.bus, None).open() as closing:
             await closing.send(message)
             unsent = asyncio.create_task(closing.send(message))
             await asyncio.sleep(0)

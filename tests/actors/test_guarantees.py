@@ -233,7 +233,7 @@ async def test_timers_survive_workers_and_missed_ticks_become_one(open_system, s
             self.every(0.5, self.tick)
 
         async def tick(self) -> None:
-            ticks.append(time.monotonic())
+            ticks.append(self.ctx.sent)
 
     async with open_system() as system:
         await system.connect(shop)
@@ -243,7 +243,7 @@ async def test_timers_survive_workers_and_missed_ticks_become_one(open_system, s
         ticks.clear()
         async with system.worker(shop):
             await eventually(lambda: len(ticks) >= 2)
-        assert ticks[1] - ticks[0] >= 0.45
+        assert (ticks[1] - ticks[0]).total_seconds() >= 1
 
 
 @pytest.mark.parametrize("change", ["cancel", "replace"])

@@ -18,7 +18,7 @@ def batch(number: int, *, after: int = 0, address: str = A) -> Batch:
 
 
 def step(worker: str, token: int, number: int, *reports: TurnReport, slots: int = 10, **fields) -> HostStep:
-    return HostStep("s", worker, token, number, list(reports), ["s/T"], slots, True, **fields)
+    return HostStep("s", worker, token, number, list(reports), ["s/T"], slots, min(slots, 2), **fields)
 
 
 async def mailbox(store, address: str = A) -> list[int]:
@@ -86,14 +86,14 @@ async def test_message_to_itself_makes_an_actor_ready_once(store):
     assert [claim.bodies for claim in stepped.claims] == [[b"2"]]
 
 
-async def test_suspects_are_claimed_one_message_and_one_actor_at_a_time(store):
-    for number, address in enumerate((A, A, B), 1):
+async def test_suspects_are_claimed_in_small_groups_with_one_message_each(store):
+    for number, address in enumerate((A, A, B, "s/T/c"), 1):
         await ActorStore(store).post(batch(number, address=address))
     claimed = []
     for worker in "uvw":
         claimed.append([len(claim.bodies) for claim in (await ActorStore(store).step(step(worker, 0, 1))).claims])
         await crash(store, worker)
-    assert claimed == [[2, 1], [1, 1], [1]]
+    assert claimed == [[2, 1, 1], [1, 1, 1], [1, 1]]
 
 
 async def test_worker_that_returns_withdraws_its_crash(store):
@@ -110,19 +110,46 @@ async def test_suspect_is_claimed_after_all_its_crashes_are_withdrawn(store):
         await ActorStore(store).step(step(worker, 0, 1))
         await crash(store, worker)
     for worker in "uv":
-        await ActorStore(store).step(replace(step("x", 0, 1, former=[worker], pardoned=[A]), takes_suspect=False))
+        await ActorStore(store).step(replace(step("x", 0, 1, former=[worker], pardoned=[A]), suspect_slots=0))
     [claim] = (await ActorStore(store).step(step("y", 0, 1))).claims
     assert claim.crashes == 0
 
 
-async def test_suspect_is_claimed_alone_before_its_last_crash(store):
+async def crash_three_times(store) -> None:
     await ActorStore(store).post(batch(1))
     for worker in "tuv":
         await ActorStore(store).step(step(worker, 0, 1))
         await crash(store, worker)
-    await ActorStore(store).post(batch(2, address=B))
-    [claim] = (await ActorStore(store).step(step("w", 0, 1))).claims
+
+
+async def test_only_an_isolated_worker_claims_a_suspect_before_its_last_crash(store):
+    await crash_three_times(store)
+    stepped = await ActorStore(store).step(step("w", 0, 1))
+    assert (stepped.claims, stepped.needs_isolation) == ([], True)
+    [claim] = (await ActorStore(store).step(step("w", 0, 2, is_isolated=True))).claims
     assert (claim.address, claim.crashes) == (A.encode(), 3)
+
+
+async def test_suspect_that_survives_is_retried_without_isolation(store):
+    await crash_three_times(store)
+    await ActorStore(store).step(step("w", 0, 1, is_isolated=True))
+    failed = TurnReport(A, problem='{"attempts":1}', is_released=True)
+    [claim] = (await ActorStore(store).step(step("w", 1, 2, failed))).claims
+    assert claim.crashes == 2
+
+
+async def test_full_class_still_has_its_outboxes_claimed(store):
+    await ActorStore(store).post(batch(1))
+    await ActorStore(store).step(step("w", 0, 1))
+    report = TurnReport(A, done=1, tells=[(B, "2"), ("s/T/$outbox.1", "3")], is_released=True)
+    [claim] = (await ActorStore(store).step(step("w", 1, 2, report, class_slots=[0], outbox_slots=1))).claims
+    assert claim.address == b"s/T/$outbox.1"
+
+
+async def test_record_of_a_sender_counts_toward_the_budget_once(store):
+    for number in (1, 2):
+        await ActorStore(store).post(batch(number))
+    assert (await store.budget.usage()).kinds["idempotency_keys"] == actors.SENDER_BYTES
 
 
 async def test_one_step_makes_thousands_of_actors_ready_in_order(store):
@@ -136,7 +163,7 @@ async def test_one_step_makes_thousands_of_actors_ready_in_order(store):
 
 async def test_idempotency_key_is_counted_before_its_turn(store):
     await ActorStore(store).post(Batch("sender", 1, 0, [(A, "1", "key")]))
-    assert (await store.budget.usage()).kinds["idempotency_keys"] > 0
+    assert (await store.budget.usage()).kinds["idempotency_keys"] > actors.SENDER_BYTES
 
 
 async def test_only_small_replies_are_kept_when_keys_reach_their_share(store):
@@ -176,11 +203,11 @@ async def test_outdated_offer_does_not_shorten_a_retry_delay(store):
     assert (await ActorStore(store).step(step("w", 0, 1, wanted=[A]))).claims == []
 
 
-async def test_offered_suspect_still_runs_alone(store):
+async def test_offered_suspect_needs_a_slot_for_suspects(store):
     await pause(store, BLOCKED)
-    await store.transport.command("crash", "HSET", f"{actors.PREFIX}crashes:s", A, actors.ALONE_CRASHES)
-    assert (await ActorStore(store).step(replace(step("v", 0, 1, wanted=[A]), takes_suspect=False))).claims == []
-    [claim] = (await ActorStore(store).step(step("w", 0, 1, wanted=[A, B]))).claims
+    await store.transport.command("crash", "HSET", f"{actors.PREFIX}crashes:s", A, actors.SUSPECT_CRASHES)
+    assert (await ActorStore(store).step(replace(step("v", 0, 1, wanted=[A]), suspect_slots=0))).claims == []
+    [claim] = (await ActorStore(store).step(step("w", 0, 1, wanted=[A]))).claims
     assert claim.address == A.encode()
 
 

@@ -6,7 +6,7 @@ import signal
 import time
 from pathlib import Path
 
-from fogactors import Durable, Service
+from fogactors import Durable, Service, query
 
 service = Service(__name__.rpartition(".")[2])
 
@@ -28,6 +28,14 @@ class Log(Durable):
 
     async def read(self) -> list[str]:
         return self.lines
+
+    @query
+    async def count(self) -> int:
+        return len(self.lines)
+
+    async def outlive_crashes(self) -> None:
+        await asyncio.sleep(3)  # This is longer than `crash_later` takes.
+        self.lines.append("survived")
 
     async def add_later(self, seconds: float, line: str) -> None:
         self.after(seconds, self.add, line)
@@ -71,3 +79,15 @@ def add_from_process(key: str) -> list[str]:
 def add_from_thread(key: str) -> list[str]:
     Log.ref(key).blocking.tell(Log.add, "tell")
     return Log.ref(key).blocking.ask(Log.add, "ask")
+
+
+@service.task(process=True)
+def wait_from_process(key: str) -> int:
+    return Log.ref(key).blocking.wait_until(lambda count: count >= 2, Log.count)
+
+
+@service.task
+async def crash_later() -> None:
+    await asyncio.sleep(1.5)
+    record("crashes")
+    os.kill(os.getpid(), signal.SIGKILL)

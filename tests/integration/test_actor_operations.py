@@ -108,6 +108,20 @@ async def test_blocked_actor_is_reported_and_can_be_skipped(up):
     assert (await up.run("actor", "skip", up.address)).code != 0
 
 
+async def test_operator_sends_to_and_deletes_a_class_that_no_longer_exists(up):
+    await up.start("carts:shop", "--data", "data")
+    assert (await up.run("actor", "send", up.address, "add", "item=tea", "--wait")).out == "null\n"
+    await up.process.stop()
+    await up.start("--data", "data")
+    assert (await up.run("actor", "send", up.address, "add", "item=milk")).code == 0
+    unconfirmed = await up.run("actor", "delete", f"{up.name}/Cart")
+    assert (unconfirmed.code != 0, unconfirmed.err) == (True, Mentions("1 state and 1 message", "--yes"))
+    assert (await up.run("actor", "purge", up.address, "--yes")).out == Mentions("removed 1 message")
+    deleted = json.loads((await up.run("actor", "delete", f"{up.name}/Cart", "--yes", "--json")).out)
+    assert (deleted["states"], deleted["messages"]) == (1, 0)
+    assert (await up.run("actor", "list")).err == Mentions("no actors found")
+
+
 @pytest.mark.services
 async def test_actors_survive_backup_and_migration(up, fog, services):
     await up.start("carts:shop", "--data", "data")

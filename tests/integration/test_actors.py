@@ -113,6 +113,27 @@ async def test_message_that_kills_its_worker_becomes_a_dead_letter(app: Deployme
     assert len(app.recorded("deaths")) == MAX_CRASHES
 
 
+async def test_crashing_task_does_not_fail_a_healthy_message(app: Deployment):
+    log = app.code.Log
+    await (await app.workers(1))[0].stop()  # The first worker creates the queues.
+    async with app.service:
+        await log.ref("a").tell(log.outlive_crashes)
+        crashing = await app.code.crash_later.submit()
+        app.start_worker(EXECUTOR__PROCESSES="1")  # The parent replaces each process that is killed.
+        assert (await crashing.outcome(timeout=120)).state == "worker_lost"
+        assert await log.ref("a").options(timeout=60).ask(log.read) == ["survived"]
+
+
+async def test_process_task_can_wait_for_a_query(app: Deployment):
+    log = app.code.Log
+    await app.workers(1)
+    async with app.service:
+        waiting = await app.code.wait_from_process.submit("a")
+        for line in "ab":
+            await log.ref("a").ask(log.add, line)
+        assert await waiting.result(timeout=60) == 2
+
+
 @pytest.mark.also_up
 async def test_turn_that_blocks_the_event_loop_keeps_its_lease(app: Deployment):
     log = app.code.Log

@@ -11,10 +11,10 @@ import redis
 from msgspec.structs import replace
 
 from fogactors.actors.inspection import ActorInspection
-from fogactors.actors.store import ActorStore, Batch, HostStep, TurnReport
+from fogactors.actors.store import ActorStore, Batch, HostStep, TurnReport, record_bytes
 from fogactors.actors.turn import ActorProblem
 from fogactors.cli import actor as commands
-from fogactors.errors import ActorError, ConfigError
+from fogactors.errors import ActorError, ConfigError, LeaseLost
 from fogactors.features.access import redis_rules
 from fogactors.ops import actors
 from fogactors.ops.queues import QueueState, merged
@@ -33,7 +33,7 @@ A = "s/Cart/a/b"
 MESSAGE = '{"id":"1","method":"add","args":{"item":"tea"}}'
 BLOCKED = '{"error":"no decoder","waited_s":2.0}'
 QUEUE_FULL = '{"error":"the queue is full","waited_s":2.0}'
-RECORD = '[2,{"items":[]},{"tick":["t",{},60000]}]'
+RECORD = '[2,{"items":[]},{"tick":["t","tick",{},4102444800000,60000]}]'
 
 
 @pytest.fixture(params=["embedded", pytest.param("redis", marks=pytest.mark.services)])
@@ -64,7 +64,7 @@ def run(stores, capsys, monkeypatch):
     """Run a command as the operator, and return its standard output and standard error."""
 
     @asynccontextmanager
-    async def remote_store(_name):
+    async def remote_store(_name, _settings=None):
         yield stores[1]
 
     async def run(command, *args, **options):
@@ -76,12 +76,12 @@ def run(stores, capsys, monkeypatch):
 
 
 async def claim(store, token=0, reports=(), slots=1):
-    return await ActorStore(store).step(HostStep("s", "w", token, token + 1, list(reports), ["s/Cart"], slots, False))
+    return await ActorStore(store).step(HostStep("s", "w", token, token + 1, list(reports), ["s/Cart"], slots, 0))
 
 
 async def pause(store, problem=BLOCKED, record=RECORD, message=MESSAGE):
     await ActorStore(store).post(Batch("sender", 1, 0, [(A, message, "")]))
-    timers = [(f"{A}\ntick\nt", 60_000, 0)]
+    timers = [(f"{A}\ntick\nt", 4102444800000, False)]
     report = TurnReport(A, record=record, timers=timers, problem=problem, is_released=True, pause_ms=60_000)
     await claim(store, (await claim(store)).token, [report])
 
@@ -107,7 +107,7 @@ async def test_keys_are_limited_across_scan_batches(stores, run):
     await stores[0].transport.command("fill", "HSET", "fog:actor:state:s/Cart", *words)
     out, err = await run(commands.list_, "s/Cart", limit=1200, json=True)
     assert (len(set(json.loads(out))), err) == (1200, Mentions("--limit"))
-    assert len(await ActorInspection(stores[1]).keys("s/Cart", 9999)) == 2500
+    assert len(await actors.list_keys(stores[1], "s/Cart")) == 2500
 
 
 @pytest.mark.asyncio
@@ -215,3 +215,68 @@ def test_doctor_reports_actors_on_unreplicated_redis(stored, replicas, is_report
     good, summary = test_doctor.GOOD, actors.ActorSummary(types={"s/Cart": ActorCounts(stored)})
     found = test_doctor.told(snapshot=replace(good, actors=summary, store=replace(good.store, replicas=replicas)))
     assert any("actors_unreplicated" in each for each in found) == is_reported
+
+
+async def removed(stores, target: str, *, deletes: bool) -> tuple[int, int]:
+    """Remove data as the operator, and return the numbers of states and messages."""
+    removal = await actors.plan_removal(stores[1], target, deletes=deletes)
+    await actors.remove(stores[1], removal)
+    return removal.states, removal.messages
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("target", [A, "s/Cart"])
+async def test_purge_keeps_the_state_and_its_due_timer(stores, target):
+    await pause(stores[0])
+    await stores[0].transport.command("fire", "ZREM", "fog:actor:timers:s", f"{A}\ntick\nt")
+    assert await removed(stores, target, deletes=False) == (0, 1)
+    found = await actors.report(stores[1], A, 1)
+    assert (found.mailbox, found.problem, found.state) == (0, None, '{"items":[]}')
+    assert await stores[0].transport.command("read", "ZRANGE", "fog:actor:timers:s", 0, -1) == [
+        f"{A}\ntick\nt".encode()
+    ]
+    assert (await stores[1].budget.usage()).kinds["actor_messages"] == 0
+
+
+@pytest.mark.asyncio
+async def test_purged_message_releases_its_idempotency_key(stores):
+    item = (A, '{"id":"1","method":"add","idempotency_key":"k"}', f"{A}\nk")
+    await ActorStore(stores[0]).post(Batch("sender", 1, 0, [item]))
+    await removed(stores, A, deletes=False)
+    assert (await ActorStore(stores[0]).post(Batch("sender", 2, 0, [item]))).status == "stored"
+
+
+@pytest.mark.asyncio
+async def test_deleted_class_leaves_no_data_and_no_problem(stores):
+    await ActorStore(stores[0]).post(Batch("sender", 1, 0, [(A, MESSAGE, ""), ("s/Cart/c", MESSAGE, "")]))
+    timers, tells = [(f"{A}\ntick\nt", 4102444800000, False)], [("s/Cart/$outbox.1", "{}")]
+    growth = record_bytes(A, RECORD.encode(), 1)
+    report = TurnReport(A, 1, len(MESSAGE), RECORD, growth, tells, timers, is_released=True)
+    await claim(stores[0], (await claim(stores[0])).token, [report], slots=0)
+    assert await removed(stores, "s/Cart", deletes=True) == (1, 2)
+    assert await actors.summarize(stores[1], 10) == actors.ActorSummary(types={})
+    kinds = (await stores[1].budget.usage()).kinds
+    assert (kinds["actor_states"], kinds["actor_messages"]) == (0, 0)
+    assert await stores[0].transport.command("read", "EXISTS", "fog:actor:timers:s") == 0
+
+
+@pytest.mark.asyncio
+async def test_running_turn_cannot_restore_a_deleted_actor(stores):
+    await ActorStore(stores[0]).post(Batch("sender", 1, 0, [(A, MESSAGE, "")]))
+    token = (await claim(stores[0])).token
+    await removed(stores, "s/Cart", deletes=True)
+    with pytest.raises(LeaseLost):
+        await claim(stores[0], token, [TurnReport(A, done=1, record=RECORD, is_released=True)])
+    assert await actors.report(stores[1], A, 1) is None
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("age_s", "is_slow"), [(5, False), (100, True)])
+@pytest.mark.parametrize("slots", [0, 1], ids=["ready", "held"])
+async def test_message_that_waits_long_is_reported(stores, age_s, is_slow, slots):
+    old = f'{{"id":"1","sent_ms":{round(time.time() - age_s) * 1000},"method":"add"}}'
+    await ActorStore(stores[0]).post(Batch("sender", 1, 0, [(A, old, "")] * 2))
+    await claim(stores[0], slots=slots)
+    slow = (await actors.summarize(stores[1], 10)).slow
+    problem = Mentions("actors_slow", "s/Cart", "min for its turn", f"fogactors actor show {A}")
+    assert test_problems.told(actors=actors.ActorSummary(types={}, slow=slow)) == [problem] * is_slow

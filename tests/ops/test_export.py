@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
@@ -88,6 +89,7 @@ async def test_result_of_later_generation_replaces_earlier_one(target):
 
 # -- Durable actors
 
+DUE_MS = 4_102_444_800_000
 CART, OUTBOX = "s/Cart/a", "s/Cart/$outbox.1"
 
 
@@ -97,9 +99,9 @@ async def with_actors() -> Keyspace:
     actors = ActorStore(local_store(source))
     await actors.post(Batch("x", 1, 0, [(CART, "1", "once"), (CART, "2", ""), (OUTBOX, "3", "")]))
     await actors.post_queued("s", Batch("x", 3, 2, [(CART, "5", "")]))
-    await actors.step(HostStep("s", "w", 0, 1, [], ["s/Cart"], 1, False))
-    report = TurnReport(CART, record="[1,{}]", growth=67, timers=[(f"{CART}\ntick\nt", 60_000, 0)])
-    await actors.step(HostStep("s", "w", 1, 2, [report], [], 0, False))  # The worker still holds the actor.
+    await actors.step(HostStep("s", "w", 0, 1, [], ["s/Cart"], 1, 0))
+    report = TurnReport(CART, record="[1,{}]", growth=67, timers=[(f"{CART}\ntick\nt", DUE_MS, False)])
+    await actors.step(HostStep("s", "w", 1, 2, [report], [], 0, 0))  # The worker still holds the actor.
     return source
 
 
@@ -123,9 +125,19 @@ async def test_actors_are_copied_once_with_their_memory_usage(target, raw):
         assert raw.execute_command(*command) == source.execute(*command)
     timer = ("fog:actor:timers:s", f"{CART}\ntick\nt")
     assert raw.zscore(*timer) == float(source.execute("ZSCORE", *timer))
-    assert sorted(raw.lrange("fog:actor:ready:s/Cart", 0, -1)) == [OUTBOX.encode(), CART.encode()]
+    assert raw.lrange("fog:actor:ready:s/Cart", 0, -1) == [CART.encode()]
+    assert raw.lrange("fog:actor:outboxes:s/Cart", 0, -1) == [OUTBOX.encode()]
     await ActorStore(target).post_queued("s", Batch("x", 2, 1, [(CART, "4", "")]))
     assert raw.lrange(f"fog:actor:box:{CART}", 0, -1) == [b"1", b"2", b"4", b"5"]
+
+
+async def test_timer_in_a_copied_record_moves_to_the_clock_of_the_target(target, raw, monkeypatch):
+    source = await with_actors()
+    source.execute("HSET", "fog:actor:state:s/Cart", "a", json.dumps([1, {}, {"tick": ["t", "tick", {}, DUE_MS]}]))
+    monkeypatch.setattr(Keyspace, "offset_s", 7.0)
+    await copy_actors(source, target)
+    in_record = json.loads(raw.hget("fog:actor:state:s/Cart", "a"))[2]["tick"][3]
+    assert in_record == raw.zscore("fog:actor:timers:s", f"{CART}\ntick\nt") == DUE_MS + 7000
 
 
 async def test_existing_actor_is_reported_instead_of_overwritten(target, raw):

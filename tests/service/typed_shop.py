@@ -7,7 +7,21 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any, assert_type
 
-from fogactors import ActorRef, Context, Durable, Event, Flow, Handle, Outcome, Service, chain, gather, use
+from fogactors import (
+    ActorRef,
+    Context,
+    Durable,
+    Event,
+    Flow,
+    Handle,
+    Outcome,
+    Service,
+    TaskFailure,
+    chain,
+    gather,
+    query,
+    use,
+)
 from fogactors.wire.messages import TaskResult
 
 shop = Service("shop")
@@ -151,6 +165,44 @@ class Thermostat(Durable):
 @shop.actor(version=2, retry=0)
 class Boiler(Durable):
     async def demand(self, room: str, *, on: bool) -> None: ...
+
+
+@shop.task
+async def measure(room: str) -> float:
+    return 20.0
+
+
+@shop.task
+async def measure_later(room: str) -> Flow[float]:
+    return chain(measure.call(room))
+
+
+@shop.actor
+class Survey(Durable):
+    async def start(self) -> None:
+        assert_type(await self.ctx.submit(measure.call("hall"), self.measured, self.failed, "hall"), str)
+        await self.ctx.submit(measure_later.call("hall"), self.measured, self.failed, "hall")
+        await self.ctx.submit(gather([measure.call("hall")]), self.surveyed, self.failed, "hall")
+        await self.ctx.submit(measure.call("hall"), self.surveyed, self.failed, "hall")  # refused
+        await self.ctx.submit(chain(measure.call("hall")), self.labeled, self.failed, "hall")  # refused
+        await self.ctx.submit(measure.call("hall"), self.measured, self.measured, "hall")  # refused
+        await self.ctx.submit(measure.call("hall"), self.measured, self.failed, 7)  # refused
+        self.ctx.timer("hall").at(self.ctx.now(), self.labeled, "warm", "hall")
+        self.ctx.timer("hall").after(5, self.labeled, 1.0, "hall")  # refused
+
+    async def measured(self, celsius: float, room: str) -> None: ...
+    async def surveyed(self, celsius: list[float], room: str) -> None: ...
+    async def labeled(self, label: str, room: str) -> None: ...
+    async def failed(self, failure: TaskFailure, room: str) -> None: ...
+
+    @query
+    async def count(self) -> int:
+        return 0
+
+
+async def use_queries() -> None:
+    assert_type(await Survey.ref("a").ask(Survey.count), int)
+    assert_type(await Survey.ref("a").wait_until(lambda count: count > 0, Survey.count), int)
 
 
 @shop.actor  # refused

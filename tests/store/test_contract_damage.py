@@ -26,7 +26,7 @@ async def tell(store, *addresses):
 
 async def claim(store, worker="w"):
     """Return the record of each actor that a new worker claims."""
-    stepped = await ActorStore(store).step(HostStep("s", worker, 0, 1, [], ["s/A", "s/B"], 10, True))
+    stepped = await ActorStore(store).step(HostStep("s", worker, 0, 1, [], ["s/A", "s/B"], 10, 1))
     return [(each.address.decode(), each.record.decode()) for each in stepped.claims]
 
 
@@ -77,7 +77,7 @@ async def test_duplicate_ready_entry_does_not_give_an_actor_two_owners(store):
     assert await claim(store, "v") == [("s/A/a", "")]
     await send(store, "RPUSH", "fog:actor:ready:s/A", "s/A/a")
     assert await claim(store, "w") == []
-    await ActorStore(store).step(HostStep("s", "v", 1, 2, [TurnReport("s/A/a", is_released=True)], [], 0, False))
+    await ActorStore(store).step(HostStep("s", "v", 1, 2, [TurnReport("s/A/a", is_released=True)], [], 0, 0))
     assert await claim(store, "w") == [("s/A/a", "")]
 
 
@@ -87,7 +87,7 @@ async def test_batches_in_a_huge_gap_are_delivered_once(store):
 
     await post(2**50, 2**50 - 1)
     await send(store, "ZADD", "fog:actor:wakeups:s", 0, "sender x")
-    assert (await ActorStore(store).step(HostStep("s", "w", 0, 1, [], [], 0, False))).gaps == 1
+    assert (await ActorStore(store).step(HostStep("s", "w", 0, 1, [], [], 0, 0))).gaps == 1
     for number in (5, 5, 4, 2**40, 4):
         await post(number, number - 1)
     assert await send(store, "LRANGE", "fog:actor:box:s/A/a", 0, -1) == [b"%d" % n for n in (2**50, 5, 4, 2**40)]
@@ -98,7 +98,7 @@ async def test_long_run_of_early_batches_is_appended_over_several_steps(store):
         await ActorStore(store).post_queued("s", Batch("x", number, number - 1, [("s/A/a", str(number), "")]))
     assert await send(store, "LLEN", "fog:actor:box:s/A/a") < 250
     for _ in range(2):
-        assert (await ActorStore(store).step(HostStep("s", "w", 0, 1, [], [], 0, False))).gaps == 0
+        assert (await ActorStore(store).step(HostStep("s", "w", 0, 1, [], [], 0, 0))).gaps == 0
     assert await send(store, "LRANGE", "fog:actor:box:s/A/a", 0, -1) == [b"%d" % n for n in range(1, 251)]
 
 

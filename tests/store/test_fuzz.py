@@ -147,12 +147,12 @@ async def check_other_work(store: Store) -> None:
     assert await DeadLetterIndex(store).get("new-6") == entry
 
     assert (await ActorStore(store).post(Batch("new", 1, 0, [("s/A/new", "{}", "")]))).status == "stored"
-    stepped = await ActorStore(store).step(HostStep("s", "new", 0, 1, [], ["s/A", "s/B"], 100, True))
+    stepped = await ActorStore(store).step(HostStep("s", "new", 0, 1, [], ["s/A", "s/B"], 100, 1))
     addresses = [claim.address.decode() for claim in stepped.claims]
     assert "s/A/new" in addresses
     assert all(each.startswith(("s/A/", "s/B/")) for each in addresses)
     await ActorStore(store).step(
-        HostStep("s", "new", 1, 2, [TurnReport("s/A/new", 1, record="[1,{}]", is_released=True)], [], 0, False)
+        HostStep("s", "new", 1, 2, [TurnReport("s/A/new", 1, record="[1,{}]", is_released=True)], [], 0, 0)
     )
     await ActorInspection(store).summary()
 

@@ -27,9 +27,10 @@ PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operat
 FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx persist pexpire zadd zrem zscore"
 LOSS = "del get pexpire sismember type zadd zcard zcount zrange zremrangebyrank zscore"
 SENDERS = "task-submitter operator site"
+READERS = "task-submitter task-worker operator"
 COUNTERS = "operator dlq-reaper"
 RUN_ACTORS = {
-    "task-worker": "exists hdel hget hincrby hset llen lrange ltrim mget pexpire pttl publish rpush sadd set "
+    "task-worker": "exists hdel hget hincrby hset llen lpush lrange ltrim mget pexpire pttl publish rpush sadd set "
     "subscribe unlink zadd zrange zrem zremrangebyrank"
 }
 
@@ -63,7 +64,7 @@ ALLOWED = {
     "fog:budget:recent": {RECORDERS: "rpush", EVICTORS: "lindex lpop", "dlq-reaper": "pexpire pttl"},
     "fog:budget:lead": {EVICTORS: "get set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
-    "fog:hold:on:a": {RECORDERS: "pttl sadd", EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
+    "fog:hold:on:a": {RECORDERS: "pttl sadd smembers", EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
     "fog:hold:by:a": {EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
     "fog:once:a": {SUBMITTERS: "get set type"},
     "fog:once:@event:a": {f"{SUBMITTERS} event-subscriber": "get set type"},
@@ -109,24 +110,31 @@ ALLOWED = {
         "task-submitter task-worker operator": "del hget hset zadd zrange zrem",
         "dlq-reaper": "pttl",
     },
-    "fog:actor:box:a/B/c": {**RUN_ACTORS, SENDERS: "llen rpush", "operator": "lindex lrange"},
-    "fog:actor:ready:a/B": {**RUN_ACTORS, SENDERS: "llen rpush", COUNTERS: "llen", "operator": "lindex"},
-    "fog:actor:suspects:a/B": {**RUN_ACTORS, COUNTERS: "llen", "operator": "lindex"},
-    "fog:actor:crashes:a": {**RUN_ACTORS, "operator": "hget"},
-    "fog:actor:fence:a": {**RUN_ACTORS, "operator": "hscan"},
+    "fog:actor:box:a/B/c": {**RUN_ACTORS, SENDERS: "llen rpush", "operator": "lindex lrange unlink"},
+    "fog:actor:ready:a/B": {**RUN_ACTORS, SENDERS: "llen rpush", COUNTERS: "llen", "operator": "lindex lrange ltrim"},
+    "fog:actor:suspects:a/B": {**RUN_ACTORS, COUNTERS: "llen", "operator": "lindex lrange ltrim"},
+    "fog:actor:outboxes:a/B": {**RUN_ACTORS, COUNTERS: "llen", "operator": "lindex lrange ltrim"},
+    "fog:actor:crashes:a": {**RUN_ACTORS, "operator": "hdel hget"},
+    "fog:actor:holders:a": {**RUN_ACTORS, "operator": "hdel hget hscan"},
+    "fog:actor:fence:a": {**RUN_ACTORS, "operator": "hscan hset"},
+    "fog:actor:watched:a": {**RUN_ACTORS, READERS: "set", "operator": "exists"},
+    "fog:actor:changes:a": {**RUN_ACTORS, READERS: "subscribe", "operator": "publish"},
     "fog:actor:lease:a": {**RUN_ACTORS, "operator": "exists"},
-    "fog:actor:wakeups:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore", "operator": "zadd zcount zscore"},
-    "fog:actor:state:a/B": {**RUN_ACTORS, COUNTERS: "hlen", "operator": "hget hscan"},
-    "fog:actor:timers:a": {**RUN_ACTORS, "operator": "zcount zscore"},
-    "fog:actor:held:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore"},
+    "fog:actor:wakeups:a": {
+        "task-worker": f"{RUN_ACTORS['task-worker']} zscore",
+        "operator": "zadd zcount zrem zscore",
+    },
+    "fog:actor:state:a/B": {**RUN_ACTORS, COUNTERS: "hlen", READERS: "hget hscan", "operator": "hdel"},
+    "fog:actor:timers:a": {**RUN_ACTORS, RECORDERS: "zadd", "operator": "zcount zrem zscore"},
+    "fog:actor:held:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore", "operator": "zrem"},
     "fog:damage:reports": {f"{EXECUTORS} dlq-reaper": "hlen hset", "operator": "del hgetall smembers"},
-    "fog:damage:classes": {"task-worker": "exists sadd sismember", "operator": "del hgetall smembers"},
+    "fog:damage:classes": {"task-worker": "exists sadd", READERS: "sismember", "operator": "del hgetall smembers"},
     "fog:actor:early:a": {**RUN_ACTORS},
-    "fog:actor:types": {**RUN_ACTORS, SENDERS: "sadd", COUNTERS: "smembers"},
+    "fog:actor:types": {**RUN_ACTORS, SENDERS: "sadd", COUNTERS: "smembers", "operator": "srem"},
     "fog:actor:sender:a": {"task-worker": f"{RUN_ACTORS['task-worker']} hsetnx", SENDERS: "hget hset pexpire"},
-    "fog:actor:reply:a": {**RUN_ACTORS, SENDERS: "mget set"},
-    "fog:actor:problems:a": {**RUN_ACTORS, SENDERS: "hget", COUNTERS: "hscan", "operator": "hset"},
-    "fog:actor:wake:a": {**RUN_ACTORS, SENDERS: "publish"},
+    "fog:actor:reply:a": {**RUN_ACTORS, SENDERS: "mget set", "operator": "unlink"},
+    "fog:actor:problems:a": {**RUN_ACTORS, SENDERS: "hget", COUNTERS: "hscan", "operator": "hdel hset"},
+    "fog:actor:wake:a": {**RUN_ACTORS, RECORDERS: "publish"},
     "fog:actor:replies:a": {"task-worker": f"{RUN_ACTORS['task-worker']} hgetall", SENDERS: "hdel hgetall subscribe"},
     "fog:dlq:letters": {
         f"{SUBMITTERS} dlq-reaper": "hget type zscore",

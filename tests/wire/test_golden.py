@@ -249,13 +249,16 @@ MESSAGES = {
     "actor-minimal": ActorMessage(id="m-1", method="add"),
     "actor-full": ActorMessage(
         id="m-1",
+        sent_ms=2,
         address="shop/Cart/ada",
         method="add",
         args=Raw(b'{"item":1}'),
         timeout_s=30.0,
         reply_to="s",
         idempotency_key="k",
+        delay_ms=3,
         due_ms=1,
+        holder="h",
         correlation_id="c",
         traceparent="t",
         headers={"a": "b"},
@@ -434,9 +437,9 @@ GOLDEN_JSON = {
     ),
     "actor-minimal": (b'{"schema":"actor/1","id":"m-1","method":"add"}'),
     "actor-full": (
-        b'{"schema":"actor/1","id":"m-1","address":"shop/Cart/ada","method":"add","args":{"item":1},"timeo'
-        b'ut_s":30.0,"reply_to":"s","idempotency_key":"k","due_ms":1,"correlation_id":"c","traceparent":"t'
-        b'","headers":{"a":"b"}}'
+        b'{"schema":"actor/1","id":"m-1","sent_ms":2,"address":"shop/Cart/ada","method":"add","args":{"item"'
+        b':1},"timeout_s":30.0,"reply_to":"s","idempotency_key":"k","delay_ms":3,"due_ms":1,"holder":"h","cor'
+        b'relation_id":"c","traceparent":"t","headers":{"a":"b"}}'
     ),
     "actor_reply-minimal": (b'{"schema":"actor_reply/1","id":"m-1"}'),
     "actor_reply-full": (b'{"schema":"actor_reply/1","id":"m-1","value":8,"error":{"type":"ValueError"}}'),
@@ -637,12 +640,13 @@ GOLDEN_MSGPACK = {
         "ab7472616365706172656e74d93730302d34626639326633353737623334646136613363653932396430653065343733"
         "362d303066303637616130626139303262372d3031"
     ),
-    "actor-minimal": ("83a6736368656d61a76163746f722f31a26964a36d2d31a66d6574686f64a3616464"),
+    "actor-minimal": ("de0003a6736368656d61a76163746f722f31a26964a36d2d31a66d6574686f64a3616464"),
     "actor-full": (
-        "8ca6736368656d61a76163746f722f31a26964a36d2d31a761646472657373ad73686f702f436172742f616461a66d65"
-        "74686f64a3616464a46172677381a46974656d01a974696d656f75745f73cb403e000000000000a87265706c795f746f"
-        "a173af6964656d706f74656e63795f6b6579a16ba66475655f6d7301ae636f7272656c6174696f6e5f6964a163ab7472"
-        "616365706172656e74a174a76865616465727381a161a162"
+        "de000fa6736368656d61a76163746f722f31a26964a36d2d31a773656e745f6d7302a761646472657373ad73686f702f"
+        "436172742f616461a66d6574686f64a3616464a46172677381a46974656d01a974696d656f75745f73cb403e00000000"
+        "0000a87265706c795f746fa173af6964656d706f74656e63795f6b6579a16ba864656c61795f6d7303a66475655f6d73"
+        "01a6686f6c646572a168ae636f7272656c6174696f6e5f6964a163ab7472616365706172656e74a174a7686561646572"
+        "7381a161a162"
     ),
     "actor_reply-minimal": ("82a6736368656d61ad6163746f725f7265706c792f31a26964a36d2d31"),
     "actor_reply-full": (

@@ -2,12 +2,11 @@
 -- `fogactors.actors.store`.
 
 --- @include budget/_core
---- @import fogactors.actors.store: EARLY_BATCHES, GAP_S, IDEMPOTENCY_S, MAX_SKIPPED_BYTES, PREFIX, SENDER_S
+--- @import fogactors.actors.store: OUTBOX, PREFIX
 --- @import fogactors.store.budget: KEY_BYTES
 
 local call, P = checked, PREFIX
 local added, woken = 0, {} -- The change in the size of all mailboxes, and the lists whose workers must be notified.
-local key_bytes = 0 -- The size of the new idempotency keys and their replies.
 
 local function type_of(address) return string.match(address, '^[^/]*/[^/]*') end
 
@@ -51,10 +50,11 @@ local function flush()
 end
 
 local function offer(address, list)
-  local key = P .. list .. type_of(address)
+  local name = type_of(address)
+  local key = P .. (string.sub(address, #name + 2, #name + 1 + #OUTBOX) == OUTBOX and 'outboxes:' or list) .. name
   if defer('RPUSH', key, address) and call('LLEN', key) == 0 then
     woken[key] = string.match(address, '^[^/]*')
-    call('SADD', P .. 'types', type_of(address))
+    call('SADD', P .. 'types', name)
   end
 end
 
@@ -67,98 +67,18 @@ local function push(address, body)
   offer(address, 'ready:')
 end
 
-local function last_of(sender) return integer(call('HGET', P .. 'sender:' .. sender, 'last')) or 0 end
-
--- A sender's `skipped` field lists the ranges of numbers that have not arrived, each as `<first>-<last>`.
-local function range(first, last) return first <= last and string.format('%.0f-%.0f ', first, last) or '' end
-
-local function set_skipped(key, ranges)
-  if ranges == '' then return call('HDEL', key, 'skipped') end
-  if #ranges > MAX_SKIPPED_BYTES then ranges = string.match(ranges, ' (.*)', -MAX_SKIPPED_BYTES) or '' end
-  call('HSET', key, 'skipped', ranges)
-end
-
--- Removes a number from the skipped ones, and returns whether it was among them.
-local function take_skipped(key, number)
-  local was_skipped = false
-  local ranges = string.gsub(call('HGET', key, 'skipped') or '', '(%d+)%-(%d+) ', function(first, last)
-    if number < tonumber(first) or number > tonumber(last) then return end
-    was_skipped = true
-    return range(tonumber(first), number - 1) .. range(number + 1, tonumber(last))
-  end)
-  if was_skipped then set_skipped(key, ranges) end
-  return was_skipped
-end
-
--- Appends a batch, unless it has been appended before. Returns how many of its idempotency keys were already in use.
-local function append(sender, number, items)
-  local key, duplicates = P .. 'sender:' .. sender, 0
-  if number > last_of(sender) then
-    call('HSET', key, 'last', number)
-  elseif not take_skipped(key, number) then
-    return 0
+-- Notifies the clients that are waiting for an actor's record to change.
+local has_watchers
+local function announce_change(service, address)
+  if has_watchers == nil then has_watchers = call('EXISTS', P .. 'watched:' .. service) == 1 end
+  if has_watchers and call('EXISTS', P .. 'watched:' .. address) == 1 then
+    call('PUBLISH', P .. 'changes:' .. service, '["' .. string.gsub(address, '[\\"]', '\\%0') .. '"]')
   end
-  call('PEXPIRE', key, SENDER_S * 1000)
-  for _, item in ipairs(items) do
-    local address, body, once = unpack(item)
-    if once == '' or call('SET', P .. 'reply:' .. once, '', 'NX', 'PX', IDEMPOTENCY_S * 1000) then
-      push(address, body)
-      if once ~= '' then key_bytes = key_bytes + #once + KEY_BYTES end
-    else
-      duplicates = duplicates + 1
-    end
-  end
-  return duplicates
-end
-
-local function is_item(item)
-  return type(item) == 'table' and is_address(item[1]) and type(item[2]) == 'string' and type(item[3]) == 'string'
-end
-
--- Returns the number, the predecessor and the items of a stored batch, or nothing if it is corrupt.
-local function decode_batch(text)
-  local is_json, batch = pcall(cjson.decode, text)
-  if not is_json or type(batch) ~= 'table' then return end
-  local _, number, after, items = unpack(batch, 1, 4)
-  if type(number) ~= 'number' or type(after) ~= 'number' or type(items) ~= 'table' then return end
-  for _, item in ipairs(items) do
-    if not is_item(item) then return end
-  end
-  return number, after, items
-end
-
--- Appends a sender's early batches whose predecessors have arrived. With `force`, it skips over missing batches.
--- A request appends a limited number of these batches, and leaves the rest to a wakeup.
-local early_left = EARLY_BATCHES
-local function append_early(service, sender, force)
-  local key, wakeups = P .. 'early:' .. sender, P .. 'wakeups:' .. service
-  while early_left > 0 do
-    local batch = call('ZRANGE', key, 0, 0)[1]
-    if not batch then return call('ZREM', wakeups, 'sender ' .. sender) end
-    local last, number, after, items = last_of(sender), decode_batch(batch)
-    if not number then
-      set_aside(key, batch)
-    elseif after <= last then
-      append(sender, number, items)
-    elseif force then
-      -- Remember the skipped numbers, so that these batches are not mistaken for duplicates if they do arrive.
-      local sender_key = P .. 'sender:' .. sender
-      set_skipped(sender_key, (call('HGET', sender_key, 'skipped') or '') .. range(last + 1, after))
-      append(sender, number, items)
-    else
-      return call('ZADD', wakeups, 'NX', now_ms() + GAP_S * 1000, 'sender ' .. sender)
-    end
-    call('ZREM', key, batch)
-    added, early_left = added - #batch, early_left - 1
-  end
-  call('ZADD', wakeups, 0, (force and 'sender ' or 'early ') .. sender)
-  woken[wakeups] = service
 end
 
 local function finish()
   flush()
   if added ~= 0 then charge('actor_messages', added) end
-  if key_bytes > 0 then charge('idempotency_keys', key_bytes, IDEMPOTENCY_S * 1000) end
   for key, service in pairs(woken) do
     local has_work = key == P .. 'wakeups:' .. service or call('LLEN', key) > 0
     if has_work then call('PUBLISH', P .. 'wake:' .. service, '{}') end

@@ -1,7 +1,7 @@
 -- Appends all of a `Batch` or none of it, and deletes the replies that its sender has `received`. Returns the fields of
 -- `Posted`.
 
---- @include actors/_mailboxes
+--- @include actors/_batches
 --- @import fogactors.actors.store: MAILBOX_LIMIT, MAILBOX_SHARE
 --- @args batch:json, received:list
 
@@ -29,5 +29,6 @@ for _, item in ipairs(items) do
 end
 if #full > 1 then return full end
 local duplicates = append(sender, number, items)
+charge_keys()
 finish()
 return {duplicates > 0 and 'duplicates' or 'stored'}

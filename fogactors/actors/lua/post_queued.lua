@@ -1,6 +1,6 @@
 -- Appends an encoded `Batch` that the broker has confirmed, even to full mailboxes, or keeps it if it is early.
 
---- @include actors/_mailboxes
+--- @include actors/_batches
 --- @args service, batch
 
 local rejected = rejection('actor_messages')
@@ -12,4 +12,5 @@ elseif call('ZADD', P .. 'early:' .. sender, number, batch) == 1 then
   added = added + #batch
 end
 append_early(service, sender)
+charge_keys()
 finish()

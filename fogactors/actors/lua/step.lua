@@ -3,11 +3,12 @@
 --
 -- `HostStep` describes most of the arguments. `sender_replies` has the four fields of each `Replies`.
 
---- @include actors/_mailboxes
---- @import fogactors.actors.store: ALONE_CRASHES, BLOCKED, CLAIM_MESSAGES, DELETE, IDEMPOTENCY_S, LEASE_S, MAYBE_LOST
---- @import fogactors.actors.store: NOT_KEPT, OVERDRAFT, SMALL_REPLY_BYTES, STEP_BYTES
+--- @include actors/_batches
+--- @import fogactors.actors.store: ALONE_CRASHES, BLOCKED, CLAIM_MESSAGES, DELETE, LEASE_S, MAYBE_LOST, NOT_KEPT
+--- @import fogactors.actors.store: OVERDRAFT, SMALL_REPLY_BYTES, STEP_BYTES, SUSPECT_CRASHES
 --- @import fogactors.store.damage: ALL_CLASSES, CLASSES
---- @args service, worker, token:number, number:number, reports:json, types:list, slots:number, takes_suspect:boolean
+--- @args service, worker, token:number, number:number, reports:json, types:list, slots:number, suspect_slots:number
+--- @args class_slots:list, outbox_slots:number, is_isolated:boolean, timers_until:number
 --- @args former:list, pardoned:list, offers, wanted:list, sender_replies:list, publishes:boolean
 
 local FENCE, CRASHES, PROBLEMS = P .. 'fence:' .. service, P .. 'crashes:' .. service, P .. 'problems:' .. service
@@ -25,7 +26,7 @@ local function crashes_of(address) return has_crashes and integer(call('HGET', C
 
 local function release(address)
   if not is_address(address) then return set_aside(WAKEUPS, address) end
-  offer(address, crashes_of(address) >= 2 and 'suspects:' or 'ready:')
+  offer(address, crashes_of(address) >= SUSPECT_CRASHES and 'suspects:' or 'ready:')
 end
 
 local function set_field(key, field, value)
@@ -37,21 +38,24 @@ local function commit(report)
   local address, done, problem = report.address, report.done or 0, report.problem or ''
   local box, name = P .. 'box:' .. address, type_of(address)
   for _, timer in ipairs(report.timers or NONE) do
-    local member, delay, since = unpack(timer)
-    if delay < 0 then
+    local member, due, keeps_earlier = unpack(timer)
+    if due < 0 then
       call('ZREM', TIMERS, member)
+    elseif keeps_earlier then
+      call('ZADD', TIMERS, 'LT', due, member)
     else
-      call('ZADD', TIMERS, since + delay > now and since + delay or now + delay, member)
+      call('ZADD', TIMERS, due, member)
     end
   end
   for _, reply in ipairs(report.replies or NONE) do
     local id, body = unpack(reply)
     local is_large = #body > #id + SMALL_REPLY_BYTES
     if is_large and budget.idempotency_keys + key_bytes >= share_of('idempotency_keys') then body = NOT_KEPT end
-    call('SET', P .. 'reply:' .. id, body, 'PX', IDEMPOTENCY_S * 1000)
+    call('SET', P .. 'reply:' .. id, body, 'PX', idempotency_ms)
     key_bytes = key_bytes + #body
   end
   set_field(P .. 'state:' .. name, string.sub(address, #name + 2), report.record or '')
+  if report.record then announce_change(service, address) end
   set_field(PROBLEMS, address, problem)
   has_problems = has_problems or problem ~= ''
   local has_more = call('LLEN', box) > done
@@ -59,6 +63,10 @@ local function commit(report)
     defer('UNLINK', P .. 'box:', box) -- The first key does not exist. It only groups the deletions.
   elseif done > 0 then
     call('LTRIM', box, done, '-1')
+  end
+  if report.first then
+    call('LPUSH', box, report.first)
+    added = added + #report.first
   end
   added, grown = added - (report.done_bytes or 0), grown + (report.growth or 0)
   if not report.is_released then return end
@@ -70,6 +78,8 @@ local function commit(report)
     else
       call('HDEL', CRASHES, address, 'probation ' .. address)
     end
+  elseif problem ~= '' and crashes_of(address) == ALONE_CRASHES then -- Do not isolate the actor for every retry.
+    call('HSET', CRASHES, address, SUSPECT_CRASHES)
   end
   if not has_more then
     added = added - box_bytes(address)
@@ -102,14 +112,14 @@ local function evict(evicted, has_crashed)
   call('ZREM', WAKEUPS, 'worker ' .. evicted)
 end
 
-local function pop_due(key)
-  local found = call('ZRANGE', key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 500, 'WITHSCORES')
+local function pop_due(key, time)
+  local found = call('ZRANGE', key, '-inf', time, 'BYSCORE', 'LIMIT', 0, 500, 'WITHSCORES')
   if #found > 0 then call('ZREMRANGEBYRANK', key, 0, #found / 2 - 1) end
   return found
 end
 
 local function fire_timers()
-  local due = pop_due(TIMERS)
+  local due = pop_due(TIMERS, math.min(now, timers_until or now))
   for i = 1, #due, 2 do
     local address, method, id = string.match(due[i], '^(.-)\n(.-)\n(.*)$')
     if is_address(address) then
@@ -121,7 +131,7 @@ local function fire_timers()
 end
 
 local function wake_up()
-  local due = pop_due(WAKEUPS)
+  local due = pop_due(WAKEUPS, now)
   for i = 1, #due, 2 do
     local kind, name = string.match(due[i], '^(%S+) (.*)$')
     if kind == 'paused' then
@@ -164,7 +174,8 @@ local function read_claim(address, name)
 end
 
 -- Claims an actor unless it is already held or has no messages. Senders can list an address any number of times.
-local is_claimed = {}
+local is_claimed, free = {}, {}
+for i, name in ipairs(types) do free[name] = tonumber(class_slots[i]) or math.huge end
 local function take(address, name)
   local holder = call('HGET', HOLDERS, address)
   local is_held = is_claimed[address] or holder and call('ZSCORE', P .. 'held:' .. holder, address)
@@ -175,34 +186,38 @@ local function take(address, name)
   return true
 end
 
-local function runs_alone() return #claims > 0 and claims[1][4] >= ALONE_CRASHES end
-
 -- Claims an offered actor only if it is still paused and blocked, so that a stale offer cannot shorten a retry delay.
 local function claim_blocked(address)
-  local due = tonumber(call('ZSCORE', WAKEUPS, 'paused ' .. address))
+  local due, name = tonumber(call('ZSCORE', WAKEUPS, 'paused ' .. address)), type_of(address)
   if not due or not string.find(call('HGET', PROBLEMS, address) or '', BLOCKED, 1, true) then return end
-  if crashes_of(address) >= 2 and (#claims > 0 or not takes_suspect) then return end
+  local crashes = crashes_of(address)
+  if crashes >= ALONE_CRASHES or crashes >= SUSPECT_CRASHES and #claims >= suspect_slots then return end
+  if (free[name] or 0) <= 0 then return end
   call('ZREM', WAKEUPS, 'paused ' .. address)
-  if take(address, type_of(address)) then claims[#claims][6] = math.min(math.max(0, due - now), 2 ^ 31) end
+  if not take(address, name) then return end
+  claims[#claims][6], free[name] = math.min(math.max(0, due - now), 2 ^ 31), free[name] - 1
 end
 
-local has_more = false -- Whether the next step should follow immediately.
+local has_more, needs_isolation = false, false -- `has_more` is true if the next step should follow immediately.
 
 -- Takes one actor of each type in turn, so that a busy type cannot starve the others. Stops at `limit` claims.
 local function claim(list, limit)
   local waiting, taken, open, i = {}, {}, {unpack(types)}, number
+  local cost = list == 'outboxes:' and 0 or 1
   while #open > 0 and #claims < limit and claimed_bytes <= STEP_BYTES do
     i = i % #open + 1
     local name = open[i]
-    waiting[name] = waiting[name] or call('LRANGE', P .. list .. name, 0, limit - 1)
-    local position = (taken[name] or 0) + 1
-    local address = waiting[name][position]
-    if not address then
+    local position, address = (taken[name] or 0) + 1, nil
+    if free[name] >= cost then
+      waiting[name] = waiting[name] or call('LRANGE', P .. list .. name, 0, limit - 1)
+      address = waiting[name][position]
+    end
+    if not address or list == 'suspects:' and not is_isolated and crashes_of(address) == ALONE_CRASHES then
       has_more = has_more or position > limit -- The page had entries that could not be claimed.
       table.remove(open, i)
     elseif is_address(address) and type_of(address) == name then
       taken[name] = position
-      take(address, name)
+      if take(address, name) then free[name] = free[name] - cost end
     else
       taken[name] = position
       set_aside(P .. list .. name, address)
@@ -210,6 +225,14 @@ local function claim(list, limit)
     end
   end
   for name, count in pairs(taken) do call('LTRIM', P .. list .. name, count, -1) end
+  has_more = has_more or list ~= 'suspects:' and next(taken) and #claims >= limit
+end
+
+-- Returns whether any type has suspects or outboxes. This saves lookups, because most types have neither.
+local function has_other_lists()
+  local keys = {}
+  for i, name in ipairs(types) do keys[2 * i - 1], keys[2 * i] = P .. 'suspects:' .. name, P .. 'outboxes:' .. name end
+  return #keys > 0 and call('EXISTS', unpack(keys)) > 0
 end
 
 if fence == number then -- The reply to this step was lost, so repeat the reply without changing anything.
@@ -234,19 +257,25 @@ else
   for _, each in ipairs(former) do evict(each, false) end
   if fires_timers then fire_timers() end
   flush()
-  if takes_suspect then claim('suspects:', 1) end -- A pardoned suspect stays in this list without a crash count.
-  while examined < #wanted and claimed_bytes <= STEP_BYTES / 2 and not runs_alone() do
+  local has_others = has_other_lists()
+  if has_others then claim('suspects:', suspect_slots) end -- A pardoned suspect stays in this list.
+  while examined < #wanted and claimed_bytes <= STEP_BYTES / 2 do
     examined = examined + 1
     claim_blocked(wanted[examined])
   end
-  if not runs_alone() then claim('ready:', slots) end
+  claim('ready:', slots)
+  if has_others then claim('outboxes:', #claims + outbox_slots) end
+  for _, name in ipairs(has_others and types or NONE) do
+    local next_suspect = call('LRANGE', P .. 'suspects:' .. name, 0, 0)[1]
+    needs_isolation = needs_isolation or next_suspect and crashes_of(next_suspect) == ALONE_CRASHES
+  end
   if offers ~= '' then call('PUBLISH', P .. 'wake:' .. service, offers) end
   -- This comes after the claims, so that all workers compete for a resumed actor.
   wake_up()
   flush()
 end
 local wait = (has_more or claimed_bytes > STEP_BYTES) and 0 or 2 ^ 31
-for _, key in ipairs({WAKEUPS, fires_timers and TIMERS or nil}) do
+for _, key in ipairs({WAKEUPS, fires_timers and timers_until ~= 0 and TIMERS or nil}) do
   wait = math.min(wait, (tonumber(call('ZRANGE', key, 0, 0, 'WITHSCORES')[2]) or math.huge) - now)
 end
 if call('EXISTS', HELD) == 1 then
@@ -257,8 +286,9 @@ else -- An idle worker has no lease, so its steps write nothing to disk.
   if token > 0 then evict(worker, false) end
   number = 0
 end
+charge_keys()
 finish()
 local spare, overdraft = math.floor(budget.spare) - added - grown, math.floor(OVERDRAFT * budget.available)
 local accepts_state = not budget.is_full and has_room('actor_states')
-local flags = {accepts_state and 1 or 0, fires_timers and 1 or 0, budget.is_full and 1 or 0}
-return {number, claims, math.max(0, wait), gaps, examined, spare, overdraft, flags}
+local flags = {accepts_state and 1 or 0, fires_timers and 1 or 0, budget.is_full and 1 or 0, needs_isolation and 1 or 0}
+return {number, claims, now, math.max(0, wait), gaps, examined, spare, overdraft, flags}

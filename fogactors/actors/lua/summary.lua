@@ -8,7 +8,8 @@
 local rows, services, listed = {}, {}, {}
 for _, name in ipairs(call('SMEMBERS', P .. 'types')) do
   local function size(command, kind) return tonumber(redis.pcall(command, P .. kind .. name)) or 0 end
-  rows[name] = {name, size('HLEN', 'state:'), size('LLEN', 'ready:') + size('LLEN', 'suspects:'), 0, 0, 0}
+  local ready = size('LLEN', 'ready:') + size('LLEN', 'suspects:') + size('LLEN', 'outboxes:')
+  rows[name] = {name, size('HLEN', 'state:'), ready, 0, 0, 0}
   services[string.match(name, '^[^/]*')] = true
 end
 for service in pairs(services) do

@@ -4,5 +4,6 @@
 --- @args actor_type
 
 if has_busy_worker(string.match(actor_type, '^[^/]*')) then return false end
-local address = call('LINDEX', P .. 'ready:' .. actor_type, 0) or call('LINDEX', P .. 'suspects:' .. actor_type, 0)
+local function first(list) return call('LINDEX', P .. list .. actor_type, 0) end
+local address = first('ready:') or first('suspects:') or first('outboxes:')
 return address and address .. string.sub(call('LINDEX', P .. 'box:' .. address, 0) or '', 1, 200)

@@ -3,3 +3,4 @@
 --- @include flows/_hooks
 --- @include limits/unique/_hooks
 --- @include payloads/_hooks
+--- @include actors/_hooks

@@ -224,6 +224,15 @@ class SendToActor(Struct, frozen=True, array_like=True, tag="actor"):
     message: bytes
 
 
+class ReadActor(Struct, frozen=True, array_like=True, tag="read actor"):
+    """The operation that returns an actor's record once it differs from `known`."""
+
+    service: str
+    address: str
+    known: str | None
+    timeout_s: float
+
+
 class WaitForTask(Struct, frozen=True, array_like=True, tag="wait"):
     """The operation that waits for a task's result. The waiting task releases its slot."""
 
@@ -266,7 +275,7 @@ class QueryFlow(Struct, frozen=True, array_like=True, tag="query flow"):
 
 FlowOperation = ReserveFlow | SubmitFlow | QueryFlow
 TaskOperation = ReserveTasks | SubmitTasks | CancelTask | GetTaskStatus | WaitForTask | FetchPayloads
-ServiceOperation = TaskOperation | FlowOperation | PublishEvent | SendToActor
+ServiceOperation = TaskOperation | FlowOperation | PublishEvent | SendToActor | ReadActor
 Operation = GetStep | PutStep | ServiceOperation
 
 

@@ -4,6 +4,6 @@
 local function nothing() end
 local hooks = {
   is_open_flow = nothing, is_resumed_since = nothing, flow_must_wait = nothing, flow_on_recorded = nothing,
-  unique_on_recorded = nothing, payloads_on_recorded = nothing,
+  unique_on_recorded = nothing, payloads_on_recorded = nothing, actors_on_recorded = nothing,
 }
 --- @include features/_hooks

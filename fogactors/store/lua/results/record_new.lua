@@ -24,6 +24,7 @@ for i = 1, count do
   if set and set.ok then
     if has_holds and redis.call('EXISTS', holds[i]) == 1 then
       retain(id_of(i), {result_keys[i]}, #body, ttl_ms)
+      hooks.actors_on_recorded(id_of(i))
     else
       keys[#keys + 1], bytes = result_keys[i], bytes + #body
     end
