@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Collection
 from types import SimpleNamespace
 
-from fogactors import Context, Durable, Event, File, FlowFailure, RetryPolicy, Service
+from fogactors import Context, Durable, Event, File, FlowFailure, RetryPolicy, Service, TaskFailure, chain, query
 from tests.simulation.history import History
-from tests.simulation.world import since_start_s
+from tests.simulation.world import CLOCK_UNIT_S, START, since_start_s
 
 ATTEMPTS = 3
 AT_ONCE = 2
@@ -34,7 +34,7 @@ def build(history: History, features: Collection[str], version: int, **urls: str
         _add_events(app, history, version)
     if "calls" in features:
         _add_calls(app, history)
-    if "actors" in features or "timers" in features:
+    if {"actors", "timers", "outcomes"} & set(features):
         _add_actors(app, history, version)
     return app
 
@@ -168,6 +168,16 @@ def _add_calls(app: SimpleNamespace, history: History) -> None:
 
 
 def _add_actors(app: SimpleNamespace, history: History, version: int) -> None:
+    @app.service.task(name="outcome")
+    async def outcome(job: str, seconds: float, fails: bool) -> str:
+        with history.running("outcome", job):
+            await asyncio.sleep(seconds)
+            if fails:
+                raise PlannedFailure
+            return f"result of {job}"
+
+    app.outcome = outcome
+
     class Account(Durable):
         """An actor whose state lists the jobs that it has handled."""
 
@@ -203,6 +213,37 @@ def _add_actors(app: SimpleNamespace, history: History, version: int) -> None:
         async def ring(self, job: str) -> None:
             with history.running("ring", job):
                 self.entries.append("rang")
+
+        async def start(self, job: str, kind: str, seconds: float) -> None:
+            with history.running("start", job):
+                self.entries.append("started")
+                work = app.outcome.call(job, seconds, kind == "failure")
+                work = chain(work) if kind == "flow" else work
+                await self.ctx.submit(work, self.succeeded, self.failed, job)
+
+        async def succeeded(self, value: str, job: str) -> None:
+            with history.running("succeeded", job):
+                self.entries.append(value)
+
+        async def failed(self, failure: TaskFailure, job: str) -> None:
+            with history.running("failed", job):
+                self.entries.append(failure.error.type)
+
+        async def set_alarm(self, job: str) -> float | None:
+            """Set a timer. Return its due time on the simulation's clock, unless this worker's estimate is wrong."""
+            with history.running("set_alarm", job) as run:
+                (alarm := self.ctx.timer("alarm")).after(TIMER_S, self.ring, job)
+                error_s = (self.ctx.now() - START).total_seconds() - run.started
+                is_precise = abs((error_s + CLOCK_UNIT_S / 2) % CLOCK_UNIT_S - CLOCK_UNIT_S / 2) < 0.1
+                return run.started + (alarm.due - self.ctx.now()).total_seconds() if is_precise else None
+
+        async def note(self, job: str, label: str) -> None:
+            with history.running(f"note {label}", job):
+                self.entries.append(label)
+
+        @query
+        async def peek(self) -> list[str]:
+            return self.entries
 
         async def read(self) -> tuple[list[str], list[str]]:
             return self.entries, self.credits

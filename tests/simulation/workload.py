@@ -32,6 +32,8 @@ CANCEL_S = 5.0
 CALL_S = 5.0
 EARLY_S = 1.1
 """How early a delayed task may start: one second, plus the error in the estimate of the store's clock."""
+CLOCK_ERROR_S = 0.3
+"""The error in the estimates of the store's clock that can change the order of a timer and a message."""
 CRASHES = 4
 """The number of crashes after which a task or an actor's message fails permanently."""
 
@@ -620,6 +622,73 @@ class Timer(Operation):
             self.require(run.started > self.started + TIMER_S, Guarantee.TIMER, f"{run} started early")
 
 
+class TimerAmongMessages(Operation):
+    """A timer with one message shortly before it is due, and one shortly after."""
+
+    liveness = Guarantee.TIMER
+    is_complete = False
+
+    async def run(self) -> None:
+        account, self.node = self.app.Account, self.system.world.current.node
+        self.ref = account.ref(self.job)
+        self.due = await self.ref.options(timeout=CALL_S).ask(account.set_alarm, self.job)
+        if self.due is None:
+            return
+        self.log(f"due at {self.due:.3f}")
+        await asyncio.sleep(self.due - self.rng.choice((0.5, 2)) - self.now)
+        await self.ref.tell(account.note, self.job, "before")
+        self.is_early = self.now < self.due - CLOCK_ERROR_S
+        await asyncio.sleep(self.due + CLOCK_ERROR_S - self.now)
+        await self.ref.tell(account.note, self.job, "after")
+        self.is_complete = True
+
+    async def verify(self, state: FinalState) -> None:
+        entries, _ = await retry(lambda: self.ref.ask(self.app.Account.read))
+        if state.take_dead_letters(self.job):
+            self.require(self.may_have_crashed(), Guarantee.TIMER, f"it failed after {len(self.runs())} runs")
+        elif self.is_complete:
+            allowed = [["before", "rang", "after"]]
+            if not self.is_early or self.may_be_held_up(self.runs("ring")[-1].started if "rang" in entries else 0):
+                allowed.append(["rang", "before", "after"])
+            if self.history.unknown_downtime_s(self.started):  # The timer does not count that time.
+                allowed.append(["before", "after", "rang"])
+            self.require(entries in allowed, Guarantee.TIMER_ORDER, f"the actor has {entries}")
+
+    def may_be_held_up(self, until: float) -> bool:
+        """Return whether a worker that was affected by its own fault may have kept a batch of the fallback queue."""
+        outages, since, workers = self.history.outages, self.started - 30, self.system.workers
+        if not outages(self.node, ["store"], since, self.due):
+            return False
+        is_uneven = len({outages(node, ["store"], since, until) for node in workers}) > 1
+        has_exited = any(since < each < until for each in self.system.worker_exits)
+        return is_uneven or has_exited or any(outages(node, ["cpu", "broker"], since, until) for node in workers)
+
+
+class AwaitedOutcome(Operation):
+    """A turn that submits a task or a flow, and receives its outcome. The client waits for it with a query."""
+
+    liveness = Guarantee.OUTCOME_ONCE
+    seen: list[str] | None = None
+
+    async def run(self) -> None:
+        account, self.kind = self.app.Account, self.rng.choice(("task", "flow", "failure"))
+        self.ref = account.ref(self.job)
+        await self.ref.tell(account.start, self.job, self.kind, self.seconds)
+        self.log(f"confirmed for a {self.kind}")
+        self.seen = []
+        self.seen = await self.ref.options(timeout=60).wait_until(lambda entries: len(entries) > 1, account.peek)
+
+    async def verify(self, state: FinalState) -> None:
+        entries, _ = await retry(lambda: self.ref.ask(self.app.Account.read))
+        has_crashed = any(each.reason == "worker_lost" for each in state.take_dead_letters(self.job))
+        self.require(not self.seen or self.seen == entries, Guarantee.QUERY, f"{self.seen} became {entries}")
+        if has_crashed:
+            self.require(self.may_have_crashed() and len(entries) <= 2, Guarantee.OUTCOME_ONCE, str(entries))
+        elif entries or self.seen is not None:
+            expected = ["started", "PlannedFailure" if self.kind == "failure" else f"result of {self.job}"]
+            self.require(entries == expected, Guarantee.OUTCOME_ONCE, f"the actor has {entries}")
+
+
 # -- payloads
 
 
@@ -669,7 +738,8 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "events": (PublishedEvent,),
     "calls": (Call,),
     "actors": (Tell, Tell, Payment, Ask),
-    "timers": (Timer,),
+    "timers": (Timer, TimerAmongMessages),
+    "outcomes": (AwaitedOutcome,),
     "submissions": (Submissions,),
     "payloads": (TaskWithFile, FlowWithFile),
 }
