@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 ACCOUNTS = [f"account-{number}" for number in range(100)]
 CLIENTS = 50
+ASKERS = 20
 TRANSFER_INTERVAL_S = 0.08
 """The pause between one client's transfers. It keeps the load below what two busy cores can handle."""
 FAULT_INTERVAL_S = 2.0
@@ -60,7 +61,7 @@ class Bank:
         self._app, self._healthy, self._redis = app, workers, redis
         self._commands = [worker.command for worker in workers]
         self._rng = random.Random(1)
-        self._transfers = 0
+        self._transfers, self._slowest_s = 0, 0.0
         self._balances, self._messages, self._faults = Counter[str](), Counter[str](), Counter[str]()
         self._failover = anyio.Lock()
 
@@ -71,6 +72,8 @@ class Bank:
             async with anyio.create_task_group() as clients:
                 for number in range(CLIENTS):
                     clients.start_soon(self._transfer, f"client-{number}", is_over)
+                for key in ACCOUNTS[:ASKERS]:
+                    clients.start_soon(self._ask, key, is_over)
                 async with anyio.create_task_group() as injected:
                     for index, fault in enumerate(itertools.cycle(faults)):
                         await anyio.sleep(FAULT_INTERVAL_S * self._rng.uniform(0.5, 1.5))
@@ -84,7 +87,7 @@ class Bank:
         lost_leases = sum(command.err.count('"LeaseLost') for command in self._commands)
         print(  # noqa: T201
             f"{self._transfers} transfers in {stopped - started:.0f} s, audit in {anyio.current_time() - stopped:.1f} s"
-            f"; faults: {dict(self._faults)}; lost leases: {lost_leases}; "
+            f"; faults: {dict(self._faults)}; lost leases: {lost_leases}; slowest ask: {self._slowest_s:.1f} s; "
             f"violations: { ({name: len(keys) for name, keys in vars(audit).items()}) }"
         )
         return audit
@@ -102,6 +105,16 @@ class Bank:
             self._balances[target] += amount
             self._messages.update((source, target))
             await anyio.sleep(TRANSFER_INTERVAL_S)
+
+    async def _ask(self, key: str, is_over: anyio.Event) -> None:
+        """Measure how long the faults delay an account's replies."""
+        account = self._app.code.Account
+        while not is_over.is_set():
+            started = anyio.current_time()
+            with suppress(AskTimeout):
+                await account.ref(key).ask(account.audit)
+            self._slowest_s = max(self._slowest_s, anyio.current_time() - started)
+            await anyio.sleep(0.5)
 
     async def _audit(self) -> Audit:
         account, found = self._app.code.Account, dict[str, tuple[int, int, int]]()
@@ -232,6 +245,12 @@ async def test_balances_and_order_survive_crashes_and_failovers(fog, monkeypatch
     async with open_bank(fog, monkeypatch, has_sentinel=True) as bank:
         faults = [bank.freeze, bank.freeze, bank.kill, bank.cut, bank.terminate, bank.kill, bank.fail_over, bank.cut]
         assert await bank.run(faults, transfers) == CORRECT
+
+
+@pytest.mark.slow
+async def test_balances_and_order_survive_kills_and_freezes(fog, monkeypatch):
+    async with open_bank(fog, monkeypatch, has_sentinel=False) as bank:
+        assert await bank.run([bank.freeze, bank.kill, bank.freeze, bank.kill], 30_000) == CORRECT
 
 
 @pytest.mark.slow
