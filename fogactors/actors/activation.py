@@ -42,6 +42,7 @@ from fogactors.clock import monotonic
 from fogactors.entropy import random_hex
 from fogactors.errors import (
     ActorError,
+    FogError,
     MessageTooLarge,
     StartFailed,
     StoreError,
@@ -206,7 +207,10 @@ class Activation:
         if (awaited := timer.awaited) is None:
             return True
         holder = HOLDER + timer_name(self.address, timer.method, timer.id)
-        task_id, outcome = await self._host.config.read_outcome(awaited.service, awaited.task_id, holder)
+        try:
+            task_id, outcome = await self._host.config.read_outcome(awaited.service, awaited.task_id, holder)
+        except FogError as error:  # For example, this worker has not imported the task's service.
+            raise self._block(message, error) from None
         if outcome is None:
             awaited = replace(awaited, task_id=task_id, checked_ms=max(due_ms, self._now_ms))
             self._reschedule(body, message, next_check(timer, awaited, self._now_ms))

@@ -28,7 +28,7 @@ from fogactors.actors.turn import (
 )
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
-from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError
+from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable
 from fogactors.messaging.events import create_event, event_of
 from fogactors.payloads.index import Holder
 from fogactors.roles.background import CoroutineActor
@@ -190,7 +190,7 @@ async def _read_outcome(own: Service, name: str, task_id: str, holder: str) -> t
     try:
         service = own if name == own.name else _find(name)
         return await read_outcome(service, task_id, holder)
-    except FogError:  # The timer will poll again.
+    except (StoreUnavailable, BusUnavailable):  # The timer will poll again.
         return task_id, None
 
 

@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from fogactors import Durable, Flow, Service, Skip, TaskFailure, chain, gather, query
+from fogactors import Durable, Flow, Service, Skip, Submitter, TaskFailure, chain, gather, query
 from fogactors.actors import timers
-from fogactors.errors import RemoteError
+from fogactors.actors.events import ActorBlocked
+from fogactors.errors import RemoteError, StoreRejected
 from fogactors.ops.actors import plan_removal, remove
 from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import TaskStarted
@@ -190,6 +191,18 @@ async def test_forgotten_actor_receives_no_outcome(shop, app):
         await shop.handle(task_id).result(timeout=5)
         await fog.run_actors(days=1)
         assert (await app.job.ask(app.Job.read), fog.store.keys("fog:hold:*")) == ([], [])
+
+
+async def test_outcome_that_cannot_be_read_blocks_its_actor_visibly(shop, app, monkeypatch):
+    async def deny(*_):
+        raise StoreRejected("no permission")
+
+    async with shop.testing() as fog:
+        with monkeypatch.context() as patched:
+            patched.setattr(Submitter, "peek", deny)
+            await app.start(app.double.call(1))
+            assert "no permission" in (await fog.recorder.wait_for(ActorBlocked)).error.message
+        assert await app.outcomes() == [[0, 2]]
 
 
 async def test_turn_that_forgets_its_actor_holds_no_result(shop, app):
