@@ -2,9 +2,9 @@
 
 import pytest
 
-from fogactors import Durable, Service
+from fogactors import Durable, Service, TaskFailure, chain, query
 from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.errors import RemoteError, StoreUnavailable
+from fogactors.errors import ConfigError, RemoteError, StoreUnavailable
 from fogactors.service.worker import serve
 from fogactors.wire.work import actor_queue
 from tests.edge.network import Network
@@ -21,6 +21,10 @@ def define_counter(service: Service):
 
         async def add(self) -> int:
             self.total += 1
+            return self.total
+
+        @query
+        async def read(self) -> int:
             return self.total
 
     return Counter
@@ -60,6 +64,49 @@ async def test_offline_actor_reaches_the_center_through_a_task(tmp_path):
                 assert net.ran == []
                 await net.connect()
                 await eventually(lambda: net.ran == ["door"])
+
+
+async def test_query_from_a_site_goes_through_the_central_mailbox(tmp_path):
+    async with Network.open(tmp_path) as net:
+        counter = define_counter(net.hub)
+        async with net.worker(), net.running_site():
+            await counter.ref("a").tell(counter.add)
+            assert await counter.ref("a").ask(counter.read) == 1
+            with raises(ConfigError, "edge site cannot wait"):
+                await counter.ref("a").wait_until(lambda total: total == 2, counter.read)
+
+
+async def test_offline_actor_receives_the_outcomes_of_central_work(tmp_path):
+    async with Network.open(tmp_path, online=False) as net:
+        local = Service("cams")
+
+        @local.actor
+        class Sensor(Durable):
+            outcomes: list[str] = []  # noqa: RUF012
+
+            async def report(self) -> None:
+                for work in (net.echo.call("task"), chain(net.echo.call("flow"))):
+                    await self.ctx.submit(work, self.done, self.failed)
+
+            async def done(self, text: str) -> None:
+                self.outcomes.append(text)
+
+            async def failed(self, failure: TaskFailure) -> None:
+                self.outcomes.append(failure.error.message)
+
+            @query
+            async def read(self) -> list[str]:
+                return sorted(self.outcomes)
+
+        async with net.worker(), net.running_site() as site:
+            local.url = local.store = net.hub.url
+            async with local, serve(local, site.program, None):
+                await Sensor.ref("door").ask(Sensor.report)
+                await net.connect()
+                assert await Sensor.ref("door").wait_until(lambda found: len(found) == 2, Sensor.read) == [
+                    "flow",
+                    "task",
+                ]
 
 
 async def test_uplink_does_not_forward_messages_for_local_actors(tmp_path):
