@@ -47,6 +47,8 @@ BUGS = {
     ),
     "delete-shared-payload": Bug("entry.count = math.max(0, entry.count - 1)", "entry.count = 0"),
     "start-twice": Bug('if state == "claimed" or not is_once:', "if True:"),
+    "timer-behind-messages": Bug("self._yield_to_timer(message.sent_ms, index)", "pass"),
+    "timer-before-backlog": Bug("if outage.is_active or was_stalled or", "if"),
     "no-fencing": Bug("if fence ~= token and fence ~= number then return false end", ""),
     "repeat-batch": Bug("elseif not take_skipped(key, number) then", "elseif false then"),
     "release-permit-twice": Bug(
