@@ -234,6 +234,13 @@ async def set_alarm(log_class, functions, seconds: float) -> datetime:
     return await log_class.ref("k").ask(log_class.run)
 
 
+async def start_firing_timers(system, service: Service, log_class) -> None:
+    """Run a worker, and wait until it has stopped holding timers after its start."""
+    await system.run(service)
+    await log_class.ref("first").options(delay_s=0.01).tell(log_class.add, "fired")
+    await eventually(lambda: log_class.ref("first").ask(log_class.read), "the first timer")
+
+
 async def wait_past(system, due: datetime) -> None:
     await system.store.read_clock()
     await eventually(lambda: system.store.clock.now() > due + timedelta(seconds=0.2))
@@ -254,13 +261,25 @@ async def test_timer_keeps_its_place_while_no_worker_runs(open_system, shop):
 
 
 @pytest.mark.system
-async def test_timer_waits_for_messages_in_the_fallback_queue(open_system, shop):
+async def test_timer_waits_for_messages_in_the_fallback_queue(open_system, shop, monkeypatch):
     Log, functions = define_log(shop)
+    step, post_queued, steps = ActorStore.step, ActorStore.post_queued, []
+
+    async def count_step(*args, **kwargs):
+        steps.append(await step(*args, **kwargs))
+        return steps[-1]
+
+    async def post_late(*args):
+        await eventually(lambda: len(steps) >= 2, "a step that could fire the timer")
+        await post_queued(*args)
+
     lines = [str(number) for number in range(40)]
     async with open_system() as system:
-        await system.run(shop)
+        await start_firing_timers(system, shop, Log)
         due = await set_alarm(Log, functions, 4)
         system.cut(system.store_proxy)
+        monkeypatch.setattr(ActorStore, "step", count_step)
+        monkeypatch.setattr(ActorStore, "post_queued", post_late)
         for line in lines:
             await Log.ref("k").tell(Log.add, line)
         await wait_past(system, due)
@@ -274,7 +293,7 @@ async def test_timer_stops_waiting_for_an_unreachable_fallback_queue(open_system
     monkeypatch.setattr(host, "BACKLOG_S", 1.0)
     Log, functions = define_log(shop)
     async with open_system() as system:
-        await system.run(shop)
+        await start_firing_timers(system, shop, Log)
         await set_alarm(Log, functions, 2)
         system.cut(system.bus_proxy)
         system.cut(system.store_proxy)
