@@ -188,8 +188,9 @@ _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
     # run FLUSHALL, CONFIG or ACL.
     "~* +del +exists +keys +memory|usage +persist +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
-    "~* +hdel +hexists +hget +hgetall +hincrby +hlen +hmget +hset +hsetnx +lindex +llen +lpop +lrange +ltrim +rpush",
-    "~* +hscan +sadd +scard +sismember +smembers +srem +xadd +xlen +xrange +xtrim",
+    "~* +hdel +hexists +hget +hgetall +hincrby +hlen +hmget +hset +hsetnx +hscan",
+    "~* +lindex +llen +lpop +lpush +lrange +ltrim +rpush +sadd +scard +sismember +smembers +srem",
+    "~* +xadd +xlen +xrange +xtrim",
     "~* +zadd +zcard +zcount +zpopmin +zrange +zrank +zrem +zremrangebyrank +zremrangebyscore +zscan +zscore",
     "~* &* +evalsha +script|kill +script|load +multi +exec +publish +subscribe",
     "+bgrewriteaof +bgsave +lastsave +save +client|kill +client|list +dbsize +info +latency|latest +role +slowlog|get",
