@@ -3,7 +3,7 @@
 import asyncio
 import os
 
-from fogactors import Durable, Service
+from fogactors import Durable, Service, query
 from fogactors.actors import store as actors
 from fogactors.store.scripts import LuaScript
 
@@ -43,6 +43,10 @@ class Account(Durable):
     async def audit(self) -> tuple[int, int, int]:
         """Return the balance, the number of messages received, and how many of them were out of order."""
         return self.balance, sum(self.received.values()), self.out_of_order
+
+    @query
+    async def read_balance(self) -> int:
+        return self.balance
 
     def _receive(self, sender: str, number: int) -> None:
         self.out_of_order += number != self.received.get(sender, 0) + 1

@@ -231,6 +231,7 @@ async def test_service_without_tasks_runs_with_least_privilege(fog, monkeypatch,
             store.refusing = False
             assert await account.ref("a").ask(account.audit) == (-3, 3, 0)
             assert await account.ref("b").ask(account.audit) == (3, 3, 0)
+            assert await account.ref("b").ask(account.read_balance) == 3
     assert (await worker.stop()).code == 0
     assert not [line for line in worker.log if line["level"] in ("warning", "error")]
 
@@ -238,11 +239,11 @@ async def test_service_without_tasks_runs_with_least_privilege(fog, monkeypatch,
     with redis.Redis.from_url(restricted["worker"].redis_url, protocol=2) as client:
         assert client.hget(states, "a")
     with redis.Redis.from_url(submitter.redis_url, protocol=2) as client:
-        for command in (("HGET", states, "a"), ("HSET", states, "a", ""), ("LRANGE", mailbox, 0, -1)):
+        for command in (("HDEL", states, "a"), ("HSET", states, "a", ""), ("LRANGE", mailbox, 0, -1)):
             with pytest.raises(redis.exceptions.NoPermissionError):
                 client.execute_command(*command)
         with pytest.raises(redis.ResponseError, match=r"(?i)perm|ACL"):
-            client.eval("return redis.call('HGET', KEYS[1], 'a')", 1, states)
+            client.eval("return redis.call('HDEL', KEYS[1], 'a')", 1, states)
 
 
 async def test_replies_and_events_wait_until_the_commit_is_replicated(app: Deployment):
