@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -77,12 +77,14 @@ class Budget:
         free: The part of `owned` that no task has reserved.
         stuck: The reservations of stuck threads, which may never be released.
         isolation: The lock for running a suspect alone, which executors share with the hosts of durable actors.
+        attempts: The identities of the attempts that have started on this machine and have not been acknowledged.
     """
 
     def __init__(self, size: Amount) -> None:
         self.size = self.limit = self.owned = self.free = size
         self.stuck: dict[object, Amount] = {}
         self.isolation = Isolation()
+        self.attempts = set[Hashable]()
         self._reservations = 0
         self._line: dict[object, Callable[[], None]] = {}
 

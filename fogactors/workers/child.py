@@ -23,6 +23,7 @@ from fogactors.runtime.program import Program
 from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.process.frames import HEADER, encode
 from fogactors.tasks.requests import PauseState
+from fogactors.workers.attempts import SharedAttempts
 from fogactors.workers.messages import (
     Allowance,
     Assignment,
@@ -51,13 +52,16 @@ class ParentLink:
         self._sending = threading.Lock()
         self.send(manifest)
         try:
-            (liveness,) = socket.recv_fds(connection, 1, 1)[1]
+            liveness, attempts = socket.recv_fds(connection, 1, 2)[1]
             self._liveness = Liveness(liveness)
             os.close(liveness)
             self.assignment = given = cast("Assignment", self._receive())
         except (OSError, ValueError, EOFError):
             raise SystemExit from None  # The parent has exited, or has no work for this process.
         self._budget = given.share and SharedBudget(given.share, given.capacity, given.local, self.send)
+        if self._budget is not None:
+            self._budget.attempts = SharedAttempts(attempts, given.number - 1)
+        os.close(attempts)
         pauses = defaultdict[str, PauseState](lambda: PauseState(on_change=self._send_status))
         for name in given.paused:
             pauses[name].paused = True

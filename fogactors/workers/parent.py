@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any, Final, NoReturn
+from typing import Any, BinaryIO, Final, NoReturn
 
 import anyio
 from msgspec import Struct
@@ -36,6 +36,7 @@ from fogactors.tasks.process import forkserver
 from fogactors.tasks.process.forked import REAP_S, ForkedProcess, Pipe
 from fogactors.tasks.process.frames import encode
 from fogactors.tasks.tiers import Amount
+from fogactors.workers.attempts import REGION_BYTES
 from fogactors.workers.messages import (
     Assignment,
     KillRequest,
@@ -132,6 +133,13 @@ async def load(server: ForkServer) -> tuple[ForkedProcess, Manifest | None]:
     return process, None
 
 
+def _shared_memory(size: int) -> BinaryIO:
+    # A container may have no writable directory.
+    file = os.fdopen(os.memfd_create("fogactors"), "wb") if sys.platform == "linux" else TemporaryFile()  # noqa: SIM115
+    file.truncate(size)
+    return file
+
+
 @dataclass(slots=True)
 class _ProcessState:
     """The per-process state that is kept when a worker process is replaced."""
@@ -187,13 +195,14 @@ class Workers:
     async def running(self, url: str, stopping: Stopping, events: Events) -> AsyncGenerator[None]:
         """Run the processes, and drain them when the block exits. `url` is the URL of `fogactors up`, if any."""
         self._url, self._stopping = url, stopping
-        async with ActorSystem(events=events) as self._system:
-            await self._start()
-            try:
-                yield
-            finally:
-                with anyio.CancelScope(shield=True):  # The shutdown timeouts of the actors bound this wait.
-                    await self._stop()
+        with _shared_memory(len(self._states) * REGION_BYTES) as self._attempts:
+            async with ActorSystem(events=events) as self._system:
+                await self._start()
+                try:
+                    yield
+                finally:
+                    with anyio.CancelScope(shield=True):  # The shutdown timeouts of the actors bound this wait.
+                        await self._stop()
 
     async def wait_ready(self) -> None:
         """Wait until every process has finished starting."""
@@ -249,6 +258,7 @@ class Workers:
             await process.kill()
             was_ready, state.process, state.status = state.status.is_ready, None, WorkerStatus()
             self._allocator.leave(state.index)
+            os.pwrite(self._attempts.fileno(), bytes(REGION_BYTES), state.index * REGION_BYTES)
         code = process.returncode or 0
         if actor.ctx.stop_requested or self._stopping.event.is_set():
             if self._stopping.code == 0 and not self._is_reloading and code != -signal.SIGTERM:
@@ -269,13 +279,11 @@ class Workers:
             process.send_signal(signal.SIGTERM)
             await anyio.sleep(RELOAD_S if self._is_reloading else self._stop_s)
 
-        # A container may have no writable directory.
-        with os.fdopen(os.memfd_create("liveness"), "wb") if sys.platform == "linux" else TemporaryFile() as file:
-            file.truncate(Liveness.SIZE)
+        with _shared_memory(Liveness.SIZE) as file:
             liveness = Liveness(file.fileno())
             liveness.alive_at[0] = inf
             with suppress(OSError):  # The process has exited.
-                socket.send_fds(process.channel.socket, [b"p"], [file.fileno()])
+                socket.send_fds(process.channel.socket, [b"p"], [file.fileno(), self._attempts.fileno()])
         share, capacity = self._shares[state.index], sum(self._shares[1:], self._shares[0])
         is_shared, state.process = len(self._shares) > 1, process
         given = (state.index + 1, self.instance, self._url, share if is_shared else None, capacity, self._local)

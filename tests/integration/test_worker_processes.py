@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import urlsplit
 from uuid import uuid4
 
 import anyio
@@ -24,6 +25,7 @@ from fogactors.wire.messages import TaskMessage
 from tests.integration.fog import Command, Fog, open_store
 from tests.support.errors import Mentions
 from tests.support.polling import eventually
+from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -54,6 +56,12 @@ async def hold() -> None:
     Path(f"held-{os.getpid()}").touch()
     while not Path("release").exists():
         await asyncio.sleep(0.05)
+
+
+@app.task(time_limit=120)
+async def hold_once(number: int) -> None:
+    Path(f"run{number}-{os.getpid()}").touch()
+    await hold()
 
 
 @app.task(time_limit=1)
@@ -233,6 +241,22 @@ async def test_sigterm_drains_every_process(app: App):
     assert have_exited(family)
     await app.worker("--processes", "1")
     assert {(await each.outcome(WAIT_S)).attempts for each in handles} == {1}
+
+
+async def test_redelivery_does_not_restart_a_task_that_runs_in_another_process(app: App):
+    address = urlsplit(url := app.fog.services.amqp_url)
+    async with TcpProxy.to(address.hostname, address.port) as proxy:
+        url = url.replace(f"{address.hostname}:{address.port}", f"127.0.0.1:{proxy.port}")
+        await app.worker("--processes", "2", "--concurrency", "40", BUS__URL=url)
+        await app.pids(2)
+        handles = [await app.submit("hold_once", {"number": number}) for number in range(12)]
+        await eventually(lambda: len(app.marks("run*")) == len(handles), "the start of the tasks", WAIT_S)
+        for _ in range(2):
+            proxy.cut()
+            await app.pids(2)
+        app.release()
+        await app.client.results(handles, WAIT_S)
+    assert len(app.marks("run*")) == len(handles)
 
 
 @pytest.mark.parametrize("victims", ["process", "fork server", "parent", "parent and process", "all"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self
 
@@ -73,6 +73,11 @@ class HeldTask(Entry, kw_only=True):
     handles: deque[tuple[float, ref[Handle[Any]]]] | None = None
     has_holds: bool = False
     is_hold_failing: bool = False
+
+    @property
+    def identity(self) -> Hashable:
+        task = self.task
+        return task.id, task.generation, task.attempt, task.submission
 
     @property
     def may_have_run(self) -> bool:

@@ -139,7 +139,7 @@ class Entry(Struct, eq=False):
     """The state machine's record of a task. The executor's `HeldTask` adds the message and the definition.
 
     Attributes:
-        key: The identity of the attempt. Deliveries with equal keys are copies of the same attempt.
+        key: The identity of the message. Deliveries with equal keys can join the same attempt.
         subscription: The subscription that delivered the task most recently.
         amount: The CPU and memory to reserve.
         needs_preparation: Whether the task must pass through `preparing`.
@@ -167,6 +167,11 @@ class Entry(Struct, eq=False):
     retry_at: float = math.inf
     has_capacity: bool = False
     redelivery: Self | None = None
+
+    @property
+    def identity(self) -> Hashable:
+        """The identity of the attempt. Unlike `key`, it is the same if the attempt is published twice."""
+        return self.key
 
     def adopt(self, redelivery: Self) -> None:
         """Attach a redelivery to this attempt, replacing the previous delivery."""
@@ -299,6 +304,7 @@ class WorkerState(Generic[T]):
         """Release all capacity, because other executors may share the budget."""
         for task in (*self.tasks, *self.stuck):
             self._reclaim(task)
+            self._unlist(task)
         self.budget.isolation.release(self)
         self.budget.leave_line(self)
         self._offer(self.budget.free, None)
@@ -770,10 +776,12 @@ class WorkerState(Generic[T]):
             raise RuntimeError(f"invalid transition: {trigger!r} in the state {task.stage!r}") from None
 
     def _run(self, task: T, now: float) -> None:
-        if self._attempts.setdefault(task.key, task) is task:
+        is_copy = task.needs_preparation and task.identity in self.budget.attempts
+        if not is_copy and self._attempts.setdefault(task.key, task) is task:
+            self.budget.attempts.add(task.identity)
             self._move(task, "start")
             self._instructions.append(("run", task))
-        else:  # Another copy of the attempt has started since this one was delivered.
+        else:  # Another copy of the attempt has started, possibly in another process of this worker.
             self._release(task)
             self._settle(task, "stop" if task.stage == "queued" else "finish", Postponed(DUPLICATE_DELAY_S), now)
 
@@ -805,6 +813,7 @@ class WorkerState(Generic[T]):
     def _unlist(self, task: T) -> None:
         if self._attempts.get(task.key) is task:
             del self._attempts[task.key]
+            self.budget.attempts.discard(task.identity)
 
     def _dequeue(self, task: T) -> None:
         self._downloading.pop(task, None)

@@ -1,6 +1,7 @@
 """Attempts survive the loss of the broker and the store, and only the death of a process counts as a crash."""
 
 import time
+from datetime import timedelta
 from unittest.mock import patch
 
 import anyio
@@ -29,7 +30,7 @@ from tests.tasks.executor.connection import reconnect
 from tests.tasks.executor.model import SIZE, SLOT, Cluster
 from tests.tasks.executor.process_tasks import limited_process, registry
 from tests.tasks.executor.test_cancellations import cancel
-from tests.tasks.harness import fog, nothing_in_hand, virtual
+from tests.tasks.harness import fog, message, nothing_in_hand, publish, virtual
 
 WORKER = "tier-executor-light"
 
@@ -59,6 +60,19 @@ def test_copies_that_arrive_together_do_not_run_concurrently(verdict):
     cluster.run(0.1)
     assert cluster.started == [message]
     assert worker.state.budget.free == SIZE - SLOT
+
+
+@virtual
+async def test_run_that_is_published_twice_does_not_overlap_during_store_outage():
+    async with fog() as system:
+        system.store.unavailable = True
+        for age_s in (2, 1):
+            not_before = system.now() - timedelta(seconds=age_s)
+            await publish(system, message(tasks.hold, args=b'{"name": "a"}', not_before=not_before))
+        await anyio.sleep(10)
+        assert tasks.runs["a"] == 1
+        system.store.unavailable = False
+        tasks.gate("a").set()
 
 
 @pytest.mark.parametrize("store_is_down", [False, True])
