@@ -4,6 +4,8 @@
 |---|---|
 | `journal` | Reading and writing while `up` runs |
 | `records` | The tables, and the checksum of each record |
+| `changes` | A set of changes to the tables |
+| `redo` | The redo log, which holds the latest commits |
 | `files` | Locking, opening, verifying and copying the database |
 | `salvage` | Reading the intact records of a damaged database |
 """

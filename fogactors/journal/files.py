@@ -18,8 +18,9 @@ from typing import Any, Final
 import msgspec
 
 from fogactors.errors import ConfigError
+from fogactors.journal import redo
 from fogactors.journal.records import ENTRIES, PAGE_BYTES, TABLES, VERSION, DamageError, is_damage
-from fogactors.journal.salvage import WriteAheadLog, salvage
+from fogactors.journal.salvage import WriteAheadLog, read_file, salvage
 from fogactors.util.files import lock, replace_durably
 
 NAME: Final = "fogactors.db"
@@ -27,19 +28,19 @@ LOSS: Final = "loss"
 """The kind of entry that holds a `Loss` until the store has converted it to a damage report."""
 
 
-def open_database(path: Path, sync: str) -> sqlite3.Connection:
+def open_database(path: Path) -> sqlite3.Connection:
     """Open and verify a database. Create it if it is missing, and salvage it if it is damaged. Raises `ConfigError`."""
     try:
         _finish_replacement(path)
         if not path.exists():
             _replace(path)
         try:
-            return _connect(path, sync)
+            return _connect(path)
         except (sqlite3.Error, DamageError, UnicodeDecodeError) as error:
             if not is_damage(error):
                 raise
         _replace(path)
-        return _connect(path, sync)
+        return _connect(path)
     except (OSError, sqlite3.Error, DamageError) as error:
         raise ConfigError(f"cannot open {path}: {error}") from error
 
@@ -50,16 +51,20 @@ def mark_damaged(path: Path) -> None:
         _sibling(path, "suspect").touch()
 
 
+def read_redo_log(path: Path) -> bytes:
+    """Return the content of a database's redo log. A database that was closed normally has none."""
+    return read_file(Path(f"{path}{redo.SUFFIX}"))
+
+
 def _sibling(path: Path, suffix: str) -> Path:
     return path.with_name(f"{path.name}.{suffix}")
 
 
-def _connect(path: Path, sync: str) -> sqlite3.Connection:
+def _connect(path: Path) -> sqlite3.Connection:
     # SQLite would accept a truncated file as a new database.
     if _sibling(path, "suspect").exists() or path.stat().st_size < PAGE_BYTES:
         raise DamageError("the database is damaged")
-    # If commits are not synced, a power failure can leave gaps in an undamaged log.
-    if sync == "full" and WriteAheadLog.of(path).is_damaged:
+    if WriteAheadLog.of(path).is_damaged:
         raise DamageError("the write-ahead log is damaged")
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     try:
@@ -67,9 +72,11 @@ def _connect(path: Path, sync: str) -> sqlite3.Connection:
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA temp_store = MEMORY")  # A read-only container has no temporary directory.
         connection.execute("PRAGMA secure_delete = ON")  # See `salvage`.
-        connection.execute(f"PRAGMA synchronous = {sync}")
+        connection.execute("PRAGMA synchronous = FULL")  # The redo log is overwritten after each transaction.
         connection.execute("PRAGMA fullfsync = ON")  # On macOS, `fsync` leaves the data in the drive's cache.
         _verify(connection)
+        if redo.recover(read_redo_log(path), connection).is_damaged:
+            raise DamageError("the redo log is damaged")
         with suppress(sqlite3.OperationalError):  # The disk may be full.
             connection.execute("PRAGMA wal_checkpoint(RESTART)")  # Invalidate the frames of an interrupted commit.
     except BaseException:
@@ -138,7 +145,7 @@ def _unused_name(path: Path) -> Path:
 def _finish_replacement(path: Path) -> None:
     """Rename the old database, and move its replacement into place. This also completes an interrupted replacement."""
     for replacement in path.parent.glob(f"{path.name}.replaces.*"):
-        for ending in ("-wal", "-shm", ""):
+        for ending in ("-wal", "-shm", redo.SUFFIX, ""):
             with suppress(FileNotFoundError):
                 replace_durably(Path(f"{path}{ending}"), Path(f"{path}{replacement.suffix}{ending}"))
         _sibling(path, "suspect").unlink(missing_ok=True)
@@ -162,8 +169,15 @@ def copy(folder: Path, target: Path) -> int:
         os.close(os.open(copied, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
         with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(copied)) as new:
             _check_version(old, source)
+            log = read_redo_log(source)  # If the log is applied in the meantime, the backup includes its changes.
             old.backup(new)
             _verify(new)
+            recovered = redo.recover(log, new)
+            # A log that was being written while it was read can appear damaged once.
+            if recovered.is_damaged and redo.recover(read_redo_log(source), old).is_damaged:
+                raise DamageError("the redo log is damaged")
+            with new:
+                recovered.changes.write(new)
     except (OSError, sqlite3.Error, DamageError, UnicodeDecodeError, ConfigError) as error:
         copied.unlink(missing_ok=True)
         problem = "the source is damaged; restart `fogactors up` to salvage its data" if is_damage(error) else error

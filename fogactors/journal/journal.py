@@ -1,8 +1,14 @@
 """Read and write the journal while `fogactors up` runs.
 
-The database uses WAL mode and has a single writer thread. All changes from one event loop iteration are committed in
-one transaction. Changes that arrive during a commit are batched into the next transaction (group commit), so writing
-many messages costs little more than writing one. Transactions are atomic, even if the process crashes.
+The journal has a single writer thread. All changes from one event loop iteration are committed together. Changes that
+arrive during a commit are batched into the next one (group commit), so writing many messages costs little more than
+writing one. Commits are atomic and ordered, even if the process crashes or the power fails.
+
+A commit is appended to the redo log (see `redo`). When the log is full, its changes are written to the database in one
+transaction. Until then, they are also kept in memory, where reads find them.
+
+A commit survives a process crash at once, and a power failure once it has been synced. Each sync writes at least one
+block, so a commit for which no caller waits, such as an acknowledgment, shares the sync of a later commit.
 
 Long queues are not kept in memory, so the writer thread also loads their messages from disk on demand.
 """
@@ -11,13 +17,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import sqlite3
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final, Literal
@@ -27,13 +34,20 @@ import anyio.to_thread
 import msgspec
 
 from fogactors.errors import StoreUnavailable
-from fogactors.journal.files import LOSS, NAME, lock_directory, mark_damaged, open_database
+from fogactors.journal import redo
+from fogactors.journal.changes import Changes
+from fogactors.journal.files import LOSS, NAME, lock_directory, mark_damaged, open_database, read_redo_log
 from fogactors.journal.records import DELIVERED, ENTRIES, HISTORY, MESSAGES, DamageError, Row, Table, is_damage
 from fogactors.journal.salvage import Loss
 from fogactors.timeline import UNSAVED_S, SavedTimeline, Timeline
 
 RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed transaction."""
+SYNC_S: Final = 5.0
+"""The maximum delay in seconds before a commit for which no caller waits is synced."""
+APPLY_S: Final = 3600.0
+APPLY_REMOVALS: Final = 500
+"""The age of the redo log and the number of removed messages at which the log is applied early, to free disk space."""
 CLOSE_S: Final = 10.0
 """The time limit in seconds for committing the remaining changes at shutdown."""
 FREED_PAGES: Final = 200
@@ -71,17 +85,13 @@ ReadCallback = Callable[[int, Sequence[SavedMessage]], None]
 
 
 @dataclass(slots=True)
-class _Changes:
+class _Commit:
     """The changes made during one event loop iteration."""
 
     saved: asyncio.Future[str]
     time: float
-    added: list[tuple[int, str, int, float | None, bytes, int]] = field(default_factory=list[Any])
-    delivered: dict[int, int] = field(default_factory=dict[int, int])
-    removed: list[int] = field(default_factory=list[int])
-    emptied: list[tuple[str, int]] = field(default_factory=list[Any])
-    entries: dict[tuple[str, str], tuple[float | None, bytes] | None] = field(default_factory=dict[Any, Any])
-    chunks: dict[int, bytes | None] = field(default_factory=dict[int, Any])
+    changes: Changes
+    must_sync: bool = False
 
 
 @dataclass(slots=True)
@@ -117,16 +127,22 @@ class Journal:
 
     LARGE_BYTES: Final = 1024
 
-    def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
+    def __init__(self, connection: sqlite3.Connection, path: Path, *, can_sync: bool) -> None:
         self._connection = connection
+        self._redo = redo.RedoLog(path, can_sync=can_sync)
+        self._unapplied = redo.recover(read_redo_log(path), connection).changes
+        """The changes that are in the redo log, but not yet in the database."""
+        self._apply_at = 0.0
+        self._sync_timer: asyncio.TimerHandle | None = None
+        """The timer that syncs the log, or `None` if a sync has been requested for all commits."""
         self.path = path
         self._reader = sqlite3.connect(path)
         self._loop = asyncio.get_running_loop()
-        self._changes: _Changes | None = None
+        self._open: _Commit | None = None
         self._last: asyncio.Future[str] = self._loop.create_future()
         self._last.set_result("")
-        self._inbox: SimpleQueue[_Changes | _Read | None] = SimpleQueue()
-        self._unsaved: list[_Changes] = []
+        self._inbox: SimpleQueue[_Commit | _Read | None] = SimpleQueue()
+        self._unsaved: list[_Commit] = []
         self._reads: list[_Read] = []
         self._close_by = math.inf
         self.waiting: dict[tuple[str, int], deque[int]] = {}
@@ -135,7 +151,7 @@ class Journal:
         self.last_id = 0
         self.entries: dict[str, dict[str, tuple[float | None, bytes]]] = {}
         self.large_strings: dict[str, tuple[float | None, int]] = {}
-        self.timeline = _load_timeline(connection)
+        self.timeline = _load_timeline(connection, self._unapplied)
         self._saved_timeline: SavedTimeline | None = None
         self.losses: list[Loss] = []
         self.damaged = asyncio.Event()
@@ -156,8 +172,8 @@ class Journal:
         """
         path = folder / NAME
         with closing(lock_directory(folder)):
-            connection = await anyio.to_thread.run_sync(open_database, path, sync)
-            journal = cls(connection, path)
+            connection = await anyio.to_thread.run_sync(open_database, path)
+            journal = cls(connection, path, can_sync=sync == "full")
             await anyio.to_thread.run_sync(journal.load)
             thread = threading.Thread(target=journal._work, name="fogactors journal", daemon=True)
             thread.start()
@@ -166,7 +182,8 @@ class Journal:
                 yield journal
             finally:
                 journal.save_time()
-                journal._submit_changes()
+                journal._request_sync()
+                journal._submit()
                 journal._inbox.put(None)
                 with anyio.CancelScope(shield=True):
                     await anyio.to_thread.run_sync(thread.join, CLOSE_S)
@@ -175,6 +192,15 @@ class Journal:
 
     def load(self) -> None:
         """Fill the attributes that describe the saved data. This blocks, and `open` calls it."""
+        self._connection.execute("BEGIN")
+        self._unapplied.write(self._connection)
+        self._read_tables()
+        with suppress(sqlite3.OperationalError):  # The disk may be full. The next commit then applies the log.
+            self._connection.commit()
+            self._unapplied = Changes()
+        self._connection.rollback()
+
+    def _read_tables(self) -> None:
         self._connection.execute("DELETE FROM entries WHERE expires <= ?", (self.timeline.now(),))
         self._connection.execute("DELETE FROM delivered WHERE id NOT IN (SELECT id FROM messages)")
         # `open_database` has just verified the checksums.
@@ -204,7 +230,9 @@ class Journal:
 
     def chunk_positions(self) -> set[int]:
         """Return the positions of the saved history chunks. This blocks, so use it only at startup."""
-        return {position for (position,) in self._reader.execute("SELECT position FROM history")}
+        chunks = dict(self._unapplied.chunks)
+        saved = {position for (position,) in self._reader.execute("SELECT position FROM history")}
+        return {position for position in saved | chunks.keys() if chunks.get(position, b"") is not None}
 
     def _describe(self, error: Exception, action: str) -> str:
         """Return the message for an error, and set `damaged` if necessary. Any thread may call this method."""
@@ -216,12 +244,12 @@ class Journal:
 
     # -- changes
 
-    def _now(self) -> _Changes:
-        if self._changes is None:
+    def _now(self) -> _Commit:
+        if self._open is None:
             self.timeline.check()
-            self._changes = _Changes(self._loop.create_future(), self.timeline.now())
-            self._loop.call_soon(self._submit_changes)
-        return self._changes
+            self._open = _Commit(self._loop.create_future(), self.timeline.now(), Changes())
+            self._loop.call_soon(self._submit)
+        return self._open
 
     def change_time(self) -> float:
         """Return the steady time for a change. All changes in one event loop iteration have the same time."""
@@ -234,31 +262,41 @@ class Journal:
         for kind in _TIMELINE_KINDS[: 1 if previous and previous.epochs is saved.epochs else 2]:
             self.put(kind, "", msgspec.json.encode(saved))
 
-    def _submit_changes(self) -> None:
+    def _submit(self) -> None:
         saved, timeline = self._saved_timeline, self.timeline
         is_outdated = not saved or saved.epochs is not timeline.epochs or timeline.now() > saved.now + UNSAVED_S
-        if self._changes is not None and is_outdated:
+        if self._open is not None and is_outdated:
             self.save_time()
-        changes, self._changes = self._changes, None
-        if changes is not None:
-            self._last = changes.saved
-            self.hand_over(changes)
+        commit, self._open = self._open, None
+        if commit is None:
+            return
+        if not commit.must_sync:
+            self._sync_timer = self._sync_timer or self._loop.call_later(SYNC_S, self._request_sync)
+        elif self._sync_timer is not None:
+            self._sync_timer.cancel()
+            self._sync_timer = None
+        self._last = commit.saved
+        self.hand_over(commit)
+
+    def _request_sync(self) -> None:
+        self._now().must_sync = True
 
     def add(self, message: SavedMessage) -> None:
         """Save a message. Its ID must be higher than all previous IDs."""
         each, self.last_id = message, message.id
-        self._now().added.append((each.id, each.queue, each.seq, each.expires, each.record, each.priority))
+        self._now().changes.added[each.id] = (each.id, each.queue, each.seq, each.expires, each.record, each.priority)
 
     def mark_delivered(self, id: int, returns: int) -> None:  # noqa: A002
         """Mark a message as delivered, and record the number of times that it has been requeued."""
-        self._now().delivered[id] = returns
+        self._now().changes.delivered[id] = returns
+        self._request_sync()  # A delivery must count even if its task reboots the machine.
 
     def remove(self, id: int) -> None:  # noqa: A002
-        self._now().removed.append(id)
+        self._now().changes.removed.add(id)
 
     def remove_queue(self, queue: str, last: int) -> None:
         """Remove a queue's messages with IDs up to and including `last`."""
-        self._now().emptied.append((queue, last))
+        self._now().changes.emptied[queue] = last
 
     def put(self, kind: str, key: str, value: bytes, expires: float | None = None) -> None:
         """Save an entry, replacing any entry with the same key. `expires` is in steady time.
@@ -268,22 +306,28 @@ class Journal:
                 includes a file name.
         """
         key.encode()
-        self._now().entries[kind, key] = (expires, value)
+        self._now().changes.entries[kind, key] = (expires, value)
 
     def drop(self, kind: str, key: str) -> None:
-        self._now().entries[kind, key] = None
+        self._now().changes.entries[kind, key] = None
 
     async def saved(self) -> str:
-        """Wait for all pending changes to be committed. Return the error message, or an empty string on success."""
-        waits = self._last if self._changes is None else self._changes.saved
+        """Wait for all pending changes to be synced. Return the error message, or an empty string on success."""
+        waits = self._pending(sync=True)
         return self.last_error if waits.done() else await asyncio.shield(waits)
 
-    def on_saved(self, callback: Any) -> None:
+    def _pending(self, *, sync: bool) -> asyncio.Future[str]:
+        if sync and (self._open is not None or self._sync_timer is not None):
+            self._request_sync()
+        return self._last if self._open is None else self._open.saved
+
+    def on_saved(self, callback: Any, *, sync: bool = True) -> None:
         """Call `callback` once the pending changes have been committed or the commit has failed.
 
-        The callback receives the error message, or an empty string on success.
+        The callback receives the error message, or an empty string on success. With `sync=False`, the changes can be
+        read from the journal when it is called, but they may not survive a power failure.
         """
-        waits = self._last if self._changes is None else self._changes.saved
+        waits = self._pending(sync=sync)
         if waits.done():  # Report `last_error`, because the future's result may be out of date.
             self._loop.call_soon(callback, self.last_error)
         else:
@@ -301,19 +345,23 @@ class Journal:
         return [message for id_ in ids if (message := self._read_message(id_))]
 
     def _read_message(self, id_: int) -> SavedMessage | None:
-        for row in list(MESSAGES.select(self._connection, "id = ?", id_)):
-            return SavedMessage(*row, *[returns for _, returns in DELIVERED.select(self._connection, "id = ?", id_)])
+        unapplied = self._unapplied
+        added = unapplied.added.get(id_)
+        for row in [added] if added else list(MESSAGES.select(self._connection, "id = ?", id_)):
+            marks = [] if added else [returns for _, returns in DELIVERED.select(self._connection, "id = ?", id_)]
+            return SavedMessage(*row, unapplied.delivered.get(id_, marks[0] if marks else None))
         return None
 
     # -- large strings and the task history, which are not kept in memory
 
     def read_string(self, key: str) -> bytes:
         """Return a saved `string` entry. Like `read_chunk`, this method blocks for a single indexed lookup."""
-        return self._read_value(ENTRIES, "kind = 'string' AND key = ?", key)
+        entry = self._unapplied.entries.get(("string", key))
+        return entry[1] if entry else self._read_value(ENTRIES, "kind = 'string' AND key = ?", key)
 
     def put_chunk(self, position: int, chunk: bytes | None) -> None:
         """Save a chunk of the task history, or delete it if `chunk` is `None`."""
-        self._now().chunks[position] = chunk
+        self._now().changes.chunks[position] = chunk
 
     def read_chunk(self, position: int) -> bytes:
         """Return a saved history chunk.
@@ -323,7 +371,8 @@ class Journal:
         Raises:
             StoreUnavailable: The chunk is unreadable.
         """
-        return self._read_value(HISTORY, "position = ?", position)
+        chunk = self._unapplied.chunks.get(position)
+        return self._read_value(HISTORY, "position = ?", position) if chunk is None else chunk
 
     def _read_value(self, table: Table, where: str, key: object) -> bytes:
         try:
@@ -333,7 +382,7 @@ class Journal:
 
     # -- the writer thread
 
-    def hand_over(self, request: _Changes | _Read) -> None:
+    def hand_over(self, request: _Commit | _Read) -> None:
         """Queue a request for the writer thread. A simulation overrides this method to call `process` instead."""
         self._inbox.put(request)
 
@@ -342,6 +391,9 @@ class Journal:
         while time.monotonic() < self._close_by:
             self.process(RETRY_S if self._unsaved or self._reads else None)
             if self._close_by < math.inf and (not self._unsaved or self.damaged.is_set()):
+                with suppress(sqlite3.Error, OSError):  # Otherwise, the log is applied at the next start.
+                    self._apply()
+                    self._redo.path.unlink()
                 return
             if not self._unsaved and not self._reads:
                 self._vacuum()
@@ -364,7 +416,7 @@ class Journal:
         if not error:
             self._unsaved.clear()
         try:  # Serve reads even if writes fail, so that existing messages can still be delivered.
-            self._serve_reads(self._reads, {row[0]: SavedMessage(*row) for it in self._unsaved for row in it.added})
+            self._serve_reads(self._reads)
         except Exception as failed:
             self._notify([], self._describe(failed, "read"))
 
@@ -384,20 +436,20 @@ class Journal:
                 # The checkpoint shrinks the database file.
                 self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
-    def _next(self, wait_s: float | None) -> list[_Changes | _Read | None]:
+    def _next(self, wait_s: float | None) -> list[_Commit | _Read | None]:
         """Return all queued requests, waiting up to `wait_s` seconds for the first one."""
-        handed: list[_Changes | _Read | None] = []
+        handed: list[_Commit | _Read | None] = []
         with suppress(Empty):
             handed.append(self._inbox.get(timeout=wait_s))
             while True:
                 handed.append(self._inbox.get_nowait())
         return handed
 
-    def _serve_reads(self, reads: list[_Read], unsaved: Mapping[int, SavedMessage]) -> None:
+    def _serve_reads(self, reads: list[_Read]) -> None:
         while reads:
             read, found, size, last = reads[0], list[SavedMessage](), 0, 0
             for last in read.ids:
-                message = self._read_message(last) or unsaved.get(last)
+                message = self._read_message(last)
                 if message is not None:  # The message may have been removed since the read was requested.
                     found.append(message)
                     size += len(message.record)
@@ -407,49 +459,39 @@ class Journal:
                 self._loop.call_soon_threadsafe(read.found, last, found)
             del reads[0]
 
-    def _commit(self, all_changes: list[_Changes]) -> None:
-        """Commit, in a single transaction, the changes made during several event loop iterations."""
-        if not all_changes:
+    def _commit(self, commits: list[_Commit]) -> None:
+        """Commit the changes of several event loop iterations together."""
+        if not commits:
             return
-        removed = {id_ for changes in all_changes for id_ in changes.removed}
-        added = [row for changes in all_changes for row in changes.added if row[0] not in removed]
-        delivered = {id_: returns for changes in all_changes for id_, returns in changes.delivered.items()}
-        entries = {key: entry for changes in all_changes for key, entry in changes.entries.items()}
-        run = self._connection.executemany
+        changes, now = Changes(), commits[-1].time
+        for each in commits:
+            changes.merge(each.changes)
+        self._unapplied.merge(changes)
+        is_due = now >= self._apply_at or len(self._unapplied.removed) >= APPLY_REMOVALS or bool(changes.emptied)
+        if is_due or not self._redo.append(changes, sync=any(each.must_sync for each in commits)):
+            self._apply()
+            self._apply_at = now + APPLY_S
+
+    def _apply(self) -> None:
+        """Write the unapplied changes to the database in one transaction, and restart the redo log."""
+        self._redo.restart(None)  # If the transaction fails, the log must neither be overwritten nor omit a commit.
+        salt = os.urandom(8)
+        self._unapplied.entries |= {(kind, ""): (None, salt) for kind in redo.SALT_KINDS}
         with self._connection:
             self._connection.execute("BEGIN")
-            MESSAGES.insert(self._connection, added)
-            marks = [(id_, returns) for id_, returns in delivered.items() if id_ not in removed]
-            DELIVERED.insert(self._connection, marks)
-            gone = _ranges(removed)
-            run("DELETE FROM messages WHERE id BETWEEN ? AND ?", gone)
-            run("DELETE FROM delivered WHERE id BETWEEN ? AND ?", gone)
-            run("DELETE FROM messages WHERE queue = ? AND id <= ?", [each for it in all_changes for each in it.emptied])
-            kept = [(*key, *entry) for key, entry in entries.items() if entry is not None]
-            ENTRIES.insert(self._connection, kept)
-            dropped = [key for key, entry in entries.items() if entry is None]
-            run("DELETE FROM entries WHERE kind = ? AND key = ?", dropped)
-            for position, chunk in (each for changes in all_changes for each in changes.chunks.items()):
-                if chunk is None:
-                    self._connection.execute("DELETE FROM history WHERE position = ?", (position,))
-                else:
-                    HISTORY.insert(self._connection, [(position, chunk)])
+            self._unapplied.write(self._connection)
+        self._unapplied = Changes()
+        self._redo.restart(salt)
 
-    def _notify(self, all_changes: list[_Changes], error: str) -> None:
+    def _notify(self, commits: list[_Commit], error: str) -> None:
         def notify() -> None:
             self.last_error = error
-            for changes in all_changes:
-                if not changes.saved.done():
-                    changes.saved.set_result(error)
+            for each in commits:
+                if not each.saved.done():
+                    each.saved.set_result(error)
 
         with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(notify)
-
-
-def _ranges(ids: set[int]) -> list[tuple[int, int]]:
-    """Return the first and last ID of each run of consecutive IDs."""
-    firsts, lasts = (sorted(id_ for id_ in ids if id_ + step not in ids) for step in (-1, 1))
-    return list(zip(firsts, lasts, strict=True))
 
 
 def _only(rows: list[Row]) -> Row:
@@ -458,6 +500,7 @@ def _only(rows: list[Row]) -> Row:
     return rows[0]
 
 
-def _load_timeline(connection: sqlite3.Connection) -> Timeline:
-    rows = list(ENTRIES.select(connection, "kind IN (?, ?) ORDER BY kind", *_TIMELINE_KINDS))
+def _load_timeline(connection: sqlite3.Connection, unapplied: Changes) -> Timeline:
+    newest = unapplied.entries.get((_TIMELINE_KINDS[0], ""))
+    rows = [newest] if newest else list(ENTRIES.select(connection, "kind IN (?, ?) ORDER BY kind", *_TIMELINE_KINDS))
     return Timeline(msgspec.json.decode(rows[0][-1], type=SavedTimeline) if rows else None)

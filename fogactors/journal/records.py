@@ -9,7 +9,7 @@ from zlib import crc32
 
 from msgspec import msgpack
 
-VERSION: Final = 5
+VERSION: Final = 6
 """The version of the data format. Increase it whenever the tables, the saved messages or the store's keys change
 incompatibly. A journal with any other version is rejected."""
 PAGE_BYTES: Final = 4096

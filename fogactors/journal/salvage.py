@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from fogactors.journal import redo
 from fogactors.journal.records import ENTRIES, PAGE_BYTES, TABLES, Row, Table
 
 Key = tuple[str, str]
@@ -44,7 +45,7 @@ class Loss(Struct, frozen=True):
         kept: The number of salvaged records, by table.
         gaps: The number of gaps, by table. A gap is one missing record, or one or more missing pages.
         ranges: The kind and key of the intact entries before and after each gap in `entries`.
-        is_stale: Whether the write-ahead log was damaged, so that any record may be missing its latest changes.
+        is_stale: Whether the write-ahead log or the redo log was damaged, so that any record may be outdated.
     """
 
     file: str
@@ -77,10 +78,7 @@ class WriteAheadLog:
     @classmethod
     def of(cls, database: Path) -> WriteAheadLog:
         """Read the log of a database. A database that was closed normally has no log."""
-        with suppress(FileNotFoundError), open(f"{database}-wal", "rb") as file:  # noqa: PTH123
-            size = os.fstat(file.fileno()).st_size
-            return cls._parse(b"".join(_read_block(file.fileno(), at) for at in range(0, size, PAGE_BYTES))[:size])
-        return cls()
+        return cls._parse(read_file(Path(f"{database}-wal")))
 
     @classmethod
     def _parse(cls, data: bytes) -> WriteAheadLog:
@@ -118,6 +116,14 @@ def _wal_checksum(data: bytes, previous: bytes, byte_order: str) -> bytes:
     return struct.pack(">II", first, second)
 
 
+def read_file(path: Path) -> bytes:
+    """Return the content of a file, with zeros for unreadable blocks. A missing file is empty."""
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        return b"".join(_read_block(file.fileno(), at) for at in range(0, size, PAGE_BYTES))[:size]
+    return b""
+
+
 def _read_block(descriptor: int, offset: int) -> bytes:
     """Return one block of a file. Missing or unreadable bytes are returned as zeros."""
     with suppress(OSError):
@@ -128,17 +134,21 @@ def _read_block(descriptor: int, offset: int) -> bytes:
 def salvage(source: Path, target: sqlite3.Connection, kept_as: str) -> Loss:
     """Insert the intact records of a damaged database into an empty one."""
     log = WriteAheadLog.of(source)
-    kept, gaps, ranges = dict[str, int](), dict[str, int](), list[tuple[Key, Key]]()
+    gaps, ranges = dict[str, int](), list[tuple[Key, Key]]()
     with source.open("rb") as file:
         for table in TABLES:
             reader = _TableReader(table, file.fileno(), log)
             table.insert(target, reader.rows())
-            kept[table.name] = target.execute(f"SELECT count(*) FROM {table.name}").fetchone()[0]  # noqa: S608
             if reader.gaps:
                 gaps[table.name] = len(reader.gaps)
             if table is ENTRIES:
                 ranges += [(after or FIRST_KEY, before or LAST_KEY) for after, before in reader.gaps]
-    return Loss(kept_as, kept, gaps, ranges, log.is_damaged)
+    changes, salvaged, is_damaged = redo.recover(read_file(Path(f"{source}{redo.SUFFIX}")), target)
+    for each in salvaged:
+        changes.merge(each)
+    changes.write(target)
+    kept = {each.name: target.execute(f"SELECT count(*) FROM {each.name}").fetchone()[0] for each in TABLES}  # noqa: S608
+    return Loss(kept_as, kept, gaps, ranges, log.is_damaged or is_damaged)
 
 
 class _TableReader:

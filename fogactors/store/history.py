@@ -54,8 +54,7 @@ class HistoryStore(Operations):
 
     async def append(self, chunk: bytes) -> None:
         """Append a chunk and trim the log to its limits. If the reply is lost, the chunk may be stored twice."""
-        # The history does not need a replica, but waiting for the journal limits the number of unsaved chunks.
-        await _APPEND.run(self.transport, "write the history", chunk=chunk, durable=not self.transport.min_replicas)
+        await _APPEND.run(self.transport, "write the history", chunk=chunk, durable=False)
 
     async def limit(self, keep_s: float, max_bytes: int) -> None:
         """Set the history's age and size limits, and delete the chunks that exceed them."""

@@ -23,6 +23,10 @@ A mark is a timestamp that a process writes to the store in order to detect data
 it detects any loss that spans at least this interval. A shorter loss is detected by the workers that were busy at the
 time, which continue to poll for this interval after their last task.
 """
+DISK_IDLE_MARK_S: Final = 600.0
+"""The same interval for `fogactors up`, whose disk may be an SD card."""
+DISK_DELAY_S: Final = 2.0
+"""The delay of a mark in `fogactors up`, so that it shares a disk write with a task's acknowledgment and history."""
 
 
 class LossWatcher:
@@ -36,6 +40,7 @@ class LossWatcher:
         self._known: DataLoss | None = None
         self._marked_at = -math.inf
         self._touched = asyncio.Event()
+        self._is_up = store.transport.is_embedded
 
     def touch(self) -> None:
         """Ask `run` to write a mark soon, because the store has changed."""
@@ -47,7 +52,7 @@ class LossWatcher:
     async def check(self, *, must_mark: bool = False) -> DataLoss | None:
         """Return the most recent loss. Raises `StoreError`."""
         detector, now = self._store.loss, loop_time()
-        if must_mark or now - self._marked_at >= IDLE_MARK_S:
+        if must_mark or now - self._marked_at >= (DISK_IDLE_MARK_S if self._is_up else IDLE_MARK_S):
             await detector.mark()
             self._marked_at = now
         else:
@@ -78,3 +83,5 @@ class LossWatcher:
             is_alert = loop_time() < busy_until or is_urgent()
             with anyio.move_on_after(timings.idle_s(timings.loss_poll_s if is_alert else IDLE_MARK_S)):
                 await self._touched.wait()
+                if self._is_up and not self._store.transport.is_local:
+                    await anyio.sleep(DISK_DELAY_S)

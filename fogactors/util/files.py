@@ -53,6 +53,15 @@ def replace_durably(draft: Path, path: Path) -> None:
     sync_directory(path.parent)
 
 
+def sync_file(descriptor: int) -> None:
+    """Make a file's content survive a power failure."""
+    if fcntl is not None and (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        with suppress(OSError):  # On macOS, `fsync` leaves the data in the drive's cache.
+            fcntl.fcntl(descriptor, full_sync)
+            return
+    getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
 def sync_directory(path: Path) -> None:
     """Make the creation or renaming of a directory's files survive a power failure."""
     directory = os.open(path, os.O_RDONLY)

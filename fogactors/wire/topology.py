@@ -30,6 +30,7 @@ from fogactors.wire.messages import PRIORITIES, Command, Priority
 TASKS: Final = "tasks.direct"
 RESULTS: Final = "results.topic"
 METRICS: Final = "metrics.topic"
+METRICS_QUEUE: Final = "metrics.node"
 CONTROL: Final = "system.fanout"
 """The exchange that broadcasts operator commands to the running processes.
 
@@ -315,7 +316,7 @@ def fog_topology(
         Queue("results.success", policy=feed),
         Queue("results.failed", policy=feed),
         Queue(RESULTS_PENDING),
-        Queue("metrics.node", policy=Policy(max_length=100_000, overflow="drop-head")),
+        Queue(METRICS_QUEUE, policy=Policy(max_length=100_000, overflow="drop-head")),
         Queue(DLQ),
         Queue(DLQ_STREAM, "stream", Policy(max_age_s=retention_s)),
         Queue(CANCELLATIONS, "stream", Policy(max_age_s=7 * 24 * 3600, max_bytes=16 << 20)),
@@ -324,7 +325,7 @@ def fog_topology(
         Binding(RESULTS, "results.success.#", "results.success"),
         Binding(RESULTS, "results.failed.#", "results.failed"),
         Binding(RESULTS, RESULTS_PENDING, RESULTS_PENDING),
-        Binding(METRICS, "metrics.node.#", "metrics.node"),
+        Binding(METRICS, "metrics.node.#", METRICS_QUEUE),
         Binding(DLX, "#", DLQ),
         Binding(DLQ_STREAM, "", DLQ_STREAM),
         Binding(CANCELLATIONS, "", CANCELLATIONS),

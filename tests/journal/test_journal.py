@@ -14,7 +14,7 @@ from fogactors.bus import Message
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.client import MemoryBus
 from fogactors.errors import BusError, ConfigError
-from fogactors.journal import NAME, VERSION, Journal, copy
+from fogactors.journal import NAME, VERSION, Journal, copy, redo
 from fogactors.limits.store import LimitStore, Permit
 from fogactors.steps.store import StepStore
 from fogactors.store.embedded.keyspace import Keyspace
@@ -199,7 +199,7 @@ async def test_full_disk_fails_publishes_until_space_is_available(tmp_path):
         pages = connection.execute("PRAGMA page_count").fetchone()[0]
         connection.execute(f"PRAGMA max_page_count = {pages + 2}")
         with raises(BusError, "database or disk is full"):
-            await life.bus.publish("x", "k", Message(b"x" * 100_000))
+            await life.bus.publish("x", "k", Message(b"x" * redo.MAX_BYTES))
         with pytest.raises(BusError, match="disk is full"):
             await life.bus.publish("x", "k", Message(b"refused at once"))
         [before, _] = await life.take("q", 2)  # Consumers are unaffected.

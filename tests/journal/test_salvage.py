@@ -19,7 +19,7 @@ import pytest
 from fogactors import Durable, Service, gather
 from fogactors.errors import FogError, StoreUnavailable
 from fogactors.flows.store import FlowStore
-from fogactors.journal import NAME, Journal, SavedMessage, files
+from fogactors.journal import NAME, Journal, SavedMessage, files, redo
 from fogactors.journal.records import PAGE_BYTES, TABLES, Row
 from fogactors.runtime.embedded import embedded_servers
 from fogactors.store.embedded.registry import local_store
@@ -102,7 +102,7 @@ def sample(tmp_path_factory: pytest.TempPathFactory) -> Sample:
 
 async def check_salvage(sample: Sample, directory: Path) -> dict[str, set[Row]]:
     """Salvage a damaged copy of the sample, check for changes and silent losses, and return the lost records."""
-    files.open_database(directory / NAME, "normal").close()
+    files.open_database(directory / NAME).close()
     found = records(directory / NAME)
     found["entries"] = {row for row in found["entries"] if row[0] != files.LOSS}
     assert not [row for name, rows in found.items() for row in rows - sample.records[name]]
@@ -273,19 +273,22 @@ async def test_interrupted_salvage_is_completed_at_the_next_start(tmp_path, monk
 
     with monkeypatch.context() as patch, pytest.raises(IndexError):  # noqa: PT012
         patch.setattr(files, "replace_durably", crashing)
-        files.open_database(tmp_path / NAME, "full")
+        files.open_database(tmp_path / NAME)
     async with Journal.open(tmp_path) as journal:
         assert (journal.last_id, (tmp_path / journal.losses[0].file).exists()) == (3, True)
 
 
-async def crash_image(directory: Path, target: Path, commits: int) -> Path:
-    """Copy the files of an open journal, as a power failure would leave them. Return the write-ahead log."""
+async def crash_image(directory: Path, target: Path, commits: int, suffix: str = "-wal") -> Path:
+    """Copy the files of an open journal, as a power failure would leave them. Return the log with the commits."""
     async with Journal.open(directory) as journal:
+        await journal.saved()
         for number in range(1, commits + 1):
             journal.add(SavedMessage(number, "q", number, None, b"message %d" % number, 4))
+            if suffix == "-wal":
+                journal.remove_queue("other", 0)  # This commit bypasses the redo log.
             await journal.saved()
         shutil.copytree(directory, target, ignore=shutil.ignore_patterns("*-shm"))
-    return target / f"{NAME}-wal"
+    return target / f"{NAME}{suffix}"
 
 
 @pytest.mark.asyncio
@@ -300,11 +303,30 @@ async def test_commits_after_damage_in_the_log_are_salvaged(tmp_path, block):
 
 
 @pytest.mark.asyncio
-async def test_interrupted_last_commit_is_not_damage(tmp_path):
-    log = await crash_image(tmp_path / "data", tmp_path / "crashed", 10)
-    log.write_bytes(log.read_bytes()[:-100] + bytes(100))
+@pytest.mark.parametrize("lost", [1, 5])
+async def test_damage_in_the_redo_log_costs_only_its_commit(tmp_path, lost):
+    log = await crash_image(tmp_path / "data", tmp_path / "crashed", 9, redo.SUFFIX)
+    log.write_bytes(log.read_bytes().replace(b"message %d" % lost, b"message X"))
+    async with Journal.open(log.parent) as journal:
+        assert list(journal.waiting["q", 4]) == [number for number in range(1, 10) if number != lost]
+        assert journal.losses[0].is_stale
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("suffix", ["-wal", redo.SUFFIX])
+async def test_interrupted_last_commit_is_not_damage(tmp_path, suffix):
+    log = await crash_image(tmp_path / "data", tmp_path / "crashed", 10, suffix)
+    log.write_bytes(log.read_bytes()[:-20] + b"?" * 20)
     async with Journal.open(log.parent) as journal:
         assert (journal.last_id, journal.losses) == (9, [])
+
+
+@pytest.mark.asyncio
+async def test_redo_log_survives_damage_in_the_database(tmp_path):
+    log = await crash_image(tmp_path / "data", tmp_path / "crashed", 10, redo.SUFFIX)
+    files.mark_damaged(log.parent / NAME)
+    async with Journal.open(log.parent) as journal:
+        assert (list(journal.waiting["q", 4]), journal.losses[0].is_stale) == (list(range(1, 11)), False)
 
 
 @pytest.mark.asyncio

@@ -166,7 +166,8 @@ class Nemesis:
             link.refused_until = max(link.refused_until, self._now + seconds + BOOT_S)
             link.cut()
         await asyncio.sleep(seconds)
-        up.boots += is_reboot
+        if is_reboot:
+            up.reboot()
         up.start()
         await asyncio.sleep(BOOT_S)
         if error_s:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -28,7 +30,7 @@ class _Journal(Journal):
     """A journal that commits on the event loop, because the simulation has no threads.
 
     Attributes:
-        saved_at: The event loop time of the last committed save of the timeline.
+        saved_at: The event loop time of the last synced save of the timeline.
     """
 
     saved_at = _saving_at = 0.0
@@ -43,7 +45,12 @@ class _Journal(Journal):
 
     def _commit_and_record(self, saved_at: float) -> None:
         self.process(0)
-        self.saved_at = saved_at
+        if self._redo.synced == self._redo.size:
+            self.saved_at = saved_at
+
+    def lose_power(self) -> None:
+        with suppress(FileNotFoundError):
+            os.truncate(self._redo.path, self._redo.synced)
 
 
 class Up:
@@ -71,13 +78,20 @@ class Up:
         """Return the seconds since the timeline was last saved, which count as downtime after a power failure."""
         return asyncio.get_running_loop().time() - self._journal.saved_at
 
+    def reboot(self) -> None:
+        """Discard the commits that were not synced. Call this after the process has been killed."""
+        self._journal.lose_power()
+        self.boots += 1
+
     def set_clock(self, error_s: float) -> None:
         self.error_s = self.process.skew_s = error_s
 
     async def _main(self) -> None:
         try:
             path = Path(self.directory.name, NAME)
-            journal = self._journal = _Journal(open_database(path, "off"), path)
+            connection = open_database(path)
+            connection.execute("PRAGMA synchronous = OFF")
+            journal = self._journal = _Journal(connection, path, can_sync=False)
             journal.load()
             journal.save_time()
             async with embedded_servers(load(None, {}, default_ok=True), journal) as (broker, keyspace):

@@ -32,7 +32,7 @@ from fogactors.errors import (
 )
 from fogactors.journal import Journal, SavedMessage
 from fogactors.timeline import Timeline
-from fogactors.wire.topology import RPC_PREFIX, Binding, Exchange, Policy, Queue, QueueFamily, Topology
+from fogactors.wire.topology import METRICS_QUEUE, RPC_PREFIX, Binding, Exchange, Policy, Queue, QueueFamily, Topology
 
 
 def _loop_time() -> float:
@@ -156,9 +156,10 @@ class MemoryBroker:
     def _log_for(self, queue: MemoryQueue | MemoryStream) -> QueueLog | None:
         """Return the log that saves a queue's messages, or `None` if they are not saved.
 
-        Remote calls are not saved, because callers are notified when this process exits and can then retry.
+        Remote calls are not saved, because callers are notified when this process exits and can then retry. Metrics
+        are not saved, because they expire within seconds, and an idle process must not write to the disk.
         """
-        return None if queue.is_transient or queue.name.startswith(RPC_PREFIX) else self._log
+        return None if queue.is_transient or queue.name.startswith((RPC_PREFIX, METRICS_QUEUE)) else self._log
 
     def _restored_queue(self, name: str) -> MemoryQueue | MemoryStream:
         """Return the queue into which saved messages are restored, declaring it if necessary."""

@@ -23,10 +23,9 @@ from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import NodeMetrics
-from fogactors.wire.topology import DLQ, RESULTS_PENDING
+from fogactors.wire.topology import DLQ, METRICS_QUEUE, RESULTS_PENDING
 
 NAME: Final = "metrics-sink"
-METRICS_QUEUE: Final = "metrics.node"
 PREFETCH: Final = 100
 CLOSE_S: Final = 2.0
 

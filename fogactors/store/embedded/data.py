@@ -32,6 +32,7 @@ Kind = Literal["hash", "set", "zset", "list", "stream"]
 
 SWEEP_BATCH: Final = 2000
 """The maximum number of expired keys that one request deletes."""
+MAX_UNSAVED_CHUNKS: Final = 200
 KEY_BYTES: Final = 400
 FIELD_BYTES: Final[dict[Kind, int]] = {"hash": 130, "set": 100, "zset": 200, "list": 150, "stream": 150}
 """The approximate memory that Python needs for a key and for a field, in addition to the name and the value."""
@@ -154,7 +155,7 @@ class Database:
         if journal := self._journal_for(key):
             journal.put("string", key.decode("latin-1"), value, expires)
             if len(value) >= journal.LARGE_BYTES:
-                journal.on_saved(partial(self._unload, key, value))
+                journal.on_saved(partial(self._unload, key, value), sync=False)
 
     def _unload(self, key: bytes, value: bytes, error: str) -> None:
         if not error and self.values.get(key) is value:
@@ -268,16 +269,16 @@ class Database:
         """Store the content of a stream entry and return its chunk number. The chunk stays in memory until saved."""
         number = self._last_chunk = self._last_chunk + 1
         if journal := self._journal_for(key):
-            # Reject the write, or unsaved chunks would accumulate in memory while the disk is full.
-            if journal.last_error:
-                raise ReplyError(journal.last_error)
+            # Reject the write, or unsaved chunks would accumulate in memory while the disk is full or stalled.
+            if journal.last_error or len(self._unsaved_chunks) >= MAX_UNSAVED_CHUNKS:
+                raise ReplyError(journal.last_error or "the journal's disk is too slow")
 
             def evict(error: str) -> None:
                 if not error:
                     self.memory_bytes -= len(self._unsaved_chunks.pop(number, b""))
 
             journal.put_chunk(number, chunk)
-            journal.on_saved(evict)
+            journal.on_saved(evict, sync=False)
         self._unsaved_chunks[number] = chunk
         self.memory_bytes += len(chunk)
         return number

@@ -1,15 +1,17 @@
 """The embedded keyspace with a journal: restarts, a slow disk and a full disk."""
 
 import sqlite3
+import threading
 import time
 from contextlib import asynccontextmanager, closing
 from datetime import UTC, datetime
+from typing import Literal
 
 import anyio
 import pytest
 
 from fogactors.errors import StoreUnavailable
-from fogactors.journal import NAME, Journal
+from fogactors.journal import NAME, Journal, redo
 from fogactors.limits.store import LimitStore, Permit
 from fogactors.steps.store import StepStore
 from fogactors.store import done_channel
@@ -17,6 +19,7 @@ from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.registry import local_store
 from fogactors.wire.messages import Heartbeat, TaskResult
 from tests.support.notifications import ready
+from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -26,8 +29,8 @@ HEARTBEAT = Heartbeat(node="n", role="r", at=AT)
 
 
 @asynccontextmanager
-async def opened(path):
-    async with Journal.open(path, sync="normal") as journal:
+async def opened(path, sync: Literal["full", "normal"] = "normal"):
+    async with Journal.open(path, sync=sync) as journal:
         keyspace = Keyspace()
         keyspace.keep(journal)
         yield keyspace, local_store(keyspace)
@@ -35,7 +38,7 @@ async def opened(path):
 
 def saved_rows(path) -> int:
     with closing(sqlite3.connect(path / NAME)) as file:
-        entries = "SELECT count(*) FROM entries WHERE kind NOT LIKE '%clock'"
+        entries = "SELECT count(*) FROM entries WHERE kind NOT LIKE '%clock' AND kind NOT LIKE '%redo'"
         return file.execute(entries).fetchone()[0] + file.execute("SELECT count(*) FROM history").fetchone()[0]
 
 
@@ -65,19 +68,24 @@ async def test_key_survives_a_restart_until_it_expires(tmp_path, machine, write,
     assert saved_rows(tmp_path) == 0
 
 
-async def test_write_is_not_observable_before_it_is_saved(tmp_path):
-    observed = []
+async def test_write_is_not_observable_before_it_is_saved(tmp_path, monkeypatch):
+    observed, disk = [], threading.Lock()
+
+    def stalled(_: object) -> None:
+        with disk:
+            pass
 
     async def observe(operation, *args):
         observed.append(await operation(*args))
 
     async with (
-        opened(tmp_path) as (_, store),
+        opened(tmp_path, "full") as (keyspace, store),
         store.listen(done_channel("me-1")) as notifications,
         anyio.create_task_group() as tasks,
     ):
-        with closing(sqlite3.connect(tmp_path / NAME)) as blocker:
-            blocker.execute("BEGIN IMMEDIATE")
+        await keyspace.database.journal.saved()
+        monkeypatch.setattr(redo, "sync_file", stalled)
+        with disk:
             tasks.start_soon(observe, store.record, RESULT)
             tasks.start_soon(observe, store.result, "me-1")
             tasks.start_soon(observe, anext, notifications)
@@ -94,7 +102,7 @@ async def test_full_disk_fails_only_durable_writes(tmp_path):
         file = keyspace.database.journal._connection
         file.execute("PRAGMA max_page_count = 1").fetchall()
         with pytest.raises(StoreUnavailable):
-            await StepStore(store).put("task", "large", "1" * 100_000, 60)
+            await store.transport.command("write", "SET", "large", bytes(redo.MAX_BYTES))
         with pytest.raises(StoreUnavailable):
             await store.history.append(b"chunk")
         assert (await store.history.read(0)).chunks == []
@@ -113,7 +121,7 @@ async def test_heartbeats_are_not_written_to_disk(tmp_path):
 async def test_saved_history_is_not_kept_in_memory(tmp_path):
     async with opened(tmp_path) as (keyspace, store):
         await store.history.append(b"chunk")
-        assert not keyspace.database._unsaved_chunks
+        await eventually(lambda: not keyspace.database._unsaved_chunks)
         assert [chunk for _, chunk in (await store.history.read(0)).chunks] == [b"chunk"]
 
 

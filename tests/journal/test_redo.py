@@ -1,0 +1,169 @@
+"""Test the redo log: what a crash or a power failure keeps, and how often the disk is written."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+
+from fogactors.journal import NAME, Journal, SavedMessage, redo
+from tests.support.polling import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+@pytest.fixture
+def syncs(monkeypatch) -> list[int]:
+    """Return a list that receives the size of the redo log at each sync."""
+    sizes = list[int]()
+    monkeypatch.setattr(redo, "sync_file", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
+    return sizes
+
+
+def add(journal: Journal, record: bytes = b"message", queue: str = "q") -> int:
+    journal.add(SavedMessage(journal.last_id + 1, queue, 0, None, record, 4))
+    return journal.last_id
+
+
+async def written(journal: Journal) -> None:
+    """Wait for the pending changes to be committed, without requesting a sync."""
+    done = asyncio.get_running_loop().create_future()
+    journal.on_saved(done.set_result, sync=False)
+    assert await done == ""
+
+
+def crash(journal: Journal, target: Path) -> Path:
+    """Return a data directory with the files that a killed process would leave."""
+    shutil.copytree(journal.path.parent, target, ignore=shutil.ignore_patterns("*-shm"))
+    return target
+
+
+async def waiting_in(folder: Path) -> list[int]:
+    async with Journal.open(folder) as journal:
+        assert journal.losses == []
+        return list(journal.waiting.get(("q", 4), ()))
+
+
+async def test_small_commits_do_not_write_to_the_database(tmp_path):
+    async with Journal.open(tmp_path) as journal:
+        await journal.saved()
+        before = (tmp_path / f"{NAME}-wal").read_bytes()
+        for _ in range(50):
+            add(journal)
+            await journal.saved()
+        assert (tmp_path / f"{NAME}-wal").read_bytes() == before
+
+
+async def test_acknowledgment_survives_a_crash_without_a_sync(tmp_path, syncs, monkeypatch):
+    monkeypatch.setattr("fogactors.journal.journal.SYNC_S", 600)
+    async with Journal.open(tmp_path / "data") as journal:
+        first, second = add(journal), add(journal)
+        await journal.saved()
+        syncs.clear()
+        journal.remove(first)
+        await written(journal)
+        assert syncs == []
+        assert await waiting_in(crash(journal, tmp_path / "crashed")) == [second]
+
+
+async def test_waiting_syncs_the_earlier_commits(tmp_path, syncs):
+    async with Journal.open(tmp_path) as journal:
+        await journal.saved()
+        add(journal)
+        await written(journal)
+        await journal.saved()
+        assert syncs == [(tmp_path / f"{NAME}{redo.SUFFIX}").stat().st_size]
+
+
+async def test_commit_is_synced_eventually_if_no_caller_waits(tmp_path, syncs, monkeypatch):
+    monkeypatch.setattr("fogactors.journal.journal.SYNC_S", 0.01)
+    async with Journal.open(tmp_path) as journal:
+        await journal.saved()
+        add(journal)
+        await eventually(lambda: syncs)
+
+
+async def test_gap_in_unsynced_commits_discards_the_later_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr("fogactors.journal.journal.SYNC_S", 600)
+    async with Journal.open(tmp_path / "data") as journal:
+        await journal.saved()
+        for record in (b"first", b"second", b"third"):
+            add(journal, record)
+            await written(journal)
+        log = crash(journal, tmp_path / "crashed") / f"{NAME}{redo.SUFFIX}"
+    log.write_bytes(log.read_bytes().replace(b"second", bytes(6)))
+    assert await waiting_in(log.parent) == [1]
+
+
+async def test_applied_commits_are_not_replayed(tmp_path):
+    async with Journal.open(tmp_path / "data") as journal:
+        await journal.saved()
+        first = add(journal)
+        await journal.saved()
+        journal.remove(first)
+        second = add(journal, bytes(redo.MAX_BYTES))
+        await journal.saved()
+        assert await waiting_in(crash(journal, tmp_path / "crashed")) == [second]
+
+
+async def test_database_takes_the_commit_if_the_log_is_not_writable(tmp_path, monkeypatch):
+    def fail(*_: object) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with Journal.open(tmp_path / "data") as journal:
+        await journal.saved()
+        monkeypatch.setattr(os, "pwrite", fail)
+        add(journal)
+        assert await journal.saved() == ""
+        assert await waiting_in(crash(journal, tmp_path / "crashed")) == [1]
+
+
+async def test_clean_shutdown_leaves_only_the_database(tmp_path):
+    async with Journal.open(tmp_path) as journal:
+        await journal.saved()
+        add(journal)
+        await journal.saved()
+    assert [each.name for each in tmp_path.glob(f"{NAME}*")] == [NAME]
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_repeated_crashes_keep_every_commit(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(redo, "MAX_BYTES", 1000)
+    rng, folder = random.Random(seed), tmp_path / "data"
+    messages, values = dict[int, bytes](), dict[str, bytes]()
+    for life in range(8):
+        async with Journal.open(folder, sync="normal") as journal:
+            found = [*journal.read_now(journal.waiting.get(("q", 4), ())), *journal.returned]
+            assert {each.id: each.record for each in found} == messages
+            assert {key: value for key, (_, value) in journal.entries.get("string", {}).items()} == values
+            for _ in range(40):
+                key, content, id_ = str(rng.randrange(5)), rng.randbytes(20), rng.choice([*messages] or [0])
+                match rng.choices(range(6), (8, 3, 5, 3, 2, 0.3))[0]:
+                    case 0:
+                        messages[add(journal, content)] = content
+                    case 1 if id_:
+                        journal.mark_delivered(id_, 0)
+                    case 2 if id_:
+                        journal.remove(id_)
+                        del messages[id_]
+                    case 3:
+                        journal.put("string", key, content)
+                        values[key] = content
+                    case 4:
+                        journal.drop("string", key)
+                        values.pop(key, None)
+                    case 5:
+                        journal.remove_queue("q", journal.last_id)
+                        messages.clear()
+                    case _:
+                        pass
+                if rng.random() < 0.7:
+                    await journal.saved()
+                    assert {key: journal.read_string(key) for key in values} == values
+            await journal.saved()
+            folder = crash(journal, tmp_path / str(life))
