@@ -7,17 +7,26 @@ queues` and `fogactors dlq replay` need no special cases.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import asyncio
+import math
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Final
+from typing import Final, NamedTuple
 
+import anyio
 import msgspec
 
 from fogactors.bus.base import Message
 from fogactors.bus.embedded import MemoryBroker
+from fogactors.bus.embedded.channel import StoredMessage
+from fogactors.bus.embedded.log import QueueLog
 from fogactors.bus.embedded.queue import MemoryQueue
 from fogactors.bus.embedded.shovel import Batch, Shovel
 from fogactors.config.tables import UplinkSettings
+from fogactors.core.timers import resolve
+from fogactors.errors import WireError
 from fogactors.journal import Journal
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import EventMessage, TaskMessage, UplinkReport
@@ -25,6 +34,22 @@ from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding,
 
 EVENT_QUEUE: Final = "uplink.events"
 DROP_BATCH: Final = 100
+SWEEP_FROM: Final = 0.8
+"""The share of the budget above which tasks that have missed their deadlines are removed from the backlog."""
+SWEEP_LOAD: Final = 0.05
+"""The maximum share of the time that is spent searching for such tasks."""
+SWEEP_BATCH: Final = 1000
+SWEEP_S: Final = 600.0
+
+
+class Expired(NamedTuple):
+    """A task in the backlog that has missed its deadline."""
+
+    task: TaskMessage
+    stored: StoredMessage
+
+
+RecordExpired = Callable[[list[Expired]], Awaitable[None]]
 
 
 class Backlog:
@@ -46,6 +71,7 @@ class Backlog:
         self._settings = settings
         self._limit = int(settings.budget_mb * 2**20)
         self._shovels: dict[MemoryQueue, Shovel] = {}
+        self._swept_id, self._sweep_at, self._first_deadline = 0, 0.0, math.inf
         self.is_forwarded = lru_cache(10_000)(partial(_is_forwarded, local))
         journal.put("uplink", "local services", msgspec.json.encode(sorted(local)))  # See `count_stranded`.
         self._declare_event_queue()
@@ -66,13 +92,54 @@ class Backlog:
             shovel.close()
         return self._shovels
 
+    async def sweep(self, record: RecordExpired) -> None:
+        """If the backlog is nearly full, pass the tasks that have missed their deadlines to `record`, and remove them.
+
+        A long backlog is only on disk, so messages are read again only after one of them has expired.
+        """
+        timeline = self.journal.timeline
+        if (started := timeline.now()) < self._sweep_at or self.size < SWEEP_FROM * self._limit:
+            return
+        if started >= self._first_deadline:
+            self._swept_id, self._first_deadline = 0, math.inf
+        queues = [queue for queue in self._queues() if queue.name != EVENT_QUEUE]
+        unread = {queue: sorted(id_ for id_ in queue.ids() if id_ > self._swept_id) for queue in queues}
+        # A message that is being sent may return to its queue, so it must not be skipped next time.
+        swept_id = self._swept_id if any(queue.unsettled for queue in queues) else self.journal.last_id
+        with anyio.move_on_after(SWEEP_S):
+            for queue, ids in unread.items():
+                await self._sweep_queue(queue, ids, record)
+            self._swept_id = swept_id
+        self._sweep_at = started + (timeline.now() - started) / SWEEP_LOAD
+
+    async def _sweep_queue(self, queue: MemoryQueue, ids: list[int], record: RecordExpired) -> None:
+        sizes, at = dict[int, int](), 0
+        while at < len(ids) and queue.log is not None:
+            last, found = await _read(queue.log, ids[at : at + SWEEP_BATCH])
+            at = bisect_right(ids, last)
+            await record(expired := [each for stored in found.values() if (each := self._as_expired(stored))])
+            sizes |= {each.stored.id: each.stored.size for each in expired}
+        if sizes:
+            queue.remove(sizes)
+
+    def _as_expired(self, stored: StoredMessage) -> Expired | None:
+        with suppress(WireError):  # The forwarder dead-letters a malformed message.
+            task = decode(stored.message.body, TaskMessage, stored.message.content_type)
+            if task.deadline is not None:
+                # Compare durations, because the clock may have been wrong when the task was submitted.
+                rest_s = (task.deadline - task.created).total_seconds() - self._age_s(stored)
+                if rest_s < 0:
+                    return Expired(task, stored)
+                self._first_deadline = min(self._first_deadline, self.journal.timeline.now() + rest_s)
+        return None
+
     def take_excess(self) -> Batch:
-        """Take a batch of the oldest messages to drop, if the backlog exceeds its budget in `drop-oldest` mode."""
+        """Take the oldest messages of the lowest priority, if the backlog exceeds its budget in `drop-oldest` mode."""
         batch: Batch = []
         excess = self.size - self._limit if self._settings.overflow == "drop-oldest" else 0
         while excess > 0 and len(batch) < DROP_BATCH:
             shovels = self.shovels()
-            heads = {stored.id: shovel for queue, shovel in shovels.items() if (stored := queue.peek())}
+            heads = {(-rank_of(it.name), head.id): shovel for it, shovel in shovels.items() if (head := it.peek())}
             if not heads or any(queue.is_reading for queue in shovels):
                 break
             for delivery in heads[min(heads)].take(1):
@@ -87,7 +154,7 @@ class Backlog:
             messages=sum(queue.info().ready + queue.unsettled for queue in queues),
             size=self.size,
             limit=self._limit,
-            age_s=round(max(map(self._age_s, queues), default=0.0)),
+            age_s=round(max((self._age_s(head) for queue in queues if (head := queue.peek())), default=0.0)),
             rejected=self.rejected,
             dropped=self.dropped,
         )
@@ -111,9 +178,20 @@ class Backlog:
             return f"the uplink backlog has reached its budget of {self._settings.budget_mb:g} MiB ([uplink] budget_mb)"
         return ""
 
-    def _age_s(self, queue: MemoryQueue) -> float:
-        timeline, stored = self.journal.timeline, queue.peek()
-        return timeline.now() - stored.saved_at + timeline.epochs.downtime_since(stored.saved_at) if stored else 0.0
+    def _age_s(self, stored: StoredMessage) -> float:
+        timeline = self.journal.timeline
+        return timeline.now() - stored.saved_at + timeline.epochs.downtime_since(stored.saved_at)
+
+
+def _read(log: QueueLog, ids: list[int]) -> Awaitable[tuple[int, dict[int, StoredMessage]]]:
+    reply = asyncio.get_running_loop().create_future()
+    log.read(ids, lambda last, found: resolve(reply, (last, found)))
+    return reply
+
+
+def rank_of(queue: str) -> int:
+    """Return 0, 1 or 2 for a queue of high, normal or low priority. Events have normal priority."""
+    return {"high": 0, "low": 2}.get(queue.rpartition(".")[2], 1)
 
 
 def _is_forwarded(local: Collection[str], queue: str) -> bool:

@@ -13,7 +13,7 @@ from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, move
 from fogactors.clock import loop_time
 from fogactors.core import Backoff
 from fogactors.core.scopes import background
-from fogactors.edge.backlog import Backlog
+from fogactors.edge.backlog import Backlog, rank_of
 from fogactors.edge.sender import UplinkSender
 from fogactors.entropy import new_rng
 from fogactors.errors import FogError
@@ -76,7 +76,7 @@ class _QueueState:
     @property
     def rank(self) -> tuple[int, bool, float]:
         """The sort key: higher priorities come first, and queues with the same priority take turns."""
-        return {"high": 0, "low": 2}.get(self.shovel.source.name.rpartition(".")[2], 1), self.must_wait, self.served_at
+        return rank_of(self.shovel.source.name), self.must_wait, self.served_at
 
     def is_paused(self, now: float) -> bool:
         return self.error is not None and (self.batches > 0 or now < self.retry_at)

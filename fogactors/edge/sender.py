@@ -18,7 +18,7 @@ from fogactors.bus.embedded.channel import MemoryDelivery
 from fogactors.bus.embedded.shovel import Batch, Errors, attempt_all, message_of
 from fogactors.clock import utc_now
 from fogactors.core import Events
-from fogactors.edge.backlog import Backlog, read
+from fogactors.edge.backlog import Backlog, Expired, read
 from fogactors.edge.center import Center
 from fogactors.errors import FogError, MessageTooLarge, StoreFull, StoreUnavailable, WireError
 from fogactors.runtime.connect import Clients
@@ -102,10 +102,16 @@ class UplinkSender:
 
     async def drop(self, batch: Batch) -> Errors:
         """Record that the tasks in a batch were dropped from the backlog."""
-        results = [_dropped(task, each) for each in batch if (task := try_decode_task(each)) is not None]
+        text = "it was dropped because the uplink backlog exceeded [uplink] budget_mb"
+        results = [_expired(task, text, each.redelivered) for each in batch if (task := try_decode_task(each))]
         await attempt_all(self._record, results)  # The budget applies even if the site's store is full.
         self.backlog.dropped += len(batch)
         return [None] * len(batch)
+
+    async def expire(self, tasks: Sequence[Expired]) -> None:
+        """Record that tasks have missed their deadlines in the backlog."""
+        text = "its deadline passed while it was waiting for the uplink"
+        await attempt_all(self._record, [_expired(task, text, stored.returns > 0) for task, stored in tasks])
 
     def _read(self, delivery: MemoryDelivery) -> Outbound:
         try:
@@ -251,9 +257,8 @@ def _scope(outbound: Outbound, task: TaskMessage) -> str:
     )
 
 
-def _dropped(task: TaskMessage, delivery: MemoryDelivery) -> TaskResult:
-    text = "it was dropped because the uplink backlog exceeded [uplink] budget_mb"
-    hint = "; it had been sent without a confirm, so it may still have run" if delivery.redelivered else ""
+def _expired(task: TaskMessage, text: str, was_sent: bool) -> TaskResult:
+    hint = "; it had been sent without a confirm, so it may still have run" if was_sent else ""
     error = ErrorInfo(type="TaskExpired", message=text + hint)
     return TaskResult(
         task_id=task.id, name=task.name, state="expired", generation=task.generation, error=error, finished=utc_now()

@@ -26,7 +26,7 @@ from fogactors.bus.link import OPEN_TIMEOUT_S
 from fogactors.config.settings import center_settings
 from fogactors.core import Actor, Backoff, ChildSpec, RemoveChild, StartChild, StopRequested, SupervisorSpec
 from fogactors.core.scopes import background, move_on_when
-from fogactors.edge.backlog import Backlog
+from fogactors.edge.backlog import Backlog, Expired
 from fogactors.edge.center import Center
 from fogactors.edge.forwarder import Forwarder
 from fogactors.edge.relay import Relay
@@ -207,10 +207,15 @@ class UplinkMonitor(Actor[Any]):
         async with move_on_when(self.ctx.wait_stop):
             while True:
                 self._report()
+                await self._site.backlog.sweep(self._expire)
                 if batch := self._site.backlog.take_excess():
                     await move(batch, self._site.sender.drop)
                 await anyio.sleep(0 if batch else MONITOR_S)
         raise StopRequested
+
+    async def _expire(self, tasks: list[Expired]) -> None:
+        await self._site.sender.expire(tasks)
+        self._report()  # Sweeping a long backlog can take a minute.
 
     def _report(self) -> None:
         site, problems = self._site, dict(self._site.problems())
@@ -223,7 +228,11 @@ class UplinkMonitor(Actor[Any]):
             problems["disk"] = f"new messages are rejected, because {disk_error}"
         if report.rejected + report.dropped > self._overflows:
             self._overflows = report.rejected + report.dropped
-            effect = "the oldest messages are dropped" if report.dropped else "new messages are rejected"
+            effect = (
+                "the oldest messages of the lowest priority are dropped"
+                if report.dropped
+                else "new messages are rejected"
+            )
             problems["budget"] = f"the backlog has reached [uplink] budget_mb, so {effect}"
         self._log(problems, report)
 

@@ -292,6 +292,46 @@ async def test_drop_oldest_expires_and_counts_old_tasks(tmp_path):
         assert [task.id for task in net.queued()] == handles[2:]
 
 
+async def test_full_backlog_drops_the_lowest_priority_first(tmp_path):
+    options = {"budget_mb": 0.1, "overflow": "drop-oldest"}
+    async with Network.open(tmp_path, online=False) as net, net.running_site(**options):
+        priorities = ("high", "normal", "low", "low", "normal", "high")
+        handles = [await net.echo.options(priority=each).submit("x" * 30_000) for each in priorities]
+        await eventually(lambda: net.report.dropped == 3)
+        await net.drain()
+        kept = [task.id for queue in ("work.hub.high", "work.hub", "work.hub.low") for task in net.queued(queue)]
+        assert kept == [handles[0], handles[5], handles[4]]
+
+
+@pytest.mark.parametrize("overflow", ["reject", "drop-oldest"])
+async def test_full_backlog_frees_the_space_of_expired_tasks(tmp_path, machine, overflow):
+    async with Network.open(tmp_path, online=False) as net, net.running_site(budget_mb=0.1, overflow=overflow) as site:
+        tasks = (net.echo, net.echo.options(deadline_s=600), net.echo.options(deadline_s=6000))
+        first, expired, last = [await task.submit("x" * 30_000) for task in tasks]
+        machine.sleep(700)
+        await eventually(lambda: site.backlog.report().messages == 2)
+        with raises(TaskExpired, "deadline", "uplink"):
+            await expired.result(TIMEOUT_S)
+        added = await net.echo.submit("x" * 30_000)
+        await net.drain()
+        assert [task.id for task in net.queued()] == [first, last, added]
+        assert (site.backlog.size, site.backlog.dropped) == (0, 0)
+
+
+async def test_expired_tasks_are_removed_from_a_backlog_on_disk(tmp_path, machine):
+    async with Network.open(tmp_path, online=False) as net:
+        tasks = (net.echo, net.echo.options(deadline_s=600))
+        async with net.running_site() as site:
+            ids = await net.hub.submit_many(tasks[n % 10 == 0].call(n) for n in range(IN_MEMORY + 500))
+            budget_mb = site.backlog.size / 2**20
+        machine.sleep(700)
+        async with net.running_site(budget_mb=budget_mb) as site:
+            kept = [each for n, each in enumerate(ids) if n % 10]
+            await eventually(lambda: site.backlog.report().messages == len(kept))
+            await net.drain()
+        assert [task.id for task in net.queued()] == kept
+
+
 async def test_full_backlog_does_not_block_local_event_handlers(tmp_path):
     async with Network.open(tmp_path, online=False) as net, net.running_site(budget_mb=0.01, events=("#",)) as site:
         site.backlog.broker.declare(Topology(queues=(Queue("all"),), bindings=(Binding(EVENTS, "#", "all"),)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -220,6 +220,20 @@ class ReadyList:
         if not ids:
             del self._on_disk[priority]
             self._forget_if_empty(priority)
+
+    def remove(self, ids: Container[int]) -> list[int]:
+        """Remove the messages that have these IDs, and return the IDs that were found."""
+        found = [id_ for id_ in self.ids() if id_ in ids]
+        self._length -= len(found)
+        self._returned = deque(each for each in self._returned if each.id not in ids)
+        for priority, messages in enumerate(self._priorities):
+            self._bytes -= sum(len(each.message.body) for each in messages if each.id in ids)
+            self._priorities[priority] = deque(each for each in messages if each.id not in ids)
+            on_disk = deque(id_ for id_ in self._on_disk.pop(priority, ()) if id_ not in ids)
+            if on_disk or priority in self._reading:
+                self._on_disk[priority] = on_disk
+            self._forget_if_empty(priority)
+        return found
 
     def in_memory(self) -> Iterator[StoredMessage]:
         """Yield the messages that are in memory."""
@@ -684,6 +698,18 @@ class MemoryQueue(MessageSource):
     def in_memory(self) -> Iterator[StoredMessage]:
         """Yield the undelivered messages that are in memory."""
         return self._ready.in_memory()
+
+    def ids(self) -> Iterator[int]:
+        """Yield the journal ID of each undelivered message."""
+        return self._ready.ids()
+
+    def remove(self, sizes: Mapping[int, int]) -> None:
+        """Remove undelivered messages, given their sizes by journal ID. Other IDs are ignored."""
+        for id_ in self._ready.remove(sizes):
+            self.size -= sizes[id_]
+            if self.log is not None:
+                self.log.gone(id_)
+        self._pump.wake(self)
 
     def peek(self) -> StoredMessage | None:
         """Return the next message to be delivered, if it is in memory."""
