@@ -21,6 +21,7 @@ _PANELS: Final = {
     "Manage tasks": ("submit:submit", "control:cancel", "control:where", "flow:flow", "schedule:schedule", "dlq:dlq"),
     "Inspect tasks": ("tasks:tasks", "tasks:logs", "tasks:stack"),
     "Manage actors": ("actor:actor",),
+    "Manage edge sites": ("site:site",),
     "Monitor": ("status:status", "queues:queues", "nodes:nodes", "control:ping", "probe:probe", "check:tree"),
     "Control workers": ("control:pause", "control:resume", "control:drain"),
     "Configure": ("check:check", "doctor:doctor", "topology:topology", "access:access"),

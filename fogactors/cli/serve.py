@@ -12,7 +12,7 @@ from difflib import get_close_matches
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NoReturn
 
 import anyio
 import typer
@@ -55,6 +55,9 @@ from fogactors.schedules.store import service_of
 from fogactors.store.embedded.registry import embedded_store
 from fogactors.tasks.tiers import MAX_PROCESSES, MAX_SLOTS
 from fogactors.workers.parent import Workers
+
+if TYPE_CHECKING:
+    from fogactors.edge.site import Site
 
 WORKERS_START_S: Final = 5.0
 """The longest time for which `up` waits for its workers before it reports that it is ready, in seconds."""
@@ -380,12 +383,12 @@ async def _serve(
 
     async with background(stopping.watch_signals), AsyncExitStack() as stack:
         probes = probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s)
-        health, reachable = stack.enter_context(probes), settings
+        health, reachable, site = stack.enter_context(probes), settings, None
         if roles:
             stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{name}", settings.timings))
             program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
             if journal is not None and settings.uplink.url:
-                await stack.enter_async_context(_uplink(program, journal, services, workers))
+                site = await stack.enter_async_context(_uplink(program, journal, services, workers))
             if at is not None:
                 reachable = await stack.enter_async_context(_share_servers(program, at, services))
             await stack.enter_async_context(background(partial(check_store, program, roles, stopping.request)))
@@ -404,6 +407,11 @@ async def _serve(
                     await workers.wait_ready()
         elif at is not None and not (settings.uplink.url or (application and application.is_broken)):
             print_stderr("next, in another terminal: fogactors worker MODULE:NAME")
+        if site is not None:  # The workers have started, so the first report does not include their absence.
+            from fogactors.ops.sites import send_reports
+
+            version = application.manifest.version if application and application.manifest else ""
+            await stack.enter_async_context(background(partial(send_reports, reachable, site.center, version)))
         health.program = OK
         if not stopping.event.is_set():
             _announce(settings, name)
@@ -422,16 +430,16 @@ async def _restart_if_damaged(journal: Journal, stopping: Stopping) -> None:
 @asynccontextmanager
 async def _uplink(
     program: Program, journal: Journal, services: tuple[str, ...], workers: Workers | None
-) -> AsyncGenerator[None]:
+) -> AsyncGenerator[Site]:
     from fogactors.edge.site import Site, SiteWorkers  # Only an edge site needs this package.
 
     settings = program.settings
     async with Site.start(
         program, journal, SiteWorkers(services, workers.instance, workers.problems) if workers else SiteWorkers()
-    ):
+    ) as site:
         local = ", ".join(sorted({*services, *settings.uplink.local})) or "none"
         print_stderr(f"site {settings.node.name} forwards to {masked(settings.uplink.url)}; local services: {local}")
-        yield
+        yield site
 
 
 @asynccontextmanager

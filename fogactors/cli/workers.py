@@ -264,6 +264,7 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
         exclusive="Celery tasks" if TARGET in targets else " and ".join(exclusive),
         stop_s=_stop_s(settings, services),
         memory_mb=psutil.Process().memory_info().rss >> 20,
+        version=_version_of(targets[0].partition(":")[0]) if targets and settings.uplink.url else "",
     )
     link = ParentLink(parent, manifest)
     if url := link.assignment.url:
@@ -284,6 +285,17 @@ def _check_services(services: Sequence[Service]) -> None:
             raise ConfigError(
                 f"service {each.name} specifies a broker with url=; remove that argument, or run `fogactors worker`"
             )
+
+
+def _version_of(module: str) -> str:
+    """Return the `__version__` of a module or its top-level package, or else the version of its distribution."""
+    from importlib import metadata  # Only an edge site needs this module.
+
+    package = module.partition(".")[0]
+    for name in (module, package):
+        if version := getattr(sys.modules.get(name), "__version__", None):
+            return str(version)
+    return next(map(metadata.version, metadata.packages_distributions().get(package, ())), "")
 
 
 def _stop_s(settings: Settings, services: Sequence[Service]) -> float:

@@ -37,7 +37,6 @@ from fogactors.journal import Journal
 from fogactors.roles import ROOT, heartbeat
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.program import START_S, Program, role_context
-from fogactors.store.damage import REPORTS
 from fogactors.store.embedded.protocol import UPLINK
 from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.outage import monitor_of
@@ -221,8 +220,7 @@ class UplinkMonitor(Actor[Any]):
         site, problems = self._site, dict(self._site.problems())
         site.backlog.shovels()  # Attach to new queues even while offline, so that they do not appear to be abandoned.
         error, is_connected = "; ".join(problems.values())[:1000], site.center.bus.is_open
-        damage = embedded_store(site.program.settings.store.url).execute("HLEN", REPORTS)
-        report = structs.replace(site.backlog.report(), is_connected=is_connected, error=error, damage=damage)
+        report = structs.replace(site.backlog.report(), is_connected=is_connected, error=error)
         site.program.context.uplink.report = report
         if disk_error := site.backlog.journal.last_error:
             problems["disk"] = f"new messages are rejected, because {disk_error}"

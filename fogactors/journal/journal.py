@@ -346,10 +346,12 @@ class Journal:
 
     def _read_message(self, id_: int) -> SavedMessage | None:
         unapplied = self._unapplied
-        added = unapplied.added.get(id_)
-        for row in [added] if added else list(MESSAGES.select(self._connection, "id = ?", id_)):
-            marks = [] if added else [returns for _, returns in DELIVERED.select(self._connection, "id = ?", id_)]
-            return SavedMessage(*row, unapplied.delivered.get(id_, marks[0] if marks else None))
+        returns = unapplied.delivered.get(id_)
+        if row := unapplied.added.get(id_):
+            return SavedMessage(*row, returns)
+        for saved in list(MESSAGES.select(self._connection, "id = ?", id_)):
+            marks = [each for _, each in DELIVERED.select(self._connection, "id = ?", id_)]
+            return SavedMessage(*saved, *(marks if returns is None else [returns]))
         return None
 
     # -- large strings and the task history, which are not kept in memory

@@ -6,9 +6,9 @@ The checks read only a status snapshot, so they can be tested without a broker.
 from __future__ import annotations
 
 import shlex
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from difflib import get_close_matches
 from typing import Final
 
@@ -29,7 +29,7 @@ from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.access import control_queue
-from fogactors.wire.messages import Heartbeat, LiveKind, StoreMemory, UplinkReport
+from fogactors.wire.messages import Heartbeat, LiveKind, SiteProblem, SiteReport, StoreMemory, UplinkReport
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX
 from fogactors.wire.work import actor_service
 
@@ -95,6 +95,8 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_damage,
         _check_nodes,
         _check_uplinks,
+        _check_site_names,
+        _check_sites,
         _check_workers,
         _check_placements,
         _check_threads,
@@ -363,19 +365,12 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
                 f"The affected messages stay queued (backlog: {backlog_text(uplink)}).",
                 f"if this persists, check the log on {node.name}; forwarding resumes automatically",
             )
-        if uplink.damage:
-            yield Problem(
-                "data_damaged",
-                f"data was damaged at the site {node.name}",
-                "Messages that were waiting to be forwarded may have been lost.",
-                f"fogactors damage    (on {node.name})",
-            )
         fix = f"submit fewer messages while offline, or raise [uplink] budget_mb on {node.name}"
         if uplink.limit and uplink.size >= NEAR * uplink.limit:
             yield Problem(
                 "uplink_nearly_full",
                 f"the backlog of {node.name} uses {size_text(uplink.size)} of its {size_text(uplink.limit)} budget",
-                "At the budget, the site rejects new messages, or drops the oldest if it is configured to.",
+                "At the budget, the site rejects new messages, or drops old ones if it is configured to.",
                 fix,
             )
         if uplink.overflowed_at and snapshot.at - uplink.overflowed_at < OVERFLOW_WARNING:
@@ -386,6 +381,37 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
                 "These messages will not reach the center. This warning expires an hour after the last one.",
                 fix,
             )
+
+
+def _check_site_names(snapshot: SystemStatus) -> Iterator[Problem]:
+    # The heartbeat of a crashed process remains for a while, but it is older than the start of its replacement.
+    lives = defaultdict[str, list[tuple[datetime, datetime]]](list)
+    for beat in snapshot.processes or ():
+        if beat.instance and beat.uplink and beat.uplink.started_at:
+            lives[beat.node].append((beat.uplink.started_at, beat.at))
+    for name, periods in lives.items():
+        newest = max(started_at for started_at, _ in periods)
+        if (count := sum(last_at >= newest for _, last_at in periods)) > 1:
+            yield Problem(
+                "site_name_conflict",
+                f"{count} running sites are named {name}",
+                "A task for this site runs on any one of these machines, and their reports overwrite each other.",
+                "restart each machine with a unique --name",
+            )
+
+
+def _check_sites(snapshot: SystemStatus) -> Iterator[Problem]:
+    """Yield the sites' own problems. If several sites have the same kind of problem, describe only the first."""
+    found = defaultdict[str, dict[str, list[SiteProblem]]](dict)
+    for node in snapshot.nodes or ():
+        for problem in () if node.is_lost else snapshot.sites.get(node.name, SiteReport()).problems:
+            found[problem.code].setdefault(node.name, []).append(problem)
+    for code, sites in found.items():
+        name, problems = next(iter(sites.items()))
+        others = f" (and at {count_of(len(sites) - 1, 'other site')})" if len(sites) > 1 else ""
+        fix = shlex.join(["fogactors", "site", "list"] if others else ["fogactors", "site", "show", name])
+        for problem in problems:
+            yield Problem(code, f"at the site {name}{others}: {problem.summary}", problem.impact, fix)
 
 
 def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:

@@ -31,7 +31,7 @@ from fogactors.store import Store
 from fogactors.store.damage import Damage
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Replication
-from fogactors.wire.messages import Heartbeat, NodeState, StoreMemory
+from fogactors.wire.messages import Heartbeat, NodeState, SiteReport, StoreMemory
 
 CONNECT_S: Final = 3.0
 """The broker connection timeout in seconds.
@@ -130,7 +130,7 @@ class SystemStatus(Struct, kw_only=True):
     `at` is the snapshot time according to the store's clock. A field is `None` if the server that provides its data is
     unavailable. `replication` is `None` unless the store uses Redis Sentinel. `schedule_errors` holds the errors of the
     first few failing schedules, by schedule ID. `nodes` is also `None` while the store rejects writes, because every
-    node would appear lost.
+    node would appear lost. `sites` holds the last report of each edge site, by name.
     """
 
     at: datetime
@@ -141,6 +141,7 @@ class SystemStatus(Struct, kw_only=True):
     queues: Queues | None = None
     processes: tuple[Heartbeat, ...] | None = None
     nodes: tuple[NodeState, ...] | None = None
+    sites: dict[str, SiteReport] = {}
     letters: DeadLetterSummary | None = None
     schedule_errors: dict[str, str] | None = None
     actors: ActorSummary | None = None
@@ -253,6 +254,7 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
         status.letters = await _read_dead_letters(store, known)
         if not status.store.write_error:
             status.nodes = tuple(await read_nodes(store, status.processes))
+            status.sites = await store.nodes.reports([node.name for node in status.nodes if node.uplink])
 
 
 def _redis_status(address: str, info: Mapping[str, Any]) -> StoreStatus:

@@ -194,12 +194,12 @@ class _HeartbeatThread:
         cpu_percent = round(psutil.cpu_percent())
         beat.cpu_percent = cpu_percent if self._written else None
         beat.memory_percent = round(psutil.virtual_memory().percent)
-        beat.uplink = beat.uplink and self._with_overflow_time(beat.uplink)
         error = ""
         try:
             self._read_clock()
             beat.round_trip_s = self.round_trip_s
             beat.at, beat.clock_skew_s = self._clock.now(), round(self._clock.skew_s, 1)
+            beat.uplink = beat.uplink and self._with_times(beat.uplink, beat.at)
             self._writer.write(beat, ttl_s)
             self._written = beat
             if self._has_record:
@@ -226,11 +226,12 @@ class _HeartbeatThread:
         self._writer.read_clock()
         self.round_trip_s = round(time.monotonic() - started, 4)
 
-    def _with_overflow_time(self, uplink: UplinkReport) -> UplinkReport:
-        """Add the time of the last overflow, which a reader cannot derive from one report's cumulative counts."""
+    def _with_times(self, uplink: UplinkReport, now: datetime) -> UplinkReport:
+        """Add the times of the first heartbeat and of the last overflow, which are on the store's clock."""
         last = self._uplink
         has_overflowed = uplink.rejected > last.rejected or uplink.dropped > last.dropped
-        self._uplink = replace(uplink, overflowed_at=self._clock.now() if has_overflowed else last.overflowed_at)
+        overflowed_at = now if has_overflowed else last.overflowed_at
+        self._uplink = replace(uplink, overflowed_at=overflowed_at, started_at=last.started_at or now)
         return self._uplink
 
     def _check_loop(self, silent_s: float) -> None:

@@ -3,6 +3,7 @@
 | Key | Type | Content |
 |---|---|---|
 | `fog:nodes` | hash | The JSON of each node's last `NodeState`, by node name |
+| `fog:beat:<site>:report` | string | The JSON of an edge site's last `SiteReport` |
 
 Each process overwrites its node's record with every heartbeat, and the last writer deletes it when it stops gracefully.
 Records are not kept per process, because a worker that restarts after a crash would leave its old record behind.
@@ -23,12 +24,13 @@ from msgspec.structs import replace
 from fogactors.errors import WireError
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations
-from fogactors.wire.codec import decode
-from fogactors.wire.messages import Heartbeat, NodeState
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import Heartbeat, NodeState, SiteReport
 
 NODES: Final = "fog:nodes"
 MAX_LOST: Final = 1000
 """The number of lost nodes that are kept. Each record takes about 250 bytes."""
+REPORT_TTL_S: Final = 86_400
 
 _READ_NODES: Final = LuaScript("nodes/read")
 
@@ -53,6 +55,26 @@ class NodeStore(Operations):
         """Delete the records of the named nodes. A running node restores its record with its next heartbeat."""
         if names:
             await self.transport.command("forget nodes", "HDEL", NODES, *names)
+
+    async def write_report(self, site: str, report: SiteReport) -> None:
+        """Store an edge site's report. It expires after a day."""
+        command = ("SET", _report_key(site), encode(report), "PX", REPORT_TTL_S * 1000)
+        await self.transport.command("write a site's report", *command, durable=False)
+
+    async def reports(self, sites: Sequence[str]) -> dict[str, SiteReport]:
+        """Return the reports of those sites that have one, by name."""
+        if not sites:
+            return {}
+        keys, reports = map(_report_key, sites), dict[str, SiteReport]()
+        bodies = await self.transport.command("read the sites' reports", "MGET", *keys, durable=False)
+        for site, body in zip(sites, bodies, strict=True):
+            with suppress(WireError):
+                reports[site] = decode(body or b"", SiteReport)
+        return reports
+
+
+def _report_key(site: str) -> str:
+    return f"fog:beat:{site}:report"
 
 
 def state_of(beat: Heartbeat) -> NodeState:

@@ -325,8 +325,8 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
         rejected: The number of new messages rejected because the backlog was full, since the site started.
         dropped: The number of old messages dropped because the backlog was full, since the site started.
         error: The reason why forwarding is paused, or an empty string.
-        damage: The number of damage reports that no operator has acknowledged at the site.
         overflowed_at: The time of the last heartbeat at which `rejected` or `dropped` had increased.
+        started_at: The time of the process's first heartbeat.
     """
 
     is_connected: bool = False
@@ -337,8 +337,40 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
     rejected: Count = 0
     dropped: Count = 0
     error: Text = ""
-    damage: Count = 0
     overflowed_at: UTC | None = None
+    started_at: UTC | None = None
+
+
+class SiteProblem(Struct, frozen=True):
+    """A problem that `fogactors status` reports at an edge site. It has no fix, because a site is not trusted."""
+
+    code: Text
+    summary: Text
+    impact: Text
+
+
+class SiteFailure(Struct, kw_only=True, omit_defaults=True, frozen=True):
+    """A dead letter at an edge site. `at` is on the center's clock, and `error` is a one-line summary."""
+
+    id: Text
+    name: Text = ""
+    at: UTC
+    error: Text = ""
+    traceback: Text = ""
+
+
+class SiteReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
+    """An edge site's report of its health. It is too large for heartbeats, so the site sends it when it changes.
+
+    Attributes:
+        version: The version of the application, or an empty string if it has none.
+        failures: The most recent dead letters, with at most one for each task name.
+    """
+
+    schema: str = _schema("site/1")
+    version: Text = ""
+    problems: tuple[SiteProblem, ...] = ()
+    failures: tuple[SiteFailure, ...] = ()
 
 
 class Load(Struct, kw_only=True, omit_defaults=True):

@@ -25,6 +25,7 @@ class Manifest(Struct, frozen=True, tag=True):
         exclusive: The parts that may own a device or a large model, such as `resources`, or an empty string.
         stop_s: The time that the process needs to shut down, in seconds.
         memory_mb: The process's memory usage, in MiB.
+        version: The version of an edge site's application, or an empty string.
     """
 
     services: tuple[str, ...]
@@ -34,6 +35,7 @@ class Manifest(Struct, frozen=True, tag=True):
     exclusive: str
     stop_s: float
     memory_mb: int
+    version: str = ""
 
 
 class WorkerStatus(Struct, frozen=True, tag=True):

@@ -7,6 +7,8 @@ import time
 
 from fogactors import Service
 
+__version__ = "1.4.0"
+
 hub, cams = Service("hub"), Service("cams")
 
 
@@ -26,3 +28,8 @@ async def relay(delay_s: float | None = None) -> float:
     """Submit a task from inside the site's process, which uses the site's clock, and return the result."""
     handle = await clock.options(delay_s=delay_s, deadline_s=600, idempotency_key=secrets.token_hex(8)).submit()
     return await handle.result(timeout=60)
+
+
+@cams.task(name="analyze")
+async def analyze() -> None:
+    raise FileNotFoundError("model.onnx")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import resource
 import shutil
@@ -80,7 +81,7 @@ class Edge:
         shutil.copy(edge_app.__file__, self.fog.folder)
         await self.fog.start("worker", "edge_app:hub", services=self.center).line(" is up ")
 
-    async def start_site(self) -> Command:
+    async def start_site(self, **settings: str) -> Command:
         site = self.fog.start(
             *("up", "edge_app:cams", "--name", SITE.name, "--data", "site", "--listen", self.address),
             *("--uplink", self.urls[0]),
@@ -90,6 +91,7 @@ class Edge:
             UP__PASSWORD=SITE.password,
             CONSOLE__PORT="0",
             RUNTIME_DIR=str(self.fog.folder),
+            **settings,
         )
         await site.line("worker-cams is up")
         return site
@@ -207,6 +209,30 @@ async def test_full_disk_rejects_new_tasks_and_forwards_confirmed_ones(fog, cent
             edge.set_link(True)
             for handle in handles:
                 await handle.result(WAIT_S)
+
+
+async def test_center_shows_a_sites_failure_until_it_is_purged(fog, center):
+    async def site_problems() -> list[str]:
+        problems = json.loads((await fog.run("status", "--json", services=center)).out)["problems"]
+        return [each["code"] for each in problems if f"at the site {SITE.name}" in each["what"]]
+
+    async def is_healthy() -> bool:
+        return not await site_problems()
+
+    async with behind_proxy(fog, center) as edge:
+        await edge.start_site(HEARTBEAT__INTERVAL_S="1")
+        url = f"amqp://up:{SITE.password}@{edge.address}"
+        async with Service("cams", url=url, store=url) as cams:
+            await (await cams.task(name="analyze")(edge_app.analyze.fn).submit()).outcome(WAIT_S)
+        await eventually(site_problems, "the site's report")
+        assert await site_problems() == ["dead_letters"]
+        shown = await fog.run("site", "show", SITE.name, services=center)
+        assert shown.out == Mentions("version", "1.4.0")
+        assert shown.out == Mentions("edge_app.py", "in analyze")
+        listed = await fog.run("site", "list", "--json", services=center)
+        assert [(each["name"], each["version"]) for each in json.loads(listed.out)] == [(SITE.name, "1.4.0")]
+        assert (await fog.run("dlq", "purge", "--all", "--yes", services=Services(url, "", url))).code == 0
+        await eventually(is_healthy, "the site's next report")
 
 
 async def test_site_cannot_read_tasks_of_others(center):

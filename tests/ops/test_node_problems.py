@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from fogactors.wire.messages import NodeState, UplinkReport
+from fogactors.wire.messages import Heartbeat, NodeState, SiteProblem, SiteReport, UplinkReport
 from tests.ops.test_problems import NOW, told
 from tests.support.errors import Mentions
 
@@ -33,3 +33,34 @@ def test_many_lost_nodes_are_one_problem():
 def test_uplink_problems_are_reported(fields, expected):
     uplink = UplinkReport(**{"is_connected": True} | fields)
     assert told(nodes=(NodeState(name="north", at=NOW, uplink=uplink),)) == expected
+
+
+FAILING = SiteReport(problems=(SiteProblem("dead_letters", "2 dead letters", "They failed."),))
+
+
+def sites(*names: str, is_lost: bool = False):
+    uplink = UplinkReport(is_connected=True)
+    return tuple(NodeState(name=name, at=NOW, is_lost=is_lost, uplink=uplink) for name in names)
+
+
+def test_problem_of_a_site_is_reported_with_its_name():
+    found = told(nodes=sites("north", "south"), sites={"south": FAILING})
+    assert found == [Mentions("dead_letters", "south: 2 dead letters", "fogactors site show south")]
+
+
+def test_problem_of_many_sites_is_reported_once():
+    found = told(nodes=sites("a", "b", "c"), sites=dict.fromkeys("abc", FAILING))
+    assert found == [Mentions("dead_letters", "2 other sites", "fogactors site list")]
+
+
+def test_outdated_problem_of_a_lost_site_is_not_reported():
+    assert told(nodes=sites("north", is_lost=True), sites={"north": FAILING}) == [Mentions("node_lost")]
+
+
+@pytest.mark.parametrize(("last_beat_s", "expected"), [(5, [Mentions("site_name_conflict", "north")]), (30, [])])
+def test_two_sites_conflict_only_if_they_ran_at_the_same_time(last_beat_s, expected):
+    def beat(instance: str, started_s: float, at_s: float) -> Heartbeat:
+        uplink = UplinkReport(started_at=NOW - timedelta(seconds=started_s))
+        return Heartbeat(node="north", role="site", instance=instance, at=NOW - timedelta(seconds=at_s), uplink=uplink)
+
+    assert told(processes=(beat("old", 600, last_beat_s), beat("new", 20, 1))) == expected

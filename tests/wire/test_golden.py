@@ -34,6 +34,9 @@ from fogactors.wire.messages import (
     QueueTotals,
     RpcReply,
     RpcRequest,
+    SiteFailure,
+    SiteProblem,
+    SiteReport,
     StoreMemory,
     TaskMessage,
     TaskResult,
@@ -129,6 +132,9 @@ MESSAGES = {
         id="d-1", generation=1, state="replayed", at=LATER, by="edge-1/dlq-reaper", replayed_as=3
     ),
     "uplink": UplinkReport(is_connected=True, messages=1, size=2, limit=3, age_s=4.0, rejected=5, dropped=6, error="e"),
+    "site": SiteReport(version="1.0", problems=(SiteProblem("c", "s", "i"),)),
+    "site_problem": SiteProblem("c", "s", "i"),
+    "site_failure": SiteFailure(id="d-1", name="n", at=AT, error="e", traceback="t"),
     "node-minimal": NodeState(name="north", at=AT),
     "node-full": NodeState(
         name="north",
@@ -367,6 +373,9 @@ GOLDEN_JSON = {
     "uplink": (
         b'{"is_connected":true,"messages":1,"size":2,"limit":3,"age_s":4.0,"rejected":5,"dropped":6,"error":"e"}'
     ),
+    "site": (b'{"schema":"site/1","version":"1.0","problems":[{"code":"c","summary":"s","impact":"i"}]}'),
+    "site_problem": (b'{"code":"c","summary":"s","impact":"i"}'),
+    "site_failure": (b'{"id":"d-1","name":"n","at":"2026-01-02T03:04:05Z","error":"e","traceback":"t"}'),
     "node-minimal": (b'{"schema":"node/1","name":"north","at":"2026-01-02T03:04:05Z"}'),
     "node-full": (
         b'{"schema":"node/1","name":"north","at":"2026-01-02T03:04:05Z","is_lost":true,"labels":["gpu"],"cpu_perce'
@@ -555,6 +564,12 @@ GOLDEN_MSGPACK = {
         "88ac69735f636f6e6e6563746564c3a86d6573736167657301a473697a6502a56c696d697403a56167655f73cb401000"
         "0000000000a872656a656374656405a764726f7070656406a56572726f72a165"
     ),
+    "site": (
+        "83a6736368656d61a6736974652f31a776657273696f6ea3312e30a870726f626c656d739183a4636f6465a163a773756d6d"
+        "617279a173a6696d70616374a169"
+    ),
+    "site_problem": ("83a4636f6465a163a773756d6d617279a173a6696d70616374a169"),
+    "site_failure": ("85a26964a3642d31a46e616d65a16ea26174d6ff695735a5a56572726f72a165a974726163656261636ba174"),
     "node-minimal": ("83a6736368656d61a66e6f64652f31a46e616d65a56e6f727468a26174d6ff695735a5"),
     "node-full": (
         "8ba6736368656d61a66e6f64652f31a46e616d65a56e6f727468a26174d6ff695735a5a769735f6c6f7374c3a66c6162656c7391"
