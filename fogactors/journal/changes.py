@@ -32,6 +32,8 @@ class Changes(Struct, array_like=True):
 
     def merge(self, later: Changes) -> None:
         """Add later changes. A message that is added and then removed is omitted, so it is never written."""
+        for id_ in self.delivered.keys() & later.added.keys():  # The ID is used again after a restart.
+            del self.delivered[id_]
         self.added |= later.added
         self.delivered |= later.delivered
         self.emptied |= later.emptied
@@ -52,6 +54,8 @@ class Changes(Struct, array_like=True):
         run("DELETE FROM messages WHERE id BETWEEN ? AND ?", removed)
         run("DELETE FROM delivered WHERE id BETWEEN ? AND ?", removed)
         run("DELETE FROM messages WHERE queue = ? AND id <= ?", self.emptied.items())
+        if self.emptied:
+            connection.execute("DELETE FROM delivered WHERE id NOT IN (SELECT id FROM messages)")
         run("DELETE FROM entries WHERE kind = ? AND key = ?", [key for key, it in self.entries.items() if it is None])
         run("DELETE FROM history WHERE position = ?", [(at,) for at, chunk in self.chunks.items() if chunk is None])
         MESSAGES.insert(connection, self.added.values())

@@ -51,8 +51,8 @@ def mark_damaged(path: Path) -> None:
         _sibling(path, "suspect").touch()
 
 
-def read_redo_log(path: Path) -> bytes:
-    """Return the content of a database's redo log. A database that was closed normally has none."""
+def read_redo_log(path: Path) -> tuple[bytes, bool]:
+    """Apply `read_file` to a database's redo log. A database that was closed normally has none."""
     return read_file(Path(f"{path}{redo.SUFFIX}"))
 
 
@@ -75,7 +75,7 @@ def _connect(path: Path) -> sqlite3.Connection:
         connection.execute("PRAGMA synchronous = FULL")  # The redo log is overwritten after each transaction.
         connection.execute("PRAGMA fullfsync = ON")  # On macOS, `fsync` leaves the data in the drive's cache.
         _verify(connection)
-        if redo.recover(read_redo_log(path), connection).is_damaged:
+        if redo.recover(*read_redo_log(path), connection).is_damaged:
             raise DamageError("the redo log is damaged")
         with suppress(sqlite3.OperationalError):  # The disk may be full.
             connection.execute("PRAGMA wal_checkpoint(RESTART)")  # Invalidate the frames of an interrupted commit.
@@ -172,9 +172,9 @@ def copy(folder: Path, target: Path) -> int:
             log = read_redo_log(source)  # If the log is applied in the meantime, the backup includes its changes.
             old.backup(new)
             _verify(new)
-            recovered = redo.recover(log, new)
+            recovered = redo.recover(*log, new)
             # A log that was being written while it was read can appear damaged once.
-            if recovered.is_damaged and redo.recover(read_redo_log(source), old).is_damaged:
+            if recovered.is_damaged and redo.recover(*read_redo_log(source), old).is_damaged:
                 raise DamageError("the redo log is damaged")
             with new:
                 recovered.changes.write(new)

@@ -7,8 +7,8 @@ writing one. Commits are atomic and ordered, even if the process crashes or the 
 A commit is appended to the redo log (see `redo`). When the log is full, its changes are written to the database in one
 transaction. Until then, they are also kept in memory, where reads find them.
 
-A commit survives a process crash at once, and a power failure once it has been synced. Each sync writes at least one
-block, so a commit for which no caller waits, such as an acknowledgment, shares the sync of a later commit.
+A commit survives a process crash immediately, and a power failure once it has been synced. Each sync writes at least
+one block, so if no caller waits for a commit, such as an acknowledgment, it is synced with a later one.
 
 Long queues are not kept in memory, so the writer thread also loads their messages from disk on demand.
 """
@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import sqlite3
 import threading
 import time
@@ -46,8 +45,9 @@ RETRY_S: Final = 1.0
 SYNC_S: Final = 5.0
 """The maximum delay in seconds before a commit for which no caller waits is synced."""
 APPLY_S: Final = 3600.0
+"""The maximum age of the redo log in seconds. Deleted records use disk space until the log is applied."""
 APPLY_REMOVALS: Final = 500
-"""The age of the redo log and the number of removed messages at which the log is applied early, to free disk space."""
+"""The number of removed messages at which the redo log is applied early, for the same reason."""
 CLOSE_S: Final = 10.0
 """The time limit in seconds for committing the remaining changes at shutdown."""
 FREED_PAGES: Final = 200
@@ -130,7 +130,9 @@ class Journal:
     def __init__(self, connection: sqlite3.Connection, path: Path, *, can_sync: bool) -> None:
         self._connection = connection
         self._redo = redo.RedoLog(path, can_sync=can_sync)
-        self._unapplied = redo.recover(read_redo_log(path), connection).changes
+        recovered = redo.recover(*read_redo_log(path), connection)
+        self._salt = recovered.salt
+        self._unapplied = recovered.changes
         """The changes that are in the redo log, but not yet in the database."""
         self._apply_at = 0.0
         self._sync_timer: asyncio.TimerHandle | None = None
@@ -192,13 +194,15 @@ class Journal:
 
     def load(self) -> None:
         """Fill the attributes that describe the saved data. This blocks, and `open` calls it."""
-        self._connection.execute("BEGIN")
-        self._unapplied.write(self._connection)
-        self._read_tables()
-        with suppress(sqlite3.OperationalError):  # The disk may be full. The next commit then applies the log.
-            self._connection.commit()
-            self._unapplied = Changes()
-        self._connection.rollback()
+        try:
+            self._apply()
+            self._read_tables()
+        except sqlite3.OperationalError:  # The disk may be full, so apply the log in memory until a commit succeeds.
+            self._connection.executescript("PRAGMA cache_spill = OFF; PRAGMA secure_delete = OFF; BEGIN")
+            self._unapplied.write(self._connection)
+            self._read_tables()
+            self._connection.rollback()
+            self._connection.executescript("PRAGMA cache_spill = ON; PRAGMA secure_delete = ON")
 
     def _read_tables(self) -> None:
         self._connection.execute("DELETE FROM entries WHERE expires <= ?", (self.timeline.now(),))
@@ -349,7 +353,7 @@ class Journal:
         returns = unapplied.delivered.get(id_)
         if row := unapplied.added.get(id_):
             return SavedMessage(*row, returns)
-        for saved in list(MESSAGES.select(self._connection, "id = ?", id_)):
+        for saved in () if id_ in unapplied.removed else list(MESSAGES.select(self._connection, "id = ?", id_)):
             marks = [each for _, each in DELIVERED.select(self._connection, "id = ?", id_)]
             return SavedMessage(*saved, *(marks if returns is None else [returns]))
         return None
@@ -468,21 +472,20 @@ class Journal:
         changes, now = Changes(), commits[-1].time
         for each in commits:
             changes.merge(each.changes)
-        self._unapplied.merge(changes)
+            self._unapplied.merge(each.changes)  # After a failure, it has messages that `changes` omits as removed.
         is_due = now >= self._apply_at or len(self._unapplied.removed) >= APPLY_REMOVALS or bool(changes.emptied)
         if is_due or not self._redo.append(changes, sync=any(each.must_sync for each in commits)):
             self._apply()
-            self._apply_at = now + APPLY_S
 
     def _apply(self) -> None:
         """Write the unapplied changes to the database in one transaction, and restart the redo log."""
         self._redo.restart(None)  # If the transaction fails, the log must neither be overwritten nor omit a commit.
-        salt = os.urandom(8)
+        salt = redo.next_salt(self._salt)
         self._unapplied.entries |= {(kind, ""): (None, salt) for kind in redo.SALT_KINDS}
         with self._connection:
             self._connection.execute("BEGIN")
             self._unapplied.write(self._connection)
-        self._unapplied = Changes()
+        self._unapplied, self._salt, self._apply_at = Changes(), salt, self.timeline.now() + APPLY_S
         self._redo.restart(salt)
 
     def _notify(self, commits: list[_Commit], error: str) -> None:

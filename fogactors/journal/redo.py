@@ -5,15 +5,20 @@ That wears out an SD card. A commit to the redo log writes one block of the file
 
 The log is a sequence of frames, one per commit. Each frame starts with a random *salt*, which is also stored in the
 database. The transaction that applies the log changes the salt, which atomically invalidates all frames. The file is
-then overwritten from the start, so that a sync does not have to update the file system's metadata. SQLite's write-ahead
-log uses a salt in the same way (https://www.sqlite.org/fileformat2.html#wal_file_format).
+then overwritten from the start. SQLite's write-ahead log uses a salt in the same way
+(https://www.sqlite.org/fileformat2.html#wal_file_format).
+
+The file is created at its full size, so that a sync does not have to write the file system's metadata.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 import struct
+from collections.abc import Iterator
+from hashlib import blake2b
 from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -21,7 +26,7 @@ from zlib import crc32
 from msgspec import msgpack
 
 from fogactors.journal.changes import Changes
-from fogactors.journal.records import ENTRIES
+from fogactors.journal.records import ENTRIES, PAGE_BYTES
 from fogactors.util.files import sync_directory, sync_file
 
 SUFFIX: Final = "-redo"
@@ -64,7 +69,7 @@ class RedoLog:
             return False
         frame = b"" if changes == Changes() else self._frame(self._salt, msgpack.encode(changes))
         try:
-            return self.size + len(frame) <= MAX_BYTES and self._write(frame, sync)
+            return self.size + len(frame) <= MAX_BYTES and self._create() and self._write(frame, sync)
         except OSError:  # The database reports the error, unless it has space for the changes.
             return False
 
@@ -73,12 +78,20 @@ class RedoLog:
         checksum = crc32(body, crc32(_HEADER.pack(salt, 0, *fields)[_CHECKED_FROM:]))
         return _HEADER.pack(salt, checksum, *fields) + body
 
-    def _write(self, frame: bytes, sync: bool) -> bool:
-        descriptor = os.open(self.path, os.O_WRONLY | (0 if self._is_created else os.O_CREAT | os.O_TRUNC), 0o600)
-        try:
-            if not self._is_created and self._can_sync:
-                sync_directory(self.path.parent)
+    def _create(self) -> bool:
+        """Create the file, unless that would take the space that the database needs. Return whether it exists."""
+        if not self._is_created and shutil.disk_usage(self.path.parent).free >= 4 * MAX_BYTES:
+            self.path.touch(mode=0o600)
+            with self.path.open("wb", buffering=0) as file:
+                for _ in range(0, MAX_BYTES, PAGE_BYTES):  # After one large write, Linux would write larger blocks.
+                    file.write(bytes(PAGE_BYTES))
+            sync_directory(self.path.parent)
             self._is_created = True
+        return self._is_created
+
+    def _write(self, frame: bytes, sync: bool) -> bool:
+        descriptor = os.open(self.path, os.O_WRONLY)
+        try:
             if os.pwrite(descriptor, frame, self.size) < len(frame):
                 return False
             self.size += len(frame)
@@ -90,38 +103,54 @@ class RedoLog:
             os.close(descriptor)
 
 
+def next_salt(salt: bytes | None) -> bytes:
+    """Return the salt that follows `salt`. It is derived, so that `recover` can recognize a log that is too new."""
+    return os.urandom(8) if salt is None else blake2b(salt, digest_size=8).digest()
+
+
 class Recovered(NamedTuple):
     """The contents of a redo log.
 
     Attributes:
+        salt: The salt in the database, or `None` if it has none.
         changes: The merged changes of the frames before the first gap.
         salvaged: The changes of each intact frame after that gap, if the log is damaged.
-        is_damaged: Whether frames that had been synced are missing. A power failure can leave gaps only in the others.
+        is_damaged: Whether synced commits may be missing. A power failure can leave gaps only in unsynced frames.
     """
 
+    salt: bytes | None
     changes: Changes
     salvaged: list[Changes]
     is_damaged: bool
 
 
-def recover(data: bytes, connection: sqlite3.Connection) -> Recovered:
+def recover(data: bytes, is_readable: bool, connection: sqlite3.Connection) -> Recovered:
     """Return the changes in a redo log that its database does not have yet."""
     salts = [row[-1] for row in ENTRIES.select(connection, "kind IN (?, ?)", *SALT_KINDS)]
     if not salts:
-        return Recovered(Changes(), [], bool(data))
+        return Recovered(None, Changes(), [], bool(data))
     changes, later, end, most_synced = Changes(), list[Changes](), 0, 0
-    start = data.find(salts[0])
-    while 0 <= start <= len(data) - _HEADER.size:
-        _, checksum, size, synced = _HEADER.unpack_from(data, start)
-        stop = start + _HEADER.size + size
-        if stop > len(data) or crc32(data[start + _CHECKED_FROM : stop]) != checksum:
-            start = data.find(salts[0], start + 1)
-            continue
-        frame, most_synced = _decoder.decode(data[start + _HEADER.size : stop]), synced
+    for start, stop, synced, frame in _frames(data, salts[0]):
+        most_synced = synced
         if start == end:
             changes.merge(frame)
             end = stop
         else:
             later.append(frame)
-        start = data.find(salts[0], stop)
-    return Recovered(changes, later if most_synced > end else [], most_synced > end)
+    # Frames with the next salt prove that the database has lost its last transaction.
+    newer = [frame for *_, frame in _frames(data, next_salt(salts[0]))]
+    is_truncated = most_synced > 0 and len(data) < MAX_BYTES
+    is_damaged = most_synced > end or bool(newer) or is_truncated or not is_readable
+    return Recovered(salts[0], changes, later + newer if is_damaged else [], is_damaged)
+
+
+def _frames(data: bytes, salt: bytes) -> Iterator[tuple[int, int, int, Changes]]:
+    """Yield the start, the end, the synced size and the changes of each intact frame that has this salt."""
+    start = data.find(salt)
+    while 0 <= start <= len(data) - _HEADER.size:
+        _, checksum, size, synced = _HEADER.unpack_from(data, start)
+        stop = start + _HEADER.size + size
+        is_intact = stop <= len(data) and crc32(data[start + _CHECKED_FROM : stop]) == checksum
+        if is_intact:
+            yield start, stop, synced, _decoder.decode(data[start + _HEADER.size : stop])
+        start = data.find(salt, stop if is_intact else start + 1)

@@ -78,7 +78,7 @@ class WriteAheadLog:
     @classmethod
     def of(cls, database: Path) -> WriteAheadLog:
         """Read the log of a database. A database that was closed normally has no log."""
-        return cls._parse(read_file(Path(f"{database}-wal")))
+        return cls._parse(read_file(Path(f"{database}-wal"))[0])
 
     @classmethod
     def _parse(cls, data: bytes) -> WriteAheadLog:
@@ -116,12 +116,16 @@ def _wal_checksum(data: bytes, previous: bytes, byte_order: str) -> bytes:
     return struct.pack(">II", first, second)
 
 
-def read_file(path: Path) -> bytes:
-    """Return the content of a file, with zeros for unreadable blocks. A missing file is empty."""
-    with suppress(FileNotFoundError), path.open("rb") as file:
-        size = os.fstat(file.fileno()).st_size
-        return b"".join(_read_block(file.fileno(), at) for at in range(0, size, PAGE_BYTES))[:size]
-    return b""
+def read_file(path: Path) -> tuple[bytes, bool]:
+    """Return a file's content, with zeros for unreadable blocks, and whether all blocks were readable."""
+    try:
+        return path.read_bytes(), True
+    except FileNotFoundError:
+        return b"", True
+    except OSError:
+        with path.open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            return b"".join(_read_block(file.fileno(), at) for at in range(0, size, PAGE_BYTES))[:size], False
 
 
 def _read_block(descriptor: int, offset: int) -> bytes:
@@ -143,7 +147,7 @@ def salvage(source: Path, target: sqlite3.Connection, kept_as: str) -> Loss:
                 gaps[table.name] = len(reader.gaps)
             if table is ENTRIES:
                 ranges += [(after or FIRST_KEY, before or LAST_KEY) for after, before in reader.gaps]
-    changes, salvaged, is_damaged = redo.recover(read_file(Path(f"{source}{redo.SUFFIX}")), target)
+    _, changes, salvaged, is_damaged = redo.recover(*read_file(Path(f"{source}{redo.SUFFIX}")), target)
     for each in salvaged:
         changes.merge(each)
     changes.write(target)

@@ -7,8 +7,10 @@ import errno
 import os
 import random
 import shutil
+import sys
 from pathlib import Path
 
+import anyio
 import pytest
 
 from fogactors.journal import NAME, Journal, SavedMessage, redo
@@ -18,11 +20,11 @@ pytestmark = pytest.mark.asyncio
 
 
 @pytest.fixture
-def syncs(monkeypatch) -> list[int]:
-    """Return a list that receives the size of the redo log at each sync."""
-    sizes = list[int]()
-    monkeypatch.setattr(redo, "sync_file", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
-    return sizes
+def syncs(monkeypatch, tmp_path) -> list[bytes]:
+    """Return a list that receives the content of the redo log at each sync."""
+    contents = list[bytes]()
+    monkeypatch.setattr(redo, "sync_file", lambda _: contents.append(next(tmp_path.rglob("*-redo")).read_bytes()))
+    return contents
 
 
 def add(journal: Journal, record: bytes = b"message", queue: str = "q") -> int:
@@ -74,10 +76,11 @@ async def test_acknowledgment_survives_a_crash_without_a_sync(tmp_path, syncs, m
 async def test_waiting_syncs_the_earlier_commits(tmp_path, syncs):
     async with Journal.open(tmp_path) as journal:
         await journal.saved()
+        syncs.clear()
         add(journal)
         await written(journal)
         await journal.saved()
-        assert syncs == [(tmp_path / f"{NAME}{redo.SUFFIX}").stat().st_size]
+        assert [b"message" in each for each in syncs] == [True]
 
 
 async def test_commit_is_synced_eventually_if_no_caller_waits(tmp_path, syncs, monkeypatch):
@@ -85,7 +88,7 @@ async def test_commit_is_synced_eventually_if_no_caller_waits(tmp_path, syncs, m
     async with Journal.open(tmp_path) as journal:
         await journal.saved()
         add(journal)
-        await eventually(lambda: syncs)
+        await eventually(lambda: any(b"message" in each for each in syncs))
 
 
 async def test_gap_in_unsynced_commits_discards_the_later_ones(tmp_path, monkeypatch):
@@ -111,7 +114,7 @@ async def test_applied_commits_are_not_replayed(tmp_path):
         assert await waiting_in(crash(journal, tmp_path / "crashed")) == [second]
 
 
-async def test_database_takes_the_commit_if_the_log_is_not_writable(tmp_path, monkeypatch):
+async def test_unwritable_log_falls_back_to_the_database(tmp_path, monkeypatch):
     def fail(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -121,6 +124,66 @@ async def test_database_takes_the_commit_if_the_log_is_not_writable(tmp_path, mo
         add(journal)
         assert await journal.saved() == ""
         assert await waiting_in(crash(journal, tmp_path / "crashed")) == [1]
+
+
+async def test_message_removed_after_a_failed_commit_stays_removed(tmp_path):
+    async with Journal.open(tmp_path) as journal:
+        await journal.saved()
+        journal._connection.execute("PRAGMA max_page_count = 1").fetchall()
+        first = add(journal, bytes(redo.MAX_BYTES))
+        assert await journal.saved()
+        journal.remove(first)
+        assert await journal.saved() == ""
+    assert await waiting_in(tmp_path) == []
+
+
+@pytest.mark.system
+async def test_journal_opens_with_its_log_if_the_disk_is_full(tmp_path):
+    async with Journal.open(tmp_path / "data") as journal:
+        *removed, kept = [add(journal, bytes(20_000)) for _ in range(300)]
+        await journal.saved()
+        for id_ in removed:
+            journal.remove(id_)
+        added = add(journal)
+        await journal.saved()
+        journal._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        folder = crash(journal, tmp_path / "crashed")
+    script = f"""
+import asyncio, os, pathlib, resource
+from fogactors.journal import Journal
+async def main():
+    async with Journal.open(pathlib.Path({str(folder)!r})) as journal:
+        print(list(journal.waiting["q", 4]), bool(await journal.saved()), flush=True)
+        os._exit(0)
+resource.setrlimit(resource.RLIMIT_FSIZE, (40_000, 40_000))
+asyncio.run(main())
+"""
+    done = await anyio.run_process([sys.executable, "-B", "-c", script])
+    assert done.stdout.decode().strip() == f"{[kept, added]} True"
+    assert await waiting_in(folder) == [kept, added]
+
+
+async def test_log_is_salvaged_if_the_database_loses_its_last_transaction(tmp_path):
+    async with Journal.open(tmp_path / "data") as journal:
+        add(journal, b"large".ljust(redo.MAX_BYTES))
+        await journal.saved()
+        small = add(journal)
+        await journal.saved()
+        log = crash(journal, tmp_path / "crashed") / f"{NAME}-wal"
+    log.write_bytes(log.read_bytes()[:-20] + b"?" * 20)
+    async with Journal.open(log.parent) as journal:
+        assert (list(journal.waiting["q", 4]), journal.losses[0].is_stale) == ([small], True)
+
+
+async def test_truncated_log_is_reported(tmp_path):
+    async with Journal.open(tmp_path / "data") as journal:
+        for _ in range(10):
+            add(journal, bytes(100))
+            await journal.saved()
+        log = crash(journal, tmp_path / "crashed") / f"{NAME}{redo.SUFFIX}"
+    os.truncate(log, 1000)
+    async with Journal.open(log.parent) as journal:
+        assert journal.losses[0].is_stale
 
 
 async def test_clean_shutdown_leaves_only_the_database(tmp_path):

@@ -304,7 +304,7 @@ async def test_commits_after_damage_in_the_log_are_salvaged(tmp_path, block):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("lost", [1, 5])
-async def test_damage_in_the_redo_log_costs_only_its_commit(tmp_path, lost):
+async def test_redo_log_damage_loses_only_one_commit(tmp_path, lost):
     log = await crash_image(tmp_path / "data", tmp_path / "crashed", 9, redo.SUFFIX)
     log.write_bytes(log.read_bytes().replace(b"message %d" % lost, b"message X"))
     async with Journal.open(log.parent) as journal:
@@ -316,7 +316,7 @@ async def test_damage_in_the_redo_log_costs_only_its_commit(tmp_path, lost):
 @pytest.mark.parametrize("suffix", ["-wal", redo.SUFFIX])
 async def test_interrupted_last_commit_is_not_damage(tmp_path, suffix):
     log = await crash_image(tmp_path / "data", tmp_path / "crashed", 10, suffix)
-    log.write_bytes(log.read_bytes()[:-20] + b"?" * 20)
+    log.write_bytes(b"message XX".join(log.read_bytes().rsplit(b"message 10", 1)))
     async with Journal.open(log.parent) as journal:
         assert (journal.last_id, journal.losses) == (9, [])
 
@@ -335,7 +335,7 @@ async def test_damage_found_at_run_time_is_signaled_and_not_delivered(tmp_path):
         journal.put("string", "result", b"100777123" * 200)
     async with Journal.open(tmp_path) as journal:
         with (tmp_path / NAME).open("r+b") as file:
-            file.seek((tmp_path / NAME).read_bytes().index(b"100777123"))
+            file.seek((tmp_path / NAME).read_bytes().rindex(b"100777123"))  # This page is not rewritten at startup.
             file.write(b"9")
         with raises(StoreUnavailable, "checksum"):
             journal.read_string("result")

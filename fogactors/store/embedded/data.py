@@ -99,7 +99,7 @@ class Database:
         self.disk_bytes = 0
         self._expiry_heap: list[tuple[float, bytes]] = []
         self._unsaved_chunks: dict[int, bytes] = {}
-        self._last_chunk = 0
+        self._last_chunk = self._saving_chunks = 0
 
     def keep(self, journal: Journal) -> None:
         """Load the saved keys, and write all further changes to the journal."""
@@ -270,13 +270,16 @@ class Database:
         number = self._last_chunk = self._last_chunk + 1
         if journal := self._journal_for(key):
             # Reject the write, or unsaved chunks would accumulate in memory while the disk is full or stalled.
-            if journal.last_error or len(self._unsaved_chunks) >= MAX_UNSAVED_CHUNKS:
+            if journal.last_error or self._saving_chunks >= MAX_UNSAVED_CHUNKS:
                 raise ReplyError(journal.last_error or "the journal's disk is too slow")
 
             def evict(error: str) -> None:
-                if not error:
-                    self.memory_bytes -= len(self._unsaved_chunks.pop(number, b""))
+                self._saving_chunks -= 1
+                # Commits are ordered, so the chunks of a commit that failed earlier are now saved too.
+                while not error and (first := next(iter(self._unsaved_chunks), math.inf)) <= number:
+                    self.memory_bytes -= len(self._unsaved_chunks.pop(int(first)))
 
+            self._saving_chunks += 1
             journal.put_chunk(number, chunk)
             journal.on_saved(evict, sync=False)
         self._unsaved_chunks[number] = chunk
