@@ -114,6 +114,11 @@ class Management:
         barred = await self._call("GET", "/api/users/without-permissions", needs=needs)
         return [*rows, *({"user": user["name"], "configure": "", "write": "", "read": ""} for user in barred)]
 
+    async def tagged_users(self, tag: str) -> list[str]:
+        """Return the names of the users that have a tag. The caller must have the `administrator` tag."""
+        rows = await self._call("GET", "/api/users", needs="the administrator tag")
+        return [row["name"] for row in rows if tag in row["tags"]]
+
     async def apply_policies(self, topology: Topology) -> None:
         """Set each queue's policy. Call this before declaring the queues, so that their limits apply from the start."""
         for name, policy in policies(topology):

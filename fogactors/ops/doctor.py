@@ -21,7 +21,7 @@ from fogactors.errors import AccessRefused, BusError, BusUnavailable
 from fogactors.ops.problems import Problem, count_of, problems_of
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.ops.topology import open_management
-from fogactors.wire.access import control_queue, is_on_broker, permissions
+from fogactors.wire.access import TAG, control_queue, is_on_broker, permissions
 
 NEWEST: Final = (4, 3)
 LEVELS_SINCE: Final = (4, 3)
@@ -37,6 +37,7 @@ class Installation(Struct, kw_only=True):
     Attributes:
         differences: The differences between the configured topology and the broker.
         rights: The permissions of each broker user, as reported by the management API. Empty if unknown.
+        created: The broker users that were created from the definitions that fogactors exports.
         limit_mb: The memory limit of this process's container, or `None` if there is no limit.
         blocks_delays: Whether the broker has RabbitMQ's default dead letter settings.
         unchecked: The checks that were skipped, each with the reason.
@@ -46,6 +47,7 @@ class Installation(Struct, kw_only=True):
     snapshot: SystemStatus
     differences: tuple[Difference, ...] = ()
     rights: tuple[dict[str, Any], ...] = ()
+    created: tuple[str, ...] = ()
     limit_mb: int | None = None
     blocks_delays: bool = False
     unchecked: list[str] = field(default_factory=list[str])
@@ -67,6 +69,7 @@ async def read_installation(settings: Settings) -> Installation:
             setup.differences = tuple(await management.diff(topology_of(settings)))
             reading = "permissions"
             setup.rights = tuple(await management.permissions())
+            setup.created = tuple(await management.tagged_users(TAG))
     except (AccessRefused, BusUnavailable) as error:
         setup.unchecked.append(f"{reading}: {error}")
     return setup
@@ -91,7 +94,15 @@ def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: current failures first, then configuration problems."""
     # Dead letters and lost nodes are records of failures rather than problems with the installation.
     current = [each for each in problems_of(setup.snapshot) if each.code not in ("dead_letters", "node_lost")]
-    checks = (_check_redis, _check_version, _check_delays, _check_topology, _check_permissions, _check_container)
+    checks = (
+        _check_redis,
+        _check_version,
+        _check_delays,
+        _check_topology,
+        _check_permissions,
+        _check_users,
+        _check_container,
+    )
     return current + [problem for check in checks for problem in check(setup)]
 
 
@@ -240,6 +251,21 @@ def _check_permissions(setup: Installation) -> Iterator[Problem]:
                 f"The broker rejects operations that are not permitted, so {', '.join(user.roles)} may not work.",
                 shlex.join(["rabbitmqctl", "set_permissions", "-p", vhost, user.name, *needs.values()]),
             )
+
+
+def _check_users(setup: Installation) -> Iterator[Problem]:
+    # Importing definitions never deletes a user. The broker may have users other than the defaults.
+    users = users_of(setup.settings)
+    if setup.settings.users == Settings().users:
+        return
+    with_access = {row["user"] for row in setup.rights if any(row[each] for each in ("configure", "write", "read"))}
+    for name in sorted(with_access.intersection(setup.created) - {user.name for user in users}):
+        yield Problem(
+            "obsolete_user",
+            f"the broker user {name} is not in [users], but it can still log in",
+            "Anyone who has its password can use the broker. If the user was removed, also reload the Redis ACL.",
+            shlex.join(["rabbitmqctl", "delete_user", name]),
+        )
 
 
 def _check_container(setup: Installation) -> Iterator[Problem]:

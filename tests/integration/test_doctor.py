@@ -7,12 +7,14 @@ import os
 import shlex
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
+from secrets import token_hex
 from typing import NamedTuple
 
 import anyio
 import pytest
 import redis
 
+from fogactors.wire.access import User, user_definitions
 from tests.integration.fog import DEADLINE_S, Fog
 from tests.integration.own import Own
 from tests.services import ServiceUnavailable, skip_or_fail
@@ -181,6 +183,18 @@ async def test_doctor_detects_unsupported_priority_levels(fog: Fog):
     is_old = fog.services.api("GET", "/overview")["rabbitmq_version"].startswith("4.0.")
     cures = (await doctor(fog)).values()
     assert (Mentions(4.3, 'priority = "bands"') in cures) == is_old
+
+
+async def test_doctor_names_a_user_that_was_removed_from_the_settings(fog: Fog):
+    kept, removed = (User(f"{name}{token_hex(3)}", ("site",), password=token_hex(12)) for name in ("kept", "removed"))
+    fog.services.api("POST", "/definitions", user_definitions([kept, removed], ["light"], fog.services.vhost))
+    (fog.folder / "actors.toml").write_text(f'[users.{kept.name}]\nroles = ["site"]\n')
+    try:
+        fixes = [fix for what, fix in (await doctor(fog)).items() if what.startswith("obsolete_user")]
+        assert fixes == [f"rabbitmqctl delete_user {removed.name}"]
+    finally:
+        for user in (kept, removed):
+            fog.services.api("DELETE", f"/users/{user.name}")
 
 
 @pytest.fixture
