@@ -680,7 +680,9 @@ class AwaitedOutcome(Operation):
 
     async def verify(self, state: FinalState) -> None:
         entries, _ = await retry(lambda: self.ref.ask(self.app.Account.read))
-        has_crashed = any(each.reason == "worker_lost" for each in state.take_dead_letters(self.job))
+        # If a worker dies between a dead letter and its result, the dead letter keeps the reason of that first failure.
+        reasons = [each.reason for each in state.take_dead_letters(self.job)]
+        has_crashed = "worker_lost" in reasons or (reasons and entries == ["started", "WorkerLost"])
         self.require(not self.seen or self.seen == entries, Guarantee.QUERY, f"{self.seen} became {entries}")
         if has_crashed:
             self.require(self.may_have_crashed() and len(entries) <= 2, Guarantee.OUTCOME_ONCE, str(entries))
