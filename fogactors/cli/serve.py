@@ -407,7 +407,7 @@ async def _serve(
                     await workers.wait_ready()
         elif at is not None and not (settings.uplink.url or (application and application.is_broken)):
             print_stderr("next, in another terminal: fogactors worker MODULE:NAME")
-        if site is not None:  # The workers have started, so the first report does not include their absence.
+        if site is not None:  # The workers have started, so the first report does not list them as missing.
             from fogactors.ops.sites import send_reports
 
             version = application.manifest.version if application and application.manifest else ""

@@ -11,7 +11,7 @@ import typer
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_store
 from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.formats import span
-from fogactors.ops.nodes import condition_of, read_nodes
+from fogactors.ops.nodes import condition_of, read_nodes, shared_names
 from fogactors.ops.problems import backlog_text
 from fogactors.wire.messages import NodeState, SiteReport, UplinkReport
 
@@ -40,7 +40,7 @@ async def list_sites(json: Json = False) -> None:
 @site.command()
 @in_loop
 async def show(name: Annotated[str, typer.Argument(help="The name of the site.")], json: Json = False) -> int:
-    """Show a site's problems, and its recent failures with their tracebacks.
+    """Show a site's problems and recent failures, with tracebacks.
 
     Exits 1 if the site is unknown."""
     sites, now = await _read_sites()
@@ -68,8 +68,11 @@ async def show(name: Annotated[str, typer.Argument(help="The name of the site.")
 async def _read_sites() -> tuple[dict[str, tuple[NodeState, SiteReport | None]], datetime]:
     """Return each site's state and report by name, and the store's time."""
     async with remote_store("site") as store:
-        nodes = [node for node in await read_nodes(store, await store.heartbeats()) if node.uplink]
+        beats = await store.heartbeats()
+        nodes = [node for node in await read_nodes(store, beats) if node.uplink]
         reports = await store.nodes.reports([node.name for node in nodes])
+        for name, count in shared_names(beats).items():
+            print_stderr(f"{count} running sites are named {name}; restart each with a unique --name")
         return {node.name: (node, reports.get(node.name)) for node in nodes}, store.clock.now()
 
 

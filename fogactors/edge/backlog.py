@@ -35,9 +35,9 @@ from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding,
 EVENT_QUEUE: Final = "uplink.events"
 DROP_BATCH: Final = 100
 SWEEP_FROM: Final = 0.8
-"""The share of the budget above which tasks that have missed their deadlines are removed from the backlog."""
+"""The fraction of the budget above which tasks that have missed their deadlines are removed from the backlog."""
 SWEEP_LOAD: Final = 0.05
-"""The maximum share of the time that is spent searching for such tasks."""
+"""The maximum fraction of time that is spent searching the backlog for expired tasks."""
 SWEEP_BATCH: Final = 1000
 SWEEP_S: Final = 600.0
 
@@ -104,7 +104,7 @@ class Backlog:
             self._swept_id, self._first_deadline = 0, math.inf
         queues = [queue for queue in self._queues() if queue.name != EVENT_QUEUE]
         unread = {queue: sorted(id_ for id_ in queue.ids() if id_ > self._swept_id) for queue in queues}
-        # A message that is being sent may return to its queue, so it must not be skipped next time.
+        # A message that is being sent may be requeued, so the next sweep must not skip it.
         swept_id = self._swept_id if any(queue.unsettled for queue in queues) else self.journal.last_id
         with anyio.move_on_after(SWEEP_S):
             for queue, ids in unread.items():

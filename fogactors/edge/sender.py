@@ -109,7 +109,7 @@ class UplinkSender:
         return [None] * len(batch)
 
     async def expire(self, tasks: Sequence[Expired]) -> None:
-        """Record that tasks have missed their deadlines in the backlog."""
+        """Record that tasks in the backlog have missed their deadlines."""
         text = "its deadline passed while it was waiting for the uplink"
         await attempt_all(self._record, [_expired(task, text, stored.returns > 0) for task, stored in tasks])
 

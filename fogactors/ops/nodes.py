@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 
 from fogactors.errors import StoreRejected
@@ -28,6 +29,15 @@ async def forget_nodes(store: Store, names: Collection[str]) -> list[str]:
     lost = [name for name in await lost_nodes(store) if name in names]
     await store.nodes.forget(lost)
     return lost
+
+
+def shared_names(heartbeats: Sequence[Heartbeat]) -> dict[str, int]:
+    """Return each name that several running sites have, with the number of those sites."""
+    # The heartbeat of a crashed process remains for a while, but it is older than the start of its replacement.
+    beats = [(beat, at) for beat in heartbeats if beat.instance and beat.uplink and (at := beat.uplink.started_at)]
+    newest = {beat.node: started_at for beat, started_at in sorted(beats, key=lambda each: each[1])}
+    counts = Counter(beat.node for beat, _ in beats if beat.at >= newest[beat.node])
+    return {name: count for name, count in counts.items() if count > 1}
 
 
 def condition_of(node: NodeState) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from datetime import datetime, timedelta
+from datetime import timedelta
 from difflib import get_close_matches
 from typing import Final
 
@@ -18,7 +18,7 @@ from fogactors.actors.store import is_outbox
 from fogactors.ops.actors import ActorSummary
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.formats import span
-from fogactors.ops.nodes import condition_of
+from fogactors.ops.nodes import condition_of, shared_names
 from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import UP, StoreStatus, SystemStatus
 from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
@@ -370,7 +370,7 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
             yield Problem(
                 "uplink_nearly_full",
                 f"the backlog of {node.name} uses {size_text(uplink.size)} of its {size_text(uplink.limit)} budget",
-                "At the budget, the site rejects new messages, or drops old ones if it is configured to.",
+                "At the budget, the site rejects new messages, or drops old ones, depending on [uplink] overflow.",
                 fix,
             )
         if uplink.overflowed_at and snapshot.at - uplink.overflowed_at < OVERFLOW_WARNING:
@@ -384,24 +384,17 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _check_site_names(snapshot: SystemStatus) -> Iterator[Problem]:
-    # The heartbeat of a crashed process remains for a while, but it is older than the start of its replacement.
-    lives = defaultdict[str, list[tuple[datetime, datetime]]](list)
-    for beat in snapshot.processes or ():
-        if beat.instance and beat.uplink and beat.uplink.started_at:
-            lives[beat.node].append((beat.uplink.started_at, beat.at))
-    for name, periods in lives.items():
-        newest = max(started_at for started_at, _ in periods)
-        if (count := sum(last_at >= newest for _, last_at in periods)) > 1:
-            yield Problem(
-                "site_name_conflict",
-                f"{count} running sites are named {name}",
-                "A task for this site runs on any one of these machines, and their reports overwrite each other.",
-                "restart each machine with a unique --name",
-            )
+    for name, count in shared_names(snapshot.processes or ()).items():
+        yield Problem(
+            "site_name_conflict",
+            f"{count} running sites are named {name}",
+            "A task for this name can run at any of these sites, and their reports overwrite each other.",
+            "restart each site with a unique --name",
+        )
 
 
 def _check_sites(snapshot: SystemStatus) -> Iterator[Problem]:
-    """Yield the sites' own problems. If several sites have the same kind of problem, describe only the first."""
+    """Yield the sites' own problems. If several sites have the same problem code, describe only the first site."""
     found = defaultdict[str, dict[str, list[SiteProblem]]](dict)
     for node in snapshot.nodes or ():
         for problem in () if node.is_lost else snapshot.sites.get(node.name, SiteReport()).problems:

@@ -1,4 +1,4 @@
-"""The reports with which edge sites make their problems and failures visible at the center."""
+"""Reporting of an edge site's problems and failures to the center."""
 
 from __future__ import annotations
 
@@ -23,16 +23,18 @@ if TYPE_CHECKING:
 
 REFRESH_S: Final = 900.0
 """The interval in seconds at which an unchanged report is sent again, in case the central store has lost it."""
+REPEAT_S: Final = 60.0
+"""The interval for a report with problems, unless the link is metered. A site of the same name can replace it."""
 CHECK_S: Final = 1.0
 MAX_PROBLEMS: Final = 20
 MAX_TEXT: Final = 300
 MAX_TRACEBACK: Final = 2000
 IN_HEARTBEATS: Final = ("uplink_", "job_failing", "stuck_threads", "worker_quarantined", "no_matching_worker")
-"""The prefixes of the problem codes that the center derives from a site's heartbeats, so that reports omit them."""
+"""The prefixes of the problem codes that reports omit, because the center derives them from a site's heartbeats."""
 
 
 async def send_reports(settings: Settings, center: Center, version: str) -> None:
-    """Check the site once per heartbeat, and send its report if that has changed. Run until cancelled.
+    """Check the site once per heartbeat, and send its report if it has changed. Run until cancelled.
 
     Args:
         settings: The settings for connecting to the site's own broker and store.
@@ -46,10 +48,11 @@ async def send_reports(settings: Settings, center: Center, version: str) -> None
                 sent, check_at = None, -math.inf
             elif (now := loop_time()) >= check_at:
                 check_at = now + center.settings.heartbeat.interval_s
-                with suppress(FogError):  # The uplink's monitor reports an unavailable center.
+                with suppress(FogError):  # `UplinkMonitor` reports an unavailable center.
                     snapshot = await read_status(settings, snapshot, clients.bus, clients.store)
                     content = _problems(snapshot), snapshot.letters and snapshot.letters.errors
-                    if content != sent or now >= sent_at + REFRESH_S:
+                    is_urgent = content[0] and not center.settings.timings.is_metered
+                    if content != sent or now >= sent_at + (REPEAT_S if is_urgent else REFRESH_S):
                         failures = await _failures(snapshot, clients.bus, center)
                         report = SiteReport(version=version[:MAX_TEXT], problems=content[0], failures=failures)
                         await center.store.nodes.write_report(settings.node.name, report)

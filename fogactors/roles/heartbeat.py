@@ -227,7 +227,7 @@ class _HeartbeatThread:
         self.round_trip_s = round(time.monotonic() - started, 4)
 
     def _with_times(self, uplink: UplinkReport, now: datetime) -> UplinkReport:
-        """Add the times of the first heartbeat and of the last overflow, which are on the store's clock."""
+        """Add the times of the first heartbeat and of the last overflow, according to the store's clock."""
         last = self._uplink
         has_overflowed = uplink.rejected > last.rejected or uplink.dropped > last.dropped
         overflowed_at = now if has_overflowed else last.overflowed_at

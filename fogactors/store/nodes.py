@@ -62,7 +62,7 @@ class NodeStore(Operations):
         await self.transport.command("write a site's report", *command, durable=False)
 
     async def reports(self, sites: Sequence[str]) -> dict[str, SiteReport]:
-        """Return the reports of those sites that have one, by name."""
+        """Return each site's last report, by name. Sites without a report are omitted."""
         if not sites:
             return {}
         keys, reports = map(_report_key, sites), dict[str, SiteReport]()

@@ -24,9 +24,12 @@ it detects any loss that spans at least this interval. A shorter loss is detecte
 time, which continue to poll for this interval after their last task.
 """
 DISK_IDLE_MARK_S: Final = 600.0
-"""The same interval for `fogactors up`, whose disk may be an SD card."""
+"""The interval in seconds between idle marks in `fogactors up`. It is longer in order to reduce SD card wear."""
 DISK_DELAY_S: Final = 2.0
-"""The delay of a mark in `fogactors up`, so that it shares a disk write with a task's acknowledgment and history."""
+"""The delay in seconds before a mark in `fogactors up`.
+
+The delay lets the mark share a disk write with a task's acknowledgment and history.
+"""
 
 
 class LossWatcher:

@@ -342,7 +342,10 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
 
 
 class SiteProblem(Struct, frozen=True):
-    """A problem that `fogactors status` reports at an edge site. It has no fix, because a site is not trusted."""
+    """A problem that `fogactors status` reports at an edge site.
+
+    It omits the suggested fix, because the center does not trust commands from a site.
+    """
 
     code: Text
     summary: Text
@@ -360,7 +363,7 @@ class SiteFailure(Struct, kw_only=True, omit_defaults=True, frozen=True):
 
 
 class SiteReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
-    """An edge site's report of its health. It is too large for heartbeats, so the site sends it when it changes.
+    """An edge site's health report. It is too large for a heartbeat, so the site sends it separately.
 
     Attributes:
         version: The version of the application, or an empty string if it has none.
