@@ -54,6 +54,7 @@ def test_help_groups_every_command_into_a_panel():
         "Manage tasks",
         "Inspect tasks",
         "Manage actors",
+        "Manage edge sites",
         "Monitor",
         "Control workers",
         "Configure",
