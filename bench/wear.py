@@ -13,7 +13,7 @@ import os
 import subprocess
 import sys
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -55,7 +55,11 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
         return sum(each.io_counters().write_bytes for each in (process, *process.children(recursive=True)))
 
     os.environ.update(FOGACTORS_RUNTIME_DIR=str(folder / "run"), FOGACTORS_CONSOLE__PORT="0")
-    async with up(hub, folder) as (_, center), up(site, folder, "--uplink", center) as (process, url):
+    async with AsyncExitStack() as stack:
+        _, center = await stack.enter_async_context(up(hub, folder))
+        add = [sys.executable, "-m", "fogactors", "site", "add", "north", "--submits", "hub", "--runs", "site"]
+        token = (await anyio.run_process(add, env=os.environ | {"FOGACTORS_URL": center})).stdout.decode().strip()
+        process, url = await stack.enter_async_context(up(site, folder, "--join", token))
         hub.url = hub.store = site.url = site.store = url
         async with hub, site:
             for task in (forwarded, local):

@@ -55,6 +55,11 @@ class TurnContext:
         return self._turn.message.id
 
     @property
+    def origin(self) -> str | None:
+        """The verified name of the edge site that sent the message, or `None` for a local message."""
+        return self._turn.message.site
+
+    @property
     def attempt(self) -> int:
         """The attempt number, starting at 1. A run that a crash interrupted does not count."""
         return self._turn.attempt

@@ -332,15 +332,18 @@ class Sender:
                 if self._bus is None:
                     raise
                 self._outage = error, loop_time() + self._timings.retry_s
-        messages = Raw(f"[{','.join(each.item[1] for each in unsent)}]".encode())
-        batch = ActorBatch(sender=self._id, number=self._number, after=self._after, messages=messages)
-        assert self._bus is not None  # noqa: S101
         try:
-            await self._bus.publish(TASK_QUEUES, actor_queue(self._service), Message(encode(batch), type=BATCH_TYPE))
+            await self._queue_batch(unsent)
         except BusError as error:
             cause = self._outage[0]
             raise type(cause)(f"{cause}; the broker did not confirm the message either: {error}") from error
         self._after = self._number
+
+    async def _queue_batch(self, unsent: list[_Call]) -> None:
+        messages = Raw(f"[{','.join(each.item[1] for each in unsent)}]".encode())
+        batch = ActorBatch(sender=self._id, number=self._number, after=self._after, messages=messages)
+        assert self._bus is not None  # noqa: S101
+        await self._bus.publish(TASK_QUEUES, actor_queue(self._service), Message(encode(batch), type=BATCH_TYPE))
 
     async def _post_batch(self, unsent: list[_Call]) -> bool:
         """Store a batch, and reject the messages that do not fit. Return `False` if an earlier batch is missing."""

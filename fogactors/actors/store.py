@@ -111,7 +111,7 @@ Removing the handled message from the mailbox frees about as much memory as such
 
 
 ACTOR_GRANTS: Final[RedisGrants] = {
-    ("task-submitter", "site", "operator"): (
+    ("task-submitter", "site-gateway", "operator"): (
         "~fog:actor:box:* ~fog:actor:ready:* +llen +rpush",
         "~fog:actor:types +sadd",
         "~fog:actor:sender:* +hget +hset +pexpire",
@@ -122,7 +122,7 @@ ACTOR_GRANTS: Final[RedisGrants] = {
         "&fog:actor:replies:* +subscribe",
     ),
     ("task-submitter", "task-worker", "operator"): (
-        # These selectors allow queries. A site can read no states, and no sender can read messages.
+        # These selectors allow queries. A site gateway can read no states, and no sender can read messages.
         "~fog:actor:state:* +hget +hscan",
         "~fog:actor:watched:* +set",
         "~fog:damage:classes +sismember",

@@ -50,6 +50,7 @@ class Message(Struct, frozen=True):
         priority: A priority from 0 to 31, or `None` for the broker's default.
         expiration: The number of seconds after which the queued message expires, or `None` for no expiration.
         persistent: Whether the broker should write the message to disk.
+        user_id: The publisher's user name, which the broker verifies.
     """
 
     body: bytes
@@ -61,6 +62,7 @@ class Message(Struct, frozen=True):
     priority: int | None = None
     expiration: float | None = None
     persistent: bool = True
+    user_id: str | None = None
 
 
 @dataclass(slots=True, frozen=True)
@@ -102,6 +104,8 @@ class Delivery(Protocol):
     def correlation_id(self) -> str | None: ...
     @property
     def reply_to(self) -> str | None: ...
+    @property
+    def user_id(self) -> str | None: ...
     @property
     def priority(self) -> int | None: ...
     @property

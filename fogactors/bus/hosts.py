@@ -11,6 +11,9 @@ from fogactors.errors import ConfigError
 from fogactors.wire.url import with_quoted_login
 
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
+_TOKEN_OPTIONS: Final = ("cadata", "server_name", "no_check_time")
+"""The TLS options in a site's token: the CA in Base64-encoded DER, the name that the certificate must have, and whether
+to ignore the certificate's validity period."""
 _OPTIONS: Final = ("cafile", "capath", "certfile", "keyfile", "no_verify_ssl")
 """The TLS options that a broker URL may contain. Other AMQP clients use the same option names.
 
@@ -63,7 +66,7 @@ def parse_hosts(url: str) -> Hosts:
         raise ConfigError("the broker URL must start with amqp:// or amqps://")
     rest, _, query = rest.partition("?")
     options = tuple(parse_qsl(query, keep_blank_values=True))
-    if any(key not in _OPTIONS for key, _ in options):
+    if any(key not in _OPTIONS + _TOKEN_OPTIONS for key, _ in options):
         raise ConfigError(f"the broker URL has an unknown option; supported options are {', '.join(_OPTIONS)}")
     netloc, _, path = rest.partition("/")
     login, at, hosts = netloc.rpartition("@")

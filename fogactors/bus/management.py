@@ -11,6 +11,7 @@ import ssl
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
@@ -18,9 +19,12 @@ import httpx2
 
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError
 from fogactors.wire.definitions import policies, policy_definition, policy_name
+from fogactors.wire.sites import SITE_TAG, ingress, site_login, site_permissions
 from fogactors.wire.topology import Policy, Queue, Topology
 
 TIMEOUT_S: Final = 10.0
+SITE_LIMITS: Final = {"max-connections": 100, "max-channels": 1000}
+"""The limits of a site's user. A site needs one connection, but the broker keeps lost connections for a while."""
 REPLACE: Final = "the broker cannot change this (PRECONDITION_FAILED): empty and delete it, then apply the topology"
 UNBIND: Final = "this binding also routes messages to the queue: unbind it, or add it to the bindings"
 
@@ -119,6 +123,22 @@ class Management:
         rows = await self._call("GET", "/api/users", needs="the administrator tag")
         return [row["name"] for row in rows if tag in row["tags"]]
 
+    async def put_site_user(self, site: str, password: str) -> None:
+        """Create a site's user or change its password, and close its connections."""
+        user, may = quote(site_login(site), safe=""), site_permissions(site)
+        call = partial(self._call, needs="the administrator tag")
+        await call("PUT", f"/api/users/{user}", json={"password": password, "tags": SITE_TAG})
+        for limit, value in SITE_LIMITS.items():
+            await call("PUT", f"/api/user-limits/{user}/{limit}", json={"value": value})
+        patterns = {"configure": may.configure, "write": may.write, "read": may.read}
+        await call("PUT", f"/api/permissions/{self._vhost}/{user}", json=patterns)
+        await call("DELETE", f"/api/connections/username/{user}")
+
+    async def delete_site(self, site: str) -> None:
+        """Delete a site's user and exchange, if they exist. The broker closes the user's connections."""
+        for path in (f"users/{quote(site_login(site))}", f"exchanges/{self._vhost}/{quote(ingress(site))}"):
+            await self._call("DELETE", f"/api/{path}", needs="the administrator tag", may_be_missing=True)
+
     async def apply_policies(self, topology: Topology) -> None:
         """Set each queue's policy. Call this before declaring the queues, so that their limits apply from the start."""
         for name, policy in policies(topology):
@@ -180,7 +200,9 @@ class Management:
     async def _list(self, what: str) -> list[dict[str, Any]]:
         return await self._call("GET", f"/api/{what}/{self._vhost}")
 
-    async def _call(self, method: str, path: str, *, json: Any = None, needs: str = "") -> Any:
+    async def _call(
+        self, method: str, path: str, *, json: Any = None, needs: str = "", may_be_missing: bool = False
+    ) -> Any:
         where = str(self)
         try:
             response = await self._client.request(method, path, json=json)
@@ -194,6 +216,8 @@ class Management:
             raise AccessRefused(f"{where} is not RabbitMQ's (HTTP {response.status_code}); check [bus] management_url")
         if response.status_code == 400 and "Validation failed" in text:
             raise ConfigError(f"{where} rejected {method} {path} as invalid (response: {text})")
+        if response.status_code == 404 and may_be_missing:
+            return None
         if response.status_code == 404 and method == "GET":
             raise AccessRefused(f"{where} has no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
         if 400 <= response.status_code < 500:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import secrets
+import ssl
+import subprocess
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated, Final
 from urllib.parse import quote, urlsplit
 
@@ -16,15 +19,25 @@ import typer
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, print_result, print_stderr
-from fogactors.errors import ConfigError
+from fogactors.config.token import PEM_CERTIFICATE, UP_SERVER_NAME
+from fogactors.errors import ConfigError, StoreError
 from fogactors.runtime import discovery
 from fogactors.runtime.instance import Instance, is_under_pytest, publishing, read_instance
 from fogactors.service.service import Service
 from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.store.sites import CERTIFICATE
 from fogactors.wire.url import join_address
 
 DESCRIPTORS: Final = 10_240
 """The highest open file limit that macOS is guaranteed to allow."""
+CERTIFICATE_FILE: Final = "sites.pem"
+"""The file in the data directory that holds the key and the certificate for the connections of edge sites."""
+OPENSSL_S: Final = 30.0
+_CREATE_CERTIFICATE: Final = (
+    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt ec_param_enc:named_curve -nodes "
+    f"-keyout key -days 36500 -subj /CN={UP_SERVER_NAME} -addext subjectAltName=DNS:{UP_SERVER_NAME} "
+    "-addext keyUsage=digitalSignature,keyCertSign"
+)
 LOOPBACK: Final = "127.0.0.1"
 _LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104
 
@@ -100,8 +113,10 @@ async def _bind(
     previous = parse_hosts(last.url) if last else None
     host, port = endpoint.address or (LOOPBACK, previous.hosts[0][1] if previous else 0)
     password = endpoint.password or (previous.password if previous else secrets.token_urlsafe(24))
+    tls = _site_tls(endpoint.path.with_name(CERTIFICATE_FILE), keyspace, creates=endpoint.address is not None)
     try:
-        host, port = await stack.enter_async_context(serve(broker, keyspace, password=password, host=host, port=port))
+        server = serve(broker, keyspace, password=password, host=host, port=port, ssl=tls)
+        host, port = await stack.enter_async_context(server)
     except OSError as error:
         if endpoint.address or not previous:
             raise ConfigError(
@@ -115,6 +130,30 @@ async def _bind(
         password = endpoint.password or secrets.token_urlsafe(24)
         host, port = await stack.enter_async_context(serve(broker, keyspace, password=password))
     return host, port, password
+
+
+def _site_tls(path: Path, keyspace: Keyspace, *, creates: bool) -> ssl.SSLContext | None:
+    """Load or create the self-signed certificate for edge sites, and store its public part for `fogactors site add`."""
+    if not (creates or os.path.lexists(path)):
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        if not os.path.lexists(path):
+            path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            with TemporaryDirectory(dir=path.parent) as folder, (draft := Path(folder, path.name)).open("wb") as file:
+                command = _CREATE_CERTIFICATE.split()
+                created = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=OPENSSL_S)  # noqa: S603
+                draft.chmod(0o600)
+                file.write(Path(folder, "key").read_bytes() + created.stdout)
+                file.flush()
+                os.fsync(file.fileno())
+                draft.replace(path)
+        context.load_cert_chain(path)
+        keyspace.execute("SET", CERTIFICATE, "\n".join(PEM_CERTIFICATE.findall(path.read_text())))
+    except (OSError, subprocess.SubprocessError, StoreError) as error:
+        print_stderr(f"edge sites cannot use TLS, because {path} cannot be created with openssl or loaded: {error}")
+        return None
+    return context
 
 
 def _raise_descriptor_limit() -> None:

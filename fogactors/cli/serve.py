@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.connect import sharing_connections
 from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.celery import CeleryApp, NoBeat, Pool, Queues, with_celery
 from fogactors.cli.common import (
     Imports,
@@ -29,14 +30,17 @@ from fogactors.cli.common import (
     run_main,
     with_discovered,
 )
-from fogactors.cli.listen import Endpoint, listening, parse_address
+from fogactors.cli.listen import CERTIFICATE_FILE, Endpoint, listening, parse_address
 from fogactors.cli.reload import Reload
 from fogactors.cli.unit import OPTION, unit_file
 from fogactors.cli.workers import Application, Options, WorkerCommand, check_store, start_logging
 from fogactors.config.load import masked
 from fogactors.config.settings import Settings, updated
 from fogactors.config.tables import UplinkSettings
+from fogactors.config.token import PREFIX as TOKEN_PREFIX
+from fogactors.config.token import decode_token
 from fogactors.core.scopes import background, move_on_when
+from fogactors.edge.gateway import start_gateway
 from fogactors.errors import ConfigError
 from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
@@ -54,7 +58,7 @@ from fogactors.runtime.workers import stop_with
 from fogactors.schedules.store import service_of
 from fogactors.store.embedded.registry import embedded_store
 from fogactors.tasks.tiers import MAX_PROCESSES, MAX_SLOTS
-from fogactors.workers.parent import Workers
+from fogactors.wire.url import join_address
 
 if TYPE_CHECKING:
     from fogactors.edge.site import Site
@@ -208,12 +212,12 @@ def up(
         str | None,
         typer.Option("--listen", metavar="HOST:PORT", help="The broker address. Defaults to a port on 127.0.0.1."),
     ] = None,
-    uplink: Annotated[
+    join: Annotated[
         str | None,
-        typer.Option("--uplink", metavar="URL", help="Run as an edge site that forwards other services' tasks here."),
+        typer.Option("--join", metavar="TOKEN", help="Run as an edge site, with a token from `site add` or its file."),
     ] = None,
     name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="The node or site name. Defaults to the host name.")
+        str | None, typer.Option("--name", metavar="NAME", help="The node name. Defaults to the host name.")
     ] = None,
     reload: Reload = False,
     service_file: Annotated[
@@ -229,14 +233,16 @@ def up(
     Runs until SIGTERM or SIGINT, then shuts down gracefully."""
     if reload and service_file:
         raise ConfigError(f"--reload is for development, and cannot be combined with {OPTION}")
-    if uplink and service_file and masked(uplink) != uplink:
-        raise ConfigError(
-            "a unit file must not contain the password in --uplink; set FOGACTORS_UPLINK__URL_FILE instead"
-        )
+    if join and join.startswith(TOKEN_PREFIX) and service_file:
+        raise ConfigError("a unit file must not contain the token; save it in a file, and pass that file to --join")
+    if join is not None and not join.startswith(TOKEN_PREFIX):
+        join = _read_token(join)
+    if join and name not in (None, site := decode_token(join)[0]):
+        raise ConfigError(f"the token belongs to site {site}, not {name}; remove --name, or use another token")
     address = None if listen is None else parse_address(listen)
     if data is not None and memory:
         raise ConfigError("--data and --memory are mutually exclusive; specify only one")
-    options = {**_capacity(cpu, memory_mb, concurrency, processes), "uplink.url": uplink, "node.name": name}
+    options = {**_capacity(cpu, memory_mb, concurrency, processes), "uplink.token": join, "node.name": name}
     targets = with_celery(services, celery, queues, pool, no_beat)
     job = WorkerCommand("up", targets, imports, options, labels, tier, reload)
     with Application.load(job, data) as application:
@@ -246,7 +252,7 @@ def up(
             raise ConfigError(
                 "--data, --memory and --listen apply to the embedded broker, but [bus] url specifies an external broker"
             )
-        if settings.uplink.url and (memory or not settings.bus.is_embedded):
+        if settings.uplink.token and (memory or not settings.bus.is_embedded):
             conflict = "--memory" if memory else "[bus] url"
             raise ConfigError(
                 f"an edge site keeps its backlog in the embedded broker's data directory; remove {conflict}"
@@ -272,12 +278,20 @@ def up(
             if not settings.bus.is_embedded:
                 return await _serve(settings, roles, "up", application)
             async with _without_data() if memory else _with_data(data, names, sync) as (directory, journal):
-                if journal is not None and not application.is_broken and not settings.uplink.url:
+                if journal is not None and not application.is_broken and not settings.uplink.token:
                     _warn_about_backlog(journal, names)
                 endpoint = Endpoint(directory / INSTANCE_FILE, address, settings.up.password)
                 return await _serve(settings, roles, "up", application, journal, endpoint)
 
         run_main(lambda: with_exit_deadline(main()))
+
+
+def _read_token(path: str) -> str:
+    try:
+        return Path(path).read_text(errors="replace").strip() or "(empty)"
+    except OSError as error:  # The message omits the path, because it could be a damaged token.
+        text = f"--join takes a token from `fogactors site add`, or a file that contains one ({error.strerror})"
+        raise ConfigError(text) from None
 
 
 def _capacity(cpu: float | None, memory_mb: int | None, concurrency: int | None, processes: int | None) -> Options:
@@ -311,9 +325,10 @@ def backup(
     except OSError as error:
         raise ConfigError(f"the backup in {target} is incomplete; its payloads cannot be copied: {error}") from error
     size += sum(each.stat().st_size for each in (target / FOLDER).iterdir())
-    if (data / INSTANCE_FILE).exists():  # Include the instance file so that a restored instance keeps its URL.
-        (target / INSTANCE_FILE).touch(mode=0o600)
-        shutil.copyfile(data / INSTANCE_FILE, target / INSTANCE_FILE)
+    for name in (INSTANCE_FILE, CERTIFICATE_FILE):  # A restored instance keeps its URL and its sites' tokens.
+        if (data / name).exists():
+            (target / name).touch(mode=0o600)
+            shutil.copyfile(data / name, target / name)
     print_result(json, {"target": str(target), "bytes": size}, f"{target}: {size / 2**20:.1f} MiB")
 
 
@@ -355,7 +370,7 @@ def _warn_about_backlog(journal: Journal, services: Sequence[str]) -> None:
     if count := count_stranded(journal, services):
         print_stderr(
             f"the data directory contains an edge site's backlog ({count_of(count, 'message')}), but no uplink is "
-            "configured to forward it; restart with --uplink, or set [uplink] url"
+            "configured to forward it; restart with --join TOKEN"
         )
 
 
@@ -387,8 +402,10 @@ async def _serve(
         if roles:
             stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{name}", settings.timings))
             program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
-            if journal is not None and settings.uplink.url:
-                site = await stack.enter_async_context(_uplink(program, journal, services, workers))
+            if journal is not None and settings.uplink.token:
+                site = await stack.enter_async_context(_uplink(program, journal, services))
+            elif "dlq-reaper" in roles:
+                await stack.enter_async_context(background(partial(start_gateway, program)))
             if at is not None:
                 reachable = await stack.enter_async_context(_share_servers(program, at, services))
             await stack.enter_async_context(background(partial(check_store, program, roles, stopping.request)))
@@ -405,13 +422,13 @@ async def _serve(
             with anyio.move_on_after(WORKERS_START_S if roles else math.inf):
                 async with move_on_when(stopping.event.wait):
                     await workers.wait_ready()
-        elif at is not None and not (settings.uplink.url or (application and application.is_broken)):
+        elif at is not None and not (settings.uplink.token or (application and application.is_broken)):
             print_stderr("next, in another terminal: fogactors worker MODULE:NAME")
         if site is not None:  # The workers have started, so the first report does not list them as missing.
             from fogactors.ops.sites import send_reports
 
             version = application.manifest.version if application and application.manifest else ""
-            await stack.enter_async_context(background(partial(send_reports, reachable, site.center, version)))
+            await stack.enter_async_context(background(partial(send_reports, reachable, site.uplink, version)))
         health.program = OK
         if not stopping.event.is_set():
             _announce(settings, name)
@@ -428,17 +445,13 @@ async def _restart_if_damaged(journal: Journal, stopping: Stopping) -> None:
 
 
 @asynccontextmanager
-async def _uplink(
-    program: Program, journal: Journal, services: tuple[str, ...], workers: Workers | None
-) -> AsyncGenerator[Site]:
-    from fogactors.edge.site import Site, SiteWorkers  # Only an edge site needs this package.
+async def _uplink(program: Program, journal: Journal, services: tuple[str, ...]) -> AsyncGenerator[Site]:
+    from fogactors.edge.site import Site  # Only an edge site needs this module.
 
-    settings = program.settings
-    async with Site.start(
-        program, journal, SiteWorkers(services, workers.instance, workers.problems) if workers else SiteWorkers()
-    ) as site:
-        local = ", ".join(sorted({*services, *settings.uplink.local})) or "none"
-        print_stderr(f"site {settings.node.name} forwards to {masked(settings.uplink.url)}; local services: {local}")
+    async with Site.start(program, journal, services) as site:
+        center, local = parse_hosts(site.uplink.settings.bus.url), ", ".join(sorted(site.services)) or "none"
+        address = ", ".join(join_address(*each) for each in center.hosts)
+        print_stderr(f"site {site.uplink.name} forwards to {address}; local services: {local}")
         yield site
 
 

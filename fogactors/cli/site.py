@@ -1,23 +1,112 @@
-"""The `fogactors site` commands, which show the edge sites of a center."""
+"""The `fogactors site` commands, which enroll and show the edge sites of a center."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime
-from difflib import get_close_matches
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import typer
+from msgspec.structs import replace
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_store
+from fogactors.bus.hosts import parse_hosts
+from fogactors.cli.common import (
+    Json,
+    in_loop,
+    print_json,
+    print_result,
+    print_stderr,
+    remote_settings,
+    remote_store,
+)
+from fogactors.config.token import decode_token
+from fogactors.errors import StoreUnavailable
 from fogactors.observe.terminal import PlainTable, create_console
+from fogactors.ops import enrollment
 from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of, read_nodes, shared_names
 from fogactors.ops.problems import backlog_text
-from fogactors.wire.messages import NodeState, SiteReport, UplinkReport
+from fogactors.runtime.connect import Clients, connect
+from fogactors.store.sites import Enrollment
+from fogactors.wire.messages import NodeState, SiteReport
+from fogactors.wire.url import join_address
 
-EXIT_UNKNOWN: Final = 1
+site = typer.Typer(help="Enroll, revoke and inspect edge sites.", no_args_is_help=True)
 
-site = typer.Typer(help="Show the edge sites that connect to this system.", no_args_is_help=True)
+Name = Annotated[str, typer.Argument(help="The name of the site.")]
+
+
+def _repeated(option: str, metavar: str, text: str) -> Any:
+    return typer.Option(option, metavar=metavar, help=f"{text} Can be repeated.")
+
+
+Runs = Annotated[list[str] | None, _repeated("--runs", "SERVICE", "Let the site receive this service's tasks.")]
+Submits = Annotated[list[str] | None, _repeated("--submits", "SERVICE", "Let the site use this central service.")]
+Publishes = Annotated[list[str] | None, _repeated("--publishes", "PATTERN", "Let the site publish these events.")]
+Labels = Annotated[list[str] | None, _repeated("--label", "LABEL", "Let `submit_each` select the site by this label.")]
+Addresses = Annotated[
+    list[str] | None, _repeated("--address", "HOST:PORT", "The broker's address as the site sees it.")
+]
+
+
+@site.command()
+@in_loop
+async def add(
+    name: Name,
+    runs: Runs = None,
+    submits: Submits = None,
+    publishes: Publishes = None,
+    labels: Labels = None,
+    addresses: Addresses = None,
+    json: Json = False,
+) -> None:
+    """Enroll a site, and print its token for `fogactors up --join`."""
+    grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
+    async with _connected() as clients:
+        _print_token(name, await enrollment.add_site(clients, name, addresses or (), **grants), json)
+    if not (runs or submits or publishes):
+        print_stderr("the site cannot use any service yet; see `fogactors site update --help`")
+
+
+@site.command()
+@in_loop
+async def update(
+    name: Name,
+    runs: Runs = None,
+    submits: Submits = None,
+    publishes: Publishes = None,
+    labels: Labels = None,
+    json: Json = False,
+) -> None:
+    """Change what a site may do. Its token stays valid.
+
+    Each option replaces its previous values. To remove all of them, pass an empty string."""
+    grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
+    async with _connected() as clients:
+        updated = enrollment.checked(replace(await enrollment.find_site(clients, name), **grants))
+        await clients.store.sites.write(updated)
+    print_result(json, {"name": name, **_granted(updated)}, *_grant_lines(updated))
+
+
+@site.command()
+@in_loop
+async def rotate(name: Name, addresses: Addresses = None, json: Json = False) -> None:
+    """Print a new token for a site. The old token stops working at once."""
+    async with _connected() as clients:
+        found = await enrollment.find_site(clients, name)
+        _print_token(name, await enrollment.issue_token(clients, found, addresses or ()), json)
+
+
+@site.command()
+@in_loop
+async def remove(name: Name, json: Json = False) -> None:
+    """Disconnect a site at once, and revoke its token."""
+    async with _connected() as clients:
+        with suppress(StoreUnavailable):  # A stolen site must be revocable during an outage of the store.
+            await enrollment.find_site(clients, name)
+        await enrollment.remove_site(clients, name)
+    print_result(json, {"removed": name}, f"removed site {name}")
 
 
 @site.command("list")
@@ -28,7 +117,7 @@ async def list_sites(json: Json = False) -> None:
     if json:
         print_json([_as_json(*each) for each in sites.values()])
     elif not sites:
-        print_stderr("no edge site has connected; start one with `fogactors up --uplink URL`")
+        print_stderr("no edge site is enrolled; add one with `fogactors site add NAME`")
     else:
         rows = [_cells(*each, now) for each in sites.values()]
         table = PlainTable(*rows[0], wrapped=("backlog", "problems"))
@@ -39,58 +128,86 @@ async def list_sites(json: Json = False) -> None:
 
 @site.command()
 @in_loop
-async def show(name: Annotated[str, typer.Argument(help="The name of the site.")], json: Json = False) -> int:
-    """Show a site's problems and recent failures, with tracebacks.
-
-    Exits 1 if the site is unknown."""
+async def show(name: Name, json: Json = False) -> None:
+    """Show a site's grants, problems and recent failures, with tracebacks."""
+    async with _connected() as clients:
+        await enrollment.find_site(clients, name)
     sites, now = await _read_sites()
-    if name not in sites:
-        similar = "".join(f"; did you mean {each}?" for each in get_close_matches(name, sites, n=1))
-        print_stderr(f"there is no site named {name}{similar or '; see `fogactors site list`'}")
-        return EXIT_UNKNOWN
-    node, report = sites[name]
-    if json:
-        print_json(_as_json(node, report))
-        return 0
-    for label, text in _cells(node, report, now).items():
-        print_line(f"{label:<9} {text}")
-    lines = list[str]()
+    enrolled, node, report = sites[name]
+    lines = [f"{label:<9} {text}" for label, text in _cells(enrolled, node, report, now).items()]
+    lines += _grant_lines(enrolled)
+    if node and node.uplink and node.uplink.error:
+        lines += ["", node.uplink.error]
     for problem in report.problems if report else ():
         lines += ["", f"{problem.code}: {problem.summary}", f"  {problem.impact}"]
     for failure in report.failures if report else ():
         lines += ["", f"{failure.name} ({failure.id}) failed {_ago(failure.at, now)}: {failure.error}"]
         lines += [f"  {line}" for line in failure.traceback.splitlines()]
-    for line in lines:
-        print_line(line)
-    return 0
+    print_result(json, _as_json(enrolled, node, report), *lines)
 
 
-async def _read_sites() -> tuple[dict[str, tuple[NodeState, SiteReport | None]], datetime]:
-    """Return each site's state and report by name, and the store's time."""
+@asynccontextmanager
+async def _connected() -> AsyncGenerator[Clients]:
+    async with connect(remote_settings(), "site") as clients:
+        yield clients
+
+
+def _grants(**options: list[str] | None) -> dict[str, Any]:
+    return {key: tuple(dict.fromkeys(filter(None, values))) for key, values in options.items() if values}
+
+
+def _granted(enrolled: Enrollment) -> dict[str, tuple[str, ...]]:
+    return {key: getattr(enrolled, key) for key in ("runs", "submits", "publishes", "labels")}
+
+
+def _grant_lines(enrolled: Enrollment) -> list[str]:
+    return [f"{key:<9} {', '.join(values) or 'none'}" for key, values in _granted(enrolled).items()]
+
+
+def _print_token(name: str, token: str, json: bool) -> None:
+    broker = parse_hosts(decode_token(token)[1])
+    if json:
+        print_json({"name": name, "token": token})
+    else:
+        print(token)
+    address = ", ".join(join_address(*each) for each in broker.hosts)
+    print_stderr("keep this token secret, and start the site with `fogactors up MODULE:NAME --join TOKEN`")
+    print_stderr(f"the site connects to {address} {'with' if broker.scheme == 'amqps' else 'WITHOUT'} TLS")
+    if broker.hosts[0][0] in ("127.0.0.1", "::1", "localhost"):
+        print_stderr(f"for a site on another machine, run `fogactors site rotate {name} --address HOST:PORT`")
+
+
+async def _read_sites() -> tuple[dict[str, tuple[Enrollment, NodeState | None, SiteReport | None]], datetime]:
+    """Return each site's enrollment, state and report by name, and the store's time."""
     async with remote_store("site") as store:
-        beats = await store.heartbeats()
-        nodes = [node for node in await read_nodes(store, beats) if node.uplink]
-        reports = await store.nodes.reports([node.name for node in nodes])
+        beats, enrolled = await store.heartbeats(), await store.sites.read()
+        nodes = {node.name: node for node in await read_nodes(store, beats) if node.uplink}
+        reports = await store.nodes.reports(list(nodes))
         for name, count in shared_names(beats).items():
-            print_stderr(f"{count} running sites are named {name}; restart each with a unique --name")
-        return {node.name: (node, reports.get(node.name)) for node in nodes}, store.clock.now()
+            print_stderr(f"{count} running machines have the token of {name}; run `fogactors site add` for each")
+        return {name: (it, nodes.get(name), reports.get(name)) for name, it in enrolled.items()}, store.clock.now()
 
 
-def _cells(node: NodeState, report: SiteReport | None, now: datetime) -> dict[str, str]:
+def _cells(enrolled: Enrollment, node: NodeState | None, report: SiteReport | None, now: datetime) -> dict[str, str]:
     codes = dict.fromkeys(each.code for each in report.problems) if report else ["no report"]
     return {
-        "site": node.name,
-        "state": condition_of(node),
-        "contact": _ago(node.at, now),
+        "site": enrolled.name,
+        "state": _state(node),
+        "contact": _ago(node.at, now) if node else "unknown",
         "version": (report and report.version) or "unknown",
-        "backlog": backlog_text(node.uplink or UplinkReport()),
+        "backlog": backlog_text(node.uplink) if node and node.uplink else "unknown",
         "problems": ", ".join(codes) or "none",
     }
 
 
-def _as_json(node: NodeState, report: SiteReport | None) -> dict[str, Any]:
+def _as_json(enrolled: Enrollment, node: NodeState | None, report: SiteReport | None) -> dict[str, Any]:
     found = {name: report and getattr(report, name) for name in ("version", "problems", "failures")}
-    return {"name": node.name, "state": condition_of(node), "contact": node.at, "uplink": node.uplink, **found}
+    state = {"state": _state(node), "contact": node and node.at, "uplink": node and node.uplink}
+    return {"name": enrolled.name, **state, **found, **_granted(enrolled)}
+
+
+def _state(node: NodeState | None) -> str:
+    return condition_of(node) if node else "stopped"
 
 
 def _ago(at: datetime, now: datetime) -> str:

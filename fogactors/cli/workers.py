@@ -196,7 +196,7 @@ class Application:
         tiers, capacity = Tiers(settings.tiers), capacity_of(settings, tier)
         served = tiers.up_to(tier) if tier else tiers.served_by(capacity.size)
         slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
-        single = {"for an edge site": settings.uplink.url, "with --tier": tier, "with --reload": command.reloads}
+        single = {"for an edge site": settings.uplink.token, "with --tier": tier, "with --reload": command.reloads}
         cause = next((f"the default {text}" for text, applies in single.items() if applies), "")
         usable = Amount(min(capacity.size.cpu, available_cores()), capacity.size.memory_mb)
         count, reason = count_processes(settings.executor.processes, usable, slots, manifest, cause)
@@ -264,7 +264,7 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
         exclusive="Celery tasks" if TARGET in targets else " and ".join(exclusive),
         stop_s=_stop_s(settings, services),
         memory_mb=psutil.Process().memory_info().rss >> 20,
-        version=_version_of(targets[0].partition(":")[0]) if targets and settings.uplink.url else "",
+        version=_version_of(targets[0].partition(":")[0]) if targets and settings.uplink.token else "",
     )
     link = ParentLink(parent, manifest)
     if url := link.assignment.url:
@@ -347,15 +347,9 @@ async def _serve(
         await stack.enter_async_context(hosting(settings, services, state.config))
         if service is not None:
             await stack.enter_async_context(opened(service.resources, retry_open=True, stop=stopping.event))
-        program, center = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s)), None
+        program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
         checks = partial(check_store, program, roles, link.stop_all), partial(link.watch, program, stopping)
         await stack.enter_async_context(background(*checks))
-        if is_up and services and settings.uplink.url:
-            from fogactors.edge.commands import CentralTasks  # Only an edge site needs this package.
-
-            center = await stack.enter_async_context(
-                CentralTasks.start(program, [each.name for each in services], link.problems)
-            )
 
         async def run(each: Service, started: anyio.Event) -> None:
             with suppress(StoppedAtBoot):
@@ -363,8 +357,6 @@ async def _serve(
                     if each is not service:
                         await own.enter_async_context(opened(each.resources, retry_open=True, stop=stopping.event))
                         await own.enter_async_context(serve(each, program, settings.store.url))
-                    if center is not None:
-                        await own.enter_async_context(background(partial(center.serve, each.name, each.registry)))
                     if (is_up or link.assignment.is_reload) and link.part.number == 1:
                         print_stderr(f"worker-{each.name} is up")
                     started.set()

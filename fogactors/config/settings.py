@@ -20,6 +20,7 @@ from msgspec.structs import asdict, replace
 from fogactors.bus.hosts import parse_hosts
 from fogactors.config.load import dotted, load_tables, override, setting_error
 from fogactors.config.tables import ExchangeSettings, QueueSettings, Tables, TlsSettings
+from fogactors.config.token import decode_token
 from fogactors.config.topology import Conflict, task_queues, topology_conflicts
 from fogactors.errors import ConfigError
 from fogactors.timings import Timings
@@ -122,6 +123,8 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
         # If any of the conflicting keys was set explicitly, report where that key was set.
         source = next((found for key in keys if (found := settings.source(key)) != "default"), str(path or "default"))
         raise setting_error(source, keys[0], text)
+    if settings.uplink.token:  # The center knows a site only by the name in its token.
+        settings = updated(settings, {"node.name": decode_token(settings.uplink.token)[0]})
     return _with_link_defaults(_with_complete_urls(settings))
 
 
@@ -227,21 +230,8 @@ def with_tls(url: str, tls: TlsSettings) -> str:
 
 
 def center_settings(settings: Settings) -> Settings:
-    """Return the settings with which an edge site connects to the central broker and store."""
-    uplink = settings.uplink
-    center = _with_complete_urls(updated(settings, {"bus.url": uplink.url, "store.url": uplink.store_url}))
-    return _with_link_defaults(updated(center, {"store.url": center.store.url or _default_store_url(center.bus.url)}))
-
-
-def _default_store_url(broker_url: str) -> str:
-    broker = parse_hosts(broker_url)
-    if (broker.scheme, broker.user) == ("amqp", "up"):  # `fogactors up` serves its store on the broker's port.
-        return broker_url
-    host, options = broker.hosts[0][0], dict(broker.options)
-    login = f"{quote(broker.user, safe='')}:{quote(broker.password, safe='')}"
-    ca_file, cert_file, key_file = (options.get(name, "") for name in _TLS_OPTIONS["amqps"])
-    tls = TlsSettings(enabled=broker.scheme == "amqps", ca_file=ca_file, cert_file=cert_file, key_file=key_file)
-    return with_tls(f"redis://{login}@{f'[{host}]' if ':' in host else host}:6379/0", tls)
+    """Return the settings with which an edge site connects to the central broker."""
+    return _with_link_defaults(updated(settings, {"bus.url": decode_token(settings.uplink.token)[1]}))
 
 
 def users_of(settings: Settings) -> tuple[User, ...]:
@@ -341,14 +331,10 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
 
 def _uplink_conflicts(settings: Settings) -> Iterator[Conflict]:
     uplink = settings.uplink
-    for key, url, schemes in (
-        ("url", uplink.url, ("amqp", "amqps")),
-        ("store_url", uplink.store_url, (*REDIS_SCHEMES, "amqp")),
-    ):
-        if url and not url.startswith(tuple(f"{scheme}://" for scheme in schemes)):
-            yield (f"uplink.{key}",), f"expected a URL with one of these schemes: {', '.join(schemes)}"
-        elif url and (problem := _url_problem(url)):
-            yield (f"uplink.{key}",), problem
+    try:
+        _ = uplink.token and decode_token(uplink.token)
+    except ConfigError as error:
+        yield ("uplink.token",), str(error)
     for pattern in uplink.events:
         from fogactors.messaging.event import check_pattern  # Only an edge site needs this module.
 

@@ -270,7 +270,7 @@ DEFAULT_USERS: Final = (
     UserSettings(name="worker1", roles=("tier-executor",), tiers=("light",)),
     UserSettings(name="worker2", roles=("tier-executor",), tiers=("medium",)),
     UserSettings(name="worker3", roles=("tier-executor",), tiers=("heavy",)),
-    UserSettings(name="reaper", roles=("dlq-reaper",)),
+    UserSettings(name="reaper", roles=("dlq-reaper", "site-gateway")),
     UserSettings(name="metrics", roles=("metrics-sink",)),
     UserSettings(name="submitter", roles=("submitter",)),
     UserSettings(name="redis", roles=("redis-admin",)),
@@ -282,8 +282,7 @@ class UpSettings(Table, frozen=True, kw_only=True):
 
 
 class UplinkSettings(Table, frozen=True, kw_only=True):
-    url: str = ""
-    store_url: str = ""
+    token: str = ""
     events: tuple[str, ...] = ()
     local: tuple[ServiceName, ...] = ()
     budget_mb: Annotated[float, Meta(gt=0, le=1 << 30)] = 1024.0

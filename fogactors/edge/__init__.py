@@ -1,5 +1,14 @@
 """Edge sites, which are `fogactors up` processes that keep working while their uplink to the center is down.
 
-`site` assembles the parts. Messages for the center wait in the `backlog`, the `forwarder` decides when to send them,
-and the `sender` delivers them. The site's clients (`tasks.client.site`) reach the center through the `relay`.
+A site is untrusted. It has one connection to the central broker, over which it sends the requests in `protocol` to a
+`gateway`. The gateway checks each request, and uses the central queues and store on the site's behalf.
+
+| Module | Part of a site |
+|---|---|
+| `site` | The supervision tree |
+| `uplink` | The connection, and the transfer of large values in parts |
+| `backlog` | The messages that wait for the center |
+| `forwarder`, `sender` | The choice of the next batch of those messages, and its delivery |
+| `inbox` | The center's tasks for the site, and the results of the site's tasks |
+| `client`, `relay` | The clients of central services, and their server in `fogactors up` |
 """

@@ -1,8 +1,8 @@
 """The messages at an edge site that are waiting to be forwarded to the center.
 
-The backlog is not a separate data structure. It consists of the ordinary task queues of the services that do not run at
-the site, and one queue for the selected events. Clients therefore publish as usual, and commands such as `fogactors
-queues` and `fogactors dlq replay` need no special cases.
+The backlog is not a separate data structure. It consists of the ordinary queues for the tasks and actors of the
+services that do not run at the site, and one queue for the selected events. Clients therefore publish as usual, and
+commands such as `fogactors queues` and `fogactors dlq replay` need no special cases.
 """
 
 from __future__ import annotations
@@ -26,13 +26,14 @@ from fogactors.bus.embedded.queue import MemoryQueue
 from fogactors.bus.embedded.shovel import Batch, Shovel
 from fogactors.config.tables import UplinkSettings
 from fogactors.core.timers import resolve
+from fogactors.edge.protocol import EVENT_QUEUE, rank_of
 from fogactors.errors import WireError
 from fogactors.journal import Journal
 from fogactors.wire.codec import decode
-from fogactors.wire.messages import EventMessage, TaskMessage, UplinkReport
+from fogactors.wire.messages import TaskMessage, UplinkReport
 from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding, Queue, Topology
+from fogactors.wire.work import actor_service
 
-EVENT_QUEUE: Final = "uplink.events"
 DROP_BATCH: Final = 100
 SWEEP_FROM: Final = 0.8
 """The fraction of the budget above which tasks that have missed their deadlines are removed from the backlog."""
@@ -40,6 +41,7 @@ SWEEP_LOAD: Final = 0.05
 """The maximum fraction of time that is spent searching the backlog for expired tasks."""
 SWEEP_BATCH: Final = 1000
 SWEEP_S: Final = 600.0
+POLL_S: Final = 0.01
 
 
 class Expired(NamedTuple):
@@ -67,7 +69,7 @@ class Backlog:
     ) -> None:
         self.broker = broker
         self.journal = journal
-        self.rejected = self.dropped = 0
+        self.rejected = self.dropped = self.displaced = 0
         self._settings = settings
         self._limit = int(settings.budget_mb * 2**20)
         self._shovels: dict[MemoryQueue, Shovel] = {}
@@ -127,7 +129,7 @@ class Backlog:
             task = decode(stored.message.body, TaskMessage, stored.message.content_type)
             if task.deadline is not None:
                 # Compare durations, because the clock may have been wrong when the task was submitted.
-                rest_s = (task.deadline - task.created).total_seconds() - self._age_s(stored)
+                rest_s = (task.deadline - task.created).total_seconds() - self.age_s(stored)
                 if rest_s < 0:
                     return Expired(task, stored)
                 self._first_deadline = min(self._first_deadline, self.journal.timeline.now() + rest_s)
@@ -154,10 +156,16 @@ class Backlog:
             messages=sum(queue.info().ready + queue.unsettled for queue in queues),
             size=self.size,
             limit=self._limit,
-            age_s=round(max((self._age_s(head) for queue in queues if (head := queue.peek())), default=0.0)),
+            age_s=round(max((self.age_s(head) for queue in queues if (head := queue.peek())), default=0.0)),
             rejected=self.rejected,
             dropped=self.dropped,
+            displaced=self.displaced,
         )
+
+    async def wait_forwarded(self, name: str) -> None:
+        """Wait until a queue is empty. The caller must apply a timeout."""
+        while isinstance(queue := self.broker.queues.get(name), MemoryQueue) and queue.size:  # noqa: ASYNC110
+            await anyio.sleep(POLL_S)
 
     def _declare_event_queue(self) -> None:
         # These bindings are not saved. Otherwise, the queue would keep growing after the uplink has been removed.
@@ -178,7 +186,8 @@ class Backlog:
             return f"the uplink backlog has reached its budget of {self._settings.budget_mb:g} MiB ([uplink] budget_mb)"
         return ""
 
-    def _age_s(self, stored: StoredMessage) -> float:
+    def age_s(self, stored: StoredMessage) -> float:
+        """Return the time that a message has spent in the backlog, in seconds."""
         timeline = self.journal.timeline
         return timeline.now() - stored.saved_at + timeline.epochs.downtime_since(stored.saved_at)
 
@@ -189,13 +198,9 @@ def _read(log: QueueLog, ids: list[int]) -> Awaitable[tuple[int, dict[int, Store
     return reply
 
 
-def rank_of(queue: str) -> int:
-    """Return 0, 1 or 2 for a queue of high, normal or low priority. Events have normal priority."""
-    return {"high": 0, "low": 2}.get(queue.rpartition(".")[2], 1)
-
-
 def _is_forwarded(local: Collection[str], queue: str) -> bool:
-    is_local = f"{queue}.".startswith((ACTORS_PREFIX, *(f"{WORK_PREFIX}{name}." for name in local)))
+    service = actor_service(queue) or queue.removeprefix(WORK_PREFIX)
+    is_local = queue == ACTORS_PREFIX or f"{service}.".startswith(tuple(f"{name}." for name in local))
     return queue == EVENT_QUEUE or (queue.startswith(WORK_PREFIX) and not is_local)
 
 
@@ -216,9 +221,3 @@ def count_stranded(journal: Journal, services: Collection[str]) -> int:
     if not count:
         journal.drop("uplink", "local services")
     return count
-
-
-def read(queue: str, message: Message) -> TaskMessage | EventMessage:
-    """Decode a message from one of the backlog's queues. Raises `WireError`."""
-    kind = EventMessage if queue == EVENT_QUEUE else TaskMessage
-    return decode(message.body, kind, message.content_type)

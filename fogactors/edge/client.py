@@ -1,54 +1,72 @@
 """The clients that a program at an edge site uses for a service that runs at the center.
 
-Tasks are published to the site's broker, where they join the backlog. All other operations use the relay.
+Tasks and flows are published to the site's broker, where they join the backlog. Their results are read from the site's
+store, to which the `inbox` copies them on demand. All other operations go through the `relay`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, cast
+from contextlib import suppress
+from typing import Any
 
-import msgspec
-from msgspec import Struct
-from msgspec.structs import replace
+from msgspec import Struct, json, msgpack
 
-from fogactors.bus.base import Bus, Message
+from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S
-from fogactors.deadletters.store import DeadLetterIndex
-from fogactors.errors import (
-    BusError,
-    BusUnavailable,
-    QueueFull,
-    StoreError,
-    StoreRejected,
-    StoreUnavailable,
-    StoreUnreachable,
-)
-from fogactors.features.client import CLIENT_HOOKS
-from fogactors.payloads.client import Payloads
+from fogactors.edge.protocol import Cancel, Operation, Where, error_of
+from fogactors.entropy import random_hex
+from fogactors.errors import BusUnavailable, QueueFull, StoreError, StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.store import Store
-from fogactors.store.clock import Clock
-from fogactors.store.embedded.protocol import to_bytes
-from fogactors.store.embedded.uplink import (
-    AskWorkers,
-    IsForwarded,
-    PrepareQueue,
-    PublishUpstream,
-    RunCommand,
-    ask_relay,
-)
-from fogactors.store.results import holder_of
-from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
+from fogactors.store.embedded.protocol import UPLINK
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import check_key
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
-from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.tasks.client.waiters import Waiter
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
 from fogactors.wire.ids import FLOW
-from fogactors.wire.messages import Command, TaskMessage, TaskResult
+from fogactors.wire.messages import TaskMessage, TaskResult
+
+
+class IsForwarded(Struct, array_like=True, tag=True):
+    """A request to report whether a queue is forwarded."""
+
+    queue: str
+
+
+class Await(Struct, array_like=True, tag=True):
+    """A request to fetch results from the center. It fails while the uplink is down, but still takes effect."""
+
+    task_ids: Sequence[str]
+
+
+class Relayed(Struct, array_like=True):
+    """The argument of the store command `UPLINK`. Without a `request`, it asks again for an earlier reply."""
+
+    id: str
+    request: IsForwarded | Await | Operation | None
+
+
+class RelayReply(Struct, array_like=True):
+    """The result of a request. If `error` names a class in `fogactors.errors`, `value` is the error message."""
+
+    value: Any = None
+    error: str = ""
+    is_pending: bool = False
+
+
+async def ask_relay(store: Store, request: IsForwarded | Await | Operation) -> Any:
+    """Send a request to the relay through the site's store, and return its result or raise its error."""
+    relayed = Relayed(random_hex(8), request)
+    while True:
+        body = await store.transport.command("reach the center", UPLINK, msgpack.encode(relayed), durable=False)
+        if (reply := msgpack.decode(body, type=RelayReply)).error:
+            raise error_of(reply.error, reply.value)
+        if not reply.is_pending:
+            return reply.value
+        relayed.request = None
 
 
 async def is_forwarded(store: Store, routes: TaskRoutes) -> bool:
@@ -61,84 +79,26 @@ async def is_forwarded(store: Store, routes: TaskRoutes) -> bool:
         return False
 
 
-class _RelayTransport(Transport):
-    """The transport to the central store. Notifications come from the site's store, so central results are polled."""
-
-    def __init__(self, local: Store) -> None:
-        super().__init__(Clock())
-        self._local = local
-
-    async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
-        try:
-            return await ask_relay(self._local, RunCommand(operation, to_bytes(command), durable))
-        except BusUnavailable as error:
-            raise StoreUnavailable(f"{operation}: {error}") from None
-
-    def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
-        return self._local.listen(channel)
-
-    def blocking(self) -> BlockingTransport:
-        return self._local.transport.blocking()
-
-    async def disconnect(self) -> None:
-        """Do nothing, because the site's store client owns the connection."""
-
-
-class CentralStore(Store):
-    """A client for the central store that also returns the local results of tasks that never left the site."""
-
-    def __init__(self, local: Store) -> None:
-        super().__init__(_RelayTransport(local))
-        self.local = local
-
-    async def local_result(self, task_id: str) -> TaskResult | None:
-        """Return the result that the site has recorded for a task, unless the task has been replayed since."""
-        if (result := await self.local.result(task_id)) is None:
-            return None
-        dead_letter = await DeadLetterIndex(self.local).get(task_id)
-        return None if dead_letter is not None and dead_letter.latest_generation > result.generation else result
+class _CentralTracker(Tracker):
+    """A tracker for the tasks that a site has submitted to the center."""
 
     async def result(self, task_id: str) -> TaskResult | None:
-        if (local := await self.local_result(task_id)) is None:
-            return await super().result(task_id)
-        with suppress(StoreUnavailable):  # A task may have reached the center before it was dropped or cancelled.
-            return local if holder_of(local) else await super().result(task_id) or local
-        return local
+        if (result := await super().result(task_id)) is None:
+            with suppress(BusUnavailable):
+                await ask_relay(self._store, Await([task_id]))
+        return result
 
-    async def reuse_id(self, task_id: str) -> None:
-        await self.local.reuse_id(task_id)
-        await super().reuse_id(task_id)
+    async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
+        if (result := await super().result(task_id)) is not None and result.see is not None:
+            task_id = result.see
+        elif result is not None:
+            return await super().cancel(task_id, name=name, wait_s=0)
+        return json.decode(await ask_relay(self._store, Cancel(task_id, name, wait_s)), type=Cancellation)
 
-    async def finished(self, task_ids: Sequence[str]) -> list[str]:
-        found = await self.local.finished(task_ids)
-        try:
-            return found + await super().finished(task_ids)
-        except StoreUnavailable:
-            if not found:
-                raise
-            return found
-
-
-class _RelayPublisher(Struct, frozen=True):
-    """The publisher for flow steps, which bypass the backlog because the center expects them promptly."""
-
-    local: Store
-
-    async def publish(self, exchange: str, key: str, message: Message, *, mandatory: bool, timeout: float) -> None:
-        del timeout  # The relay applies its own timeout.
-        try:
-            await ask_relay(self.local, PublishUpstream(exchange, key, message, mandatory))
-        except StoreUnavailable as error:
-            raise BusUnavailable(str(error), unsent=message, sent=True) from error
-
-
-class _CentralTracker(Tracker):
-    async def ask_workers(
-        self, command: Command, task_id: str, wait_s: float, generation: int = 0
-    ) -> HeldTaskStatus | None:
-        request = AskWorkers(command, task_id, wait_s, generation)
-        status = await ask_relay(cast("CentralStore", self._store).local, request)
-        return msgspec.convert(status, HeldTaskStatus | None)
+    async def where(self, task_id: str, *, wait_s: float = COMMAND_WAIT_S) -> TaskStatus:
+        if (status := await super().where(task_id, wait_s=0)).is_finished:
+            return status
+        return json.decode(await ask_relay(self._store, Where(status.task_id)), type=TaskStatus)
 
 
 class SiteTracker(Tracker):
@@ -146,57 +106,38 @@ class SiteTracker(Tracker):
 
     async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
         local = await super().cancel(task_id, name=name, wait_s=wait_s)
-        if (local.state, local.found) != ("cancelled", "not held") or FLOW in task_id:
+        if (local.state, local.found) != ("cancelled", "not held"):
             return local
         try:
-            await ask_relay(self._store, IsForwarded(""))
+            reply = await ask_relay(self._store, Cancel(local.task_id, name, wait_s))
         except StoreRejected:  # This `fogactors up` is not an edge site.
             return local
-        central = CentralStore(self._store)
-        try:
-            await central.read_clock()
-            return await _CentralTracker(self._bus, central, CLIENT_HOOKS, now=central.clock.now).cancel(
-                local.task_id, wait_s=wait_s
-            )
-        except (StoreError, BusError) as error:
-            text = f"{task_id} is cancelled if it is still at the site, but may run if it has been forwarded"
-            raise type(error)(f"{text}: {error}") from error
+        if (central := json.decode(reply, type=Cancellation)).state != "cancelled":
+            await self._store.delete_result(local.task_id)
+        return local if task_id.endswith(FLOW) and central.state == "cancelled" else central
 
 
 class SiteSubmitter(Submitter):
-    """A submitter that publishes tasks to the site's broker, and relays all other operations to the center.
-
-    The arguments are the same as for `Submitter`. Pass the site's broker and store.
-    """
+    """A submitter that publishes tasks to the site's broker. Its arguments are the same as for `Submitter`."""
 
     def __init__(self, bus: Bus, store: Store, tiers: Tiers, hooks: ClientHooks, **options: Any) -> None:
         options["history"] = False  # The site's history would list the task as queued forever.
         super().__init__(bus, store, tiers, hooks, **options)
-        self._outcomes = self._central = central = CentralStore(store)
-        self._tracker = _CentralTracker(
-            bus, central, hooks, result_ttl_s=options["result_ttl_s"], now=central.clock.now
-        )
-        payloads = Payloads(central, self.direct.payloads.config, self._timings)
-        relayed = replace(
-            self.direct, payloads=payloads, bus=_RelayPublisher(store), store=central, now=central.clock.now
-        )
-        self.direct = replace(relayed, prepare=self._prepare_step_queues, is_relayed=True)
+        self._tracker = _CentralTracker(bus, store, hooks, result_ttl_s=options["result_ttl_s"], now=self._now)
 
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
-        await self._central.read_clock()
-        return await super().cancel(await self._resolve(task_id), name=name)
-
-    async def where(self, task_id: str) -> TaskStatus:
-        return await super().where(await self._resolve(task_id))
-
-    async def _resolve(self, task_id: str) -> str:
-        return holder_of(await self._central.local_result(task_id)) or task_id
-
-    async def _prepare_step_queues(self, placement: str) -> None:
-        await ask_relay(self._store, PrepareQueue(self._route("normal", placement).queue))
+    async def _wake_finished(self, waiters: list[Waiter]) -> list[Waiter]:
+        found = await super()._wake_finished(waiters)
+        if task_ids := [each.task_id for each in waiters if not each.finds]:
+            try:
+                await ask_relay(self._store, Await(task_ids))
+            except BusUnavailable as error:
+                raise StoreUnavailable(str(error)) from None  # The waiters' timeouts then mention the uplink.
+        return found
 
     async def _publish_once(self, task: TaskMessage) -> str:
-        check_key(task)  # The forwarder claims the key at the center.
+        if task.unique_until in (None, "window"):
+            return await super()._publish_once(task)
+        check_key(task)  # The gateway claims the key, because only the center knows when the task releases it.
         await self._publish(task)
         return task.id
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import count
 from typing import Final
 
 import anyio
@@ -13,42 +14,20 @@ from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, move
 from fogactors.clock import loop_time
 from fogactors.core import Backoff
 from fogactors.core.scopes import background
-from fogactors.edge.backlog import Backlog, rank_of
-from fogactors.edge.sender import UplinkSender
+from fogactors.edge.backlog import Backlog
+from fogactors.edge.protocol import rank_of
+from fogactors.edge.sender import Outbound, UplinkSender
+from fogactors.edge.uplink import Uplink
 from fogactors.entropy import new_rng
 from fogactors.errors import FogError
+from fogactors.payloads.references import has_references
 
 BATCH_SIZE: Final = 250
-MIN_WINDOW: Final = 4 * 1024
-MAX_WINDOW: Final = 4 * 1024 * 1024
 MAX_BATCHES: Final = 16
 """The maximum number of unconfirmed batches. It limits the number of duplicates that a lost connection can cause."""
-TARGET_DELAY_S: Final = 0.3
-"""The delay that the backlog may add to the other traffic on the uplink, in seconds."""
 RETRY_S: Final = 10.0
 RETRY_BYTES_PER_S: Final = 1000
 """The maximum long-term retry traffic of a paused queue. For large messages, the delay can exceed `RETRY_S`."""
-
-
-@dataclass(slots=True)
-class Window:
-    """The limit on unconfirmed bytes, which adapts to the link.
-
-    A window that is too small leaves the link idle. One that is too large fills the network's buffers, where urgent
-    tasks and store requests cannot overtake the backlog. As in LEDBAT (RFC 6817), the window grows until the latency
-    exceeds the lowest observed latency by a target delay.
-    """
-
-    limit: float = MIN_WINDOW
-    used: int = 0
-    base_s: float = math.inf
-
-    def confirmed(self, size: int, latency_s: float, *, has_backlog: bool) -> None:
-        """Adjust the limit after a batch of `size` bytes is confirmed. The limit can at most double per round trip."""
-        self.base_s = min(self.base_s, latency_s)
-        # Light traffic does not reveal the link's capacity, so it does not enlarge the window.
-        factor = min(2 if has_backlog else 1, (self.base_s + TARGET_DELAY_S) / max(latency_s, 0.001))
-        self.limit = min(max(self.limit * factor ** min(1, size / self.limit), MIN_WINDOW), MAX_WINDOW)
 
 
 @dataclass(slots=True, eq=False)
@@ -59,6 +38,7 @@ class _QueueState:
         batches: The number of unconfirmed batches.
         is_blocked: Whether the next batch must wait, because it could overtake the previous batch.
         failures: The number of consecutive failures.
+        unconfirmed: The number of the batch that was sent last, or 0 if no batch is in transit.
     """
 
     shovel: Shovel
@@ -68,6 +48,7 @@ class _QueueState:
     error: FogError | None = None
     failures: int = 0
     retry_at: float = 0.0
+    unconfirmed: int = 0
 
     @property
     def must_wait(self) -> bool:
@@ -85,13 +66,14 @@ class _QueueState:
 class Forwarder:
     """The loop that forwards the backlog for the duration of one connection to the center."""
 
-    def __init__(self, backlog: Backlog, sender: UplinkSender) -> None:
+    def __init__(self, backlog: Backlog, uplink: Uplink, sender: UplinkSender) -> None:
         self._backlog = backlog
         self._sender = sender
-        self._window = Window()
+        self._uplink, self._window = uplink, uplink.window
         self._queues: dict[Shovel, _QueueState] = {}
         self._changed = anyio.Event()
         self._rng = new_rng()
+        self._numbers = count(self._rng.getrandbits(30) + 1)
 
     @property
     def errors(self) -> dict[str, FogError]:
@@ -101,7 +83,7 @@ class Forwarder:
 
     async def run(self) -> None:
         """Forward messages until cancelled. Unconfirmed messages then return to their queues."""
-        async with background(self._watch_broker), anyio.create_task_group() as tasks:
+        async with background(self._watch_broker, self._watch_window), anyio.create_task_group() as tasks:
             while True:
                 self._changed = anyio.Event()
                 while taken := self._take():
@@ -116,17 +98,27 @@ class Forwarder:
             self._changed.set()
             await self._backlog.broker.next_change().wait()
 
+    async def _watch_window(self) -> None:
+        while await self._window.changed.wait():
+            self._changed.set()
+
+    def _is_alone(self, body: bytes) -> bool:
+        """Return whether a message needs an upload, which must not delay the messages before it."""
+        return self._uplink.is_large(body) or has_references(body) is not None
+
     def _take(self) -> tuple[_QueueState, Batch] | None:
         """Take the next batch, if there is one and the window allows it."""
         window, now = self._window, loop_time()
-        if window.used >= window.limit or sum(each.batches for each in self._queues.values()) >= MAX_BATCHES:
+        if not window.has_room(0) or sum(each.batches for each in self._queues.values()) >= MAX_BATCHES:
             return None
         self._queues = {each: self._queues.get(each) or _QueueState(each) for each in self._backlog.shovels().values()}
         ready = (each for each in self._queues.values() if each.shovel.remaining and not each.is_paused(now))
         if (queue := min(ready, key=lambda each: each.rank, default=None)) is None or queue.must_wait:
             return None
+        if not window.has_room(queue.rank[0]):
+            return None
         # Retry with a single message, so that a persistent error does not waste data on a metered link.
-        if not (batch := queue.shovel.take(1 if queue.error else BATCH_SIZE, window.limit / 4)):
+        if not (batch := queue.shovel.take(1 if queue.error else BATCH_SIZE, window.limit / 4, self._is_alone)):
             return None
         queue.batches, queue.is_blocked, queue.served_at = queue.batches + 1, True, now
         return queue, batch
@@ -145,6 +137,8 @@ class Forwarder:
         except FogError as error:
             errors = [error]
         queue.batches -= 1
+        if not queue.batches:
+            queue.unconfirmed = 0
         unblock()
         if queue.failures != failures:
             return  # An earlier batch has already paused the queue.
@@ -159,19 +153,19 @@ class Forwarder:
         outgoing = await self._sender.prepare(batch)
         if queue.failures != failures:  # An earlier batch has failed, and this one must not overtake it.
             return [queue.error] * len(batch)
-        # The next batch may repeat an idempotency key, so it must wait until these claims are confirmed.
-        if not any(each.has_claim for each in outgoing):
-            unblock()
-        window, size, started = self._window, _size(batch), loop_time()
-        window.used += size
+        unblock()
+        after, number = queue.unconfirmed, next(self._numbers)
+        window, size, rank, started = self._window, _size(outgoing), queue.rank[0], loop_time()
+        queue.unconfirmed = number
+        window.use(size, rank)
         try:
-            errors = await self._sender.send(outgoing)
+            errors = await self._sender.send(outgoing, number, after)
         finally:
-            window.used -= size
-        if not any(errors) and any(each.is_needed for each in outgoing):
+            window.use(-size, rank)
+        if not any(errors):
             window.confirmed(size, loop_time() - started, has_backlog=queue.shovel.remaining > 0)
         return errors
 
 
-def _size(batch: Batch) -> int:
-    return sum(len(delivery.body) for delivery in batch)
+def _size(outgoing: list[Outbound]) -> int:
+    return sum(len(each.item.body) for each in outgoing if each.item and isinstance(each.item.body, bytes))

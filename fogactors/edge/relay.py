@@ -1,173 +1,123 @@
-"""Perform operations at the center for the site's clients. Operations fail immediately while the uplink is down."""
+"""Perform the operations of the site's clients. Only `fogactors up` has the site's credential."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 import anyio
-import msgspec
+from msgspec import json, msgpack
+from msgspec.structs import replace
 
-from fogactors.bus.base import Bus, Delivery, Message
-from fogactors.bus.replies import ReplyQueue
-from fogactors.edge.center import Center
-from fogactors.errors import BusError, BusUnavailable, CallLost, FogError, NoSuchService, StoreRejected, WireError
-from fogactors.features.client import CLIENT_HOOKS
-from fogactors.messaging.rpc_server import service_queue
-from fogactors.store.embedded.uplink import (
-    AskWorkers,
-    IsForwarded,
-    PrepareQueue,
-    PublishUpstream,
-    RelayCalls,
-    Reply,
-    Request,
-    RunCommand,
-)
-from fogactors.store.scripts import find_script
-from fogactors.tasks.client.tracker import Tracker
-from fogactors.wire.calls import error_info
-from fogactors.wire.codec import amend, decode, encode
-from fogactors.wire.messages import ErrorInfo, RpcReply, RpcRequest
-from fogactors.wire.topology import REPLIES, RPC, Binding, Queue, Topology
+from fogactors.clock import loop_time
+from fogactors.edge.backlog import Backlog
+from fogactors.edge.client import Await, IsForwarded, Relayed, RelayReply
+from fogactors.edge.inbox import Inbox
+from fogactors.edge.protocol import Call, Cancel, FlowRequest, Operation, Parcel, Where
+from fogactors.edge.sender import UplinkSender
+from fogactors.edge.uplink import Uplink
+from fogactors.entropy import random_hex
+from fogactors.errors import AskTimeout, BusUnavailable, CallTimeout
+from fogactors.payloads.index import Holder
+from fogactors.tasks.client.tracker import Cancellation
+from fogactors.wire.codec import decode
+from fogactors.wire.messages import ActorMessage
+from fogactors.wire.work import actor_queue
 
-TIMEOUT_S: Final = 4.0
-"""The timeout for one request, in seconds. It is shorter than the time after which a store client reconnects."""
-STORE_REQUESTS: Final = 8
-"""The maximum number of concurrent store requests. The forwarder and the executors need connections too."""
-CALLS: Final = 1000
-"""The maximum number of concurrent calls to one remote function."""
+WAIT_S: Final = 3.0
+"""The time in seconds after which a client is told to ask again. It is shorter than the store client's timeout."""
+KEEP_S: Final = 60.0
+"""How long a reply is kept for a client that has been told to ask again, in seconds."""
+CANCEL_S: Final = 4.0
+"""How long a cancellation waits for the center before it is left to be forwarded later, in seconds."""
+CONCURRENCY: Final = 24
+"""The maximum number of operations in transit. The gateway must have capacity left for the backlog."""
+SAVED: Final = "the uplink is down; it is cancelled if it is still at the site, and otherwise when the uplink recovers"
 
 
 class Relay:
-    """The server for the requests in `fogactors.store.embedded.uplink`.
+    """The server for `fogactors.edge.client.ask_relay`."""
 
-    Args:
-        center: The connection to the center.
-        bus: An open connection to the site's broker.
-        is_forwarded: A function that returns whether a queue is part of the backlog.
-    """
-
-    def __init__(self, center: Center, bus: Bus, is_forwarded: Callable[[str], bool]) -> None:
-        self._center = center
-        self._bus = bus
-        self._is_forwarded = is_forwarded
-        self._jobs = asyncio.Queue[Callable[[], Coroutine[Any, Any, None]]]()
-        self._tracker = Tracker(center.bus, center.store, CLIENT_HOOKS)
-        self._store_slots = anyio.Semaphore(STORE_REQUESTS)
-        self._functions: set[str] = set()
-        self._replies = ReplyQueue[_Call](center.bus, "reply")
+    def __init__(self, uplink: Uplink, backlog: Backlog, sender: UplinkSender, inbox: Inbox) -> None:
+        self._uplink, self._backlog, self._sender, self._inbox = uplink, backlog, sender, inbox
+        self._requests = asyncio.Queue[tuple[bytes, Callable[[bytes], None]]]()
+        self._replies: dict[str, asyncio.Future[RelayReply]] = {}
+        self._slots = asyncio.Semaphore(CONCURRENCY)
 
     def submit(self, body: bytes, respond: Callable[[bytes], None]) -> None:
         """Start handling an encoded request. `respond` receives the encoded reply."""
-        self._jobs.put_nowait(partial(self._handle, body, respond))
+        self._requests.put_nowait((body, respond))
 
     async def run(self) -> None:
         """Handle requests until cancelled. They arrive in protocol callbacks, where anyio cannot start a task."""
-        async with anyio.create_task_group() as tasks:
+        async with anyio.create_task_group() as self._tasks:
             while True:
-                tasks.start_soon(await self._jobs.get())
+                self._tasks.start_soon(self._handle, *await self._requests.get())
 
     async def _handle(self, body: bytes, respond: Callable[[bytes], None]) -> None:
-        reply = Reply(f"the center did not reply within {TIMEOUT_S:g} s", BusUnavailable.__name__)
+        reply = RelayReply(is_pending=True)
         try:
-            with anyio.move_on_after(TIMEOUT_S):
-                reply = Reply(await self._perform(msgspec.msgpack.decode(body, type=Request)))
+            relayed = msgpack.decode(body, type=Relayed)
+            if relayed.request is not None:
+                self._replies[relayed.id] = asyncio.get_running_loop().create_future()
+                self._tasks.start_soon(self._start, relayed.id, relayed.request)
+            elif relayed.id not in self._replies:
+                raise BusUnavailable(f"site {self._uplink.name} restarted during the request")
+            with anyio.move_on_after(WAIT_S):
+                reply = await asyncio.shield(self._replies[relayed.id])
+                self._replies.pop(relayed.id, None)
         except Exception as error:  # The client raises the error. An invalid request must not stop the site.
-            reply = Reply(str(error), type(error).__name__)
-        finally:
-            respond(msgspec.msgpack.encode(reply, enc_hook=str))
+            reply = RelayReply(str(error), type(error).__name__)
+        respond(msgpack.encode(reply))
 
-    async def _perform(self, request: Request) -> Any:
-        if isinstance(request, IsForwarded):
-            return self._is_forwarded(request.queue)
-        center = self._center
-        center.require_connection()
-        match request:
-            case RunCommand():
-                async with self._store_slots:
-                    return await self._run_command(request)
-            case PublishUpstream():
-                return await center.publish(request.exchange, request.key, request.message, mandatory=request.mandatory)
-            case PrepareQueue():
-                return await center.prepare(request.queue)
-            case AskWorkers():
-                return await self._tracker.ask_workers(
-                    request.command, request.task_id, request.wait_s, request.generation
-                )
-            case RelayCalls():
-                return await self._relay_calls(request.function)
-
-    async def _run_command(self, request: RunCommand) -> Any:
-        transport, (name, *args) = self._center.store.transport, request.command
-        if name != b"EVALSHA":
-            return await transport.command(request.operation, name.decode(), *args, durable=request.durable)
-        sha, count, *args = args
-        if (script := find_script(sha.decode())) is None:
-            raise StoreRejected("`fogactors up` and its clients must run the same fogactors version")
-        keys, args = [key.decode() for key in args[: int(count)]], args[int(count) :]
-        return await transport.run(request.operation, script, keys, args, durable=request.durable)
-
-    async def _relay_calls(self, function: str) -> None:
-        """Act as the local server of a remote function that runs at the center."""
-        if function in self._functions:
-            return
-        queue = service_queue(function)
-        if await self._center.bus.check(Topology(queues=(Queue(queue),))):
-            raise NoSuchService(f"call to {function}: the service is not running at the center; start a worker for it")
-        if function not in self._functions:
-            self._functions.add(function)
-            await self._bus.declare(Topology(queues=(Queue(queue),), bindings=(Binding(RPC, function, queue),)))
-            await self._bus.consume(queue, self._on_call, prefetch=CALLS)
-
-    def _on_call(self, delivery: Delivery) -> None:
-        self._jobs.put_nowait(partial(self._relay_call, delivery))
-
-    async def _relay_call(self, delivery: Delivery) -> None:
-        with suppress(WireError, BusError):  # The caller times out if it receives no reply.
-            request = decode(delivery.body, RpcRequest)
-            with anyio.move_on_after(request.timeout_s):
-                try:
-                    body = await self._call(request, delivery.body)
-                except FogError as error:
-                    info = error_info(error)
-                    body = encode(RpcReply(id=request.id, error=ErrorInfo(type=info.type, message=info.message)))
-                reply = Message(body, type="rpc_reply", correlation_id=request.id, persistent=False)
-                await self._bus.publish(REPLIES, request.reply_to, reply, mandatory=False)
-        await delivery.ack()
-
-    async def _call(self, request: RpcRequest, body: bytes) -> bytes:
-        """Send a request to the center with the relay's reply address, and return the body of the reply."""
-        replies = self._replies
-        await replies.open()
-        body = amend(body, {"reply_to": replies.key, "created": self._center.store.clock.now()})
-        message = Message(
-            body, type="rpc_request", correlation_id=request.id, reply_to=replies.key, expiration=request.timeout_s
-        )
-        call = replies.pending[request.id] = _Call()
+    async def _start(self, key: str, request: IsForwarded | Await | Operation) -> None:
+        reply = self._replies[key]
         try:
-            await self._center.publish(RPC, request.service, message)
-            await call.done.wait()
-        finally:
-            replies.pending.pop(request.id, None)
-        if call.reply is None:
-            raise CallLost(f"call to {request.service}: the uplink was lost; the handler may have run")
-        return call.reply
+            reply.set_result(RelayReply(await self._perform(request)))
+        except Exception as error:
+            reply.set_result(RelayReply(str(error), type(error).__name__))
+        reply.get_loop().call_later(KEEP_S, self._replies.pop, key, None)
 
+    async def _perform(self, request: IsForwarded | Await | Operation) -> Any:
+        match request:
+            case IsForwarded():
+                return self._backlog.is_forwarded(request.queue)
+            case Await():
+                self._inbox.await_results(request.task_ids)
+                return self._uplink.require_connection()
+            case Cancel():
+                return await self._cancel(request)
+            case Call(message=bytes() as message):
+                return await self._call(request, message)
+            case Where() | FlowRequest() | Call():
+                return await self._ask_gateway(request)
 
-class _Call:
-    """A relayed call that is waiting for its reply."""
+    async def _ask_gateway(self, request: Operation) -> bytes:
+        self._uplink.require_connection()
+        async with self._slots:
+            return await self._uplink.unpack(await self._uplink.request(request, Parcel), 1)
 
-    def __init__(self) -> None:
-        self.reply: bytes | None = None
-        self.done = anyio.Event()
+    async def _cancel(self, request: Cancel) -> bytes:
+        await self._sender.cancel(request.task_id)
+        with anyio.move_on_after(CANCEL_S), suppress(BusUnavailable):
+            reply = await self._ask_gateway(request)
+            self._sender.confirm_cancellation(request.task_id)
+            return reply
+        return json.encode(Cancellation(task_id=request.task_id, state="cancelled", found="not held", note=SAVED))
 
-    def on_reply(self, delivery: Delivery) -> None:
-        self.reply = delivery.body
-        self.done.set()
-
-    def on_lost(self, _: str) -> None:
-        self.done.set()
+    async def _call(self, request: Call, message: bytes) -> bytes:
+        self._uplink.require_connection()
+        with anyio.move_on_after(request.timeout_s) as scope:
+            if request.kind == "ask":  # An ask must not overtake the messages that were sent before it.
+                service = decode(message, ActorMessage).address.partition("/")[0]
+                await self._backlog.wait_forwarded(actor_queue(service))
+            parcel, _ = await self._uplink.pack(message, 1)
+            rest_s = max(0.001, scope.deadline - loop_time())
+            scope.deadline += 1  # Prefer the gateway's error, which explains the timeout.
+            reply = await self._ask_gateway(replace(request, message=parcel, timeout_s=rest_s))
+            await self._uplink.payloads.store_references(reply, Holder(f"reply {random_hex(8)}", ttl_s=KEEP_S))
+            return reply
+        kind = AskTimeout if request.kind == "ask" else CallTimeout
+        raise kind(f"the center did not reply within {request.timeout_s:g} s; the message may still be handled")

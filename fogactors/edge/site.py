@@ -1,58 +1,62 @@
 """The supervision tree that connects `fogactors up` to a center.
 
 uplink                     one_for_one
-  forwarder                connects to the center and forwards the backlog
+  connection               connects to the center, and runs the forwarder, the inbox and the heartbeats
   monitor                  enforces the disk budget and reports problems
-  heartbeat                lists the site in the center's `fogactors status`
-
-`commands.py` runs the center's tasks in the site's worker processes.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Collection, Iterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import anyio
-from msgspec import Struct, structs
+from msgspec import Struct
+from msgspec.structs import replace
 
-from fogactors.bus.connect import close_bus, sharing_connections
+from fogactors.bus.base import Bus
 from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.embedded.shovel import move
-from fogactors.bus.link import OPEN_TIMEOUT_S
+from fogactors.clock import loop_time
 from fogactors.config.settings import center_settings
 from fogactors.core import Actor, Backoff, ChildSpec, RemoveChild, StartChild, StopRequested, SupervisorSpec
 from fogactors.core.scopes import background, move_on_when
 from fogactors.edge.backlog import Backlog, Expired
-from fogactors.edge.center import Center
 from fogactors.edge.forwarder import Forwarder
+from fogactors.edge.inbox import Inbox
+from fogactors.edge.protocol import Beat, Welcome
 from fogactors.edge.relay import Relay
 from fogactors.edge.sender import UplinkSender
+from fogactors.edge.uplink import Uplink
 from fogactors.entropy import new_rng
-from fogactors.errors import AccessRefused, ActorError, BusUnavailable, FogError, StoreError, Unroutable
+from fogactors.errors import AccessRefused, ActorError, FogError, QueueFull, StoreError, Unroutable
 from fogactors.journal import Journal
-from fogactors.roles import ROOT, heartbeat
-from fogactors.runtime.connect import Clients, connect
-from fogactors.runtime.program import START_S, Program, role_context
+from fogactors.payloads.client import Payloads
+from fogactors.roles import ROOT
+from fogactors.roles.heartbeat import ClockSkewed
+from fogactors.runtime.program import START_S, Program
+from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
 from fogactors.store.embedded.protocol import UPLINK
 from fogactors.store.embedded.registry import embedded_store
-from fogactors.store.outage import monitor_of
-from fogactors.wire.messages import UplinkReport
+from fogactors.store.heartbeats import merge_heartbeats
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import Heartbeat, UplinkReport
 
 NAME: Final = "uplink"
-SITE: Final = "site"
-"""The role in the heartbeats that a site writes at the center."""
 RECONNECT: Final = Backoff(first_s=0.1, max_s=10.0)
 RETRY_LOGIN: Final = Backoff(first_s=1.0, max_s=60.0)
 """The backoff after a rejected login or certificate. Each such attempt costs a TLS handshake."""
 STABLE_S: Final = 1.0
 """How long a connection must last to reset the reconnect backoff, in seconds."""
+GREETING_S: Final = 15.0
+LEAVING_S: Final = 1.0
+"""The timeouts for the first and the last heartbeat of a connection, in seconds."""
 MONITOR_S: Final = 0.2
 REPEAT_S: Final = 3600.0
 """The minimum number of seconds between warnings about one problem, so that a flapping link cannot flood the log."""
+REJECTED: Final = " (the site was removed, or its token was rotated)"
 LASTING_S: Final = 60.0
 """The duration in seconds after which a problem is logged regardless of `REPEAT_S`."""
 
@@ -75,120 +79,130 @@ class UplinkHealthy(Struct, frozen=True):
     logger = "fogactors.connection"
 
 
-class SiteWorkers(NamedTuple):
-    """The worker processes of a site.
-
-    Attributes:
-        services: The names of the services that they run.
-        instance: The ID in their heartbeats.
-        problems: A function that returns why they cannot receive the center's tasks, by service.
-    """
-
-    services: tuple[str, ...] = ()
-    instance: str = "site"
-    problems: Callable[[], dict[str, str]] = dict
-
-
 class Site:
     """The uplink of a running `fogactors up`. Create one with `Site.start`."""
 
-    def __init__(self, program: Program, clients: Clients, backlog: Backlog, workers: SiteWorkers) -> None:
-        self.program = program
-        self.backlog = backlog
-        self.center = Center(clients)
-        self.sender = UplinkSender(backlog, program.clients, self.center, program.system.events)
+    def __init__(self, program: Program, journal: Journal, bus: Bus, services: Collection[str]) -> None:
+        settings, clients = program.settings, program.clients
+        self.program, self.services = program, services
+        self.backlog = Backlog(embedded_broker(settings.bus.url), journal, settings.uplink, services)
+        payloads = Payloads(clients.store, settings.payloads, settings.timings)
+        self.uplink = Uplink(center_settings(settings), journal, payloads)
+        self.sender = UplinkSender(self.backlog, clients, self.uplink, program.system.events)
+        self.inbox = Inbox(self.uplink, journal, clients, bus, services)
         self.forwarder: Forwarder | None = None
-        self._workers = workers
-        self._store_monitor = monitor_of(clients.settings.store.url)
-        self._store_monitor.is_muted = True
-        # This context has separate health checks, because a site is ready even if its uplink is down.
-        context = replace(role_context(clients), uplink=program.context.uplink, services=workers.services)
-        self._context = replace(context, process=SITE, instance=workers.instance)
+        self.started_at = loop_time()
 
     @classmethod
     @asynccontextmanager
-    async def start(cls, program: Program, journal: Journal, workers: SiteWorkers) -> AsyncGenerator[Site]:
-        """Forward messages to the center until the `with` block exits. This method does not wait for a connection.
+    async def start(cls, program: Program, journal: Journal, services: Collection[str]) -> AsyncGenerator[Site]:
+        """Exchange messages with the center until the `with` block exits. This method does not wait for a connection.
 
         Args:
-            program: The program that runs the site's embedded broker and store.
+            program: The program that runs the site's embedded broker and store. Its workers must not have started.
             journal: The broker's journal.
-            workers: The site's worker processes.
+            services: The names of the services that the workers run.
         """
-        settings, center = program.settings, center_settings(program.settings)
-        local, root = {*workers.services, *settings.uplink.local}, program.system.ref(ROOT)
-        backlog = Backlog(embedded_broker(settings.bus.url), journal, settings.uplink, local)
-        with sharing_connections(center.bus.url, f"{settings.node.name}/site", center.timings):
-            async with connect(center, NAME) as clients:
-                site = cls(program, clients, backlog, workers)
-                relay = Relay(site.center, await program.clients.open_bus(), backlog.is_forwarded)
-                tree, extensions = site._tree(), embedded_store(settings.store.url).extensions
-                await root.ask(StartChild(tree), timeout=START_S)
-                extensions[UPLINK] = relay.submit
-                try:
-                    async with background(relay.run):
-                        yield site
-                finally:
-                    del extensions[UPLINK]
-                    with anyio.CancelScope(shield=True), suppress(ActorError):
-                        await root.ask(RemoveChild(NAME), timeout=settings.shutdown.timeout_s)
+        settings, root = program.settings, program.system.ref(ROOT)
+        site = cls(program, journal, await program.clients.open_bus(), {*services, *settings.uplink.local})
+        await site.inbox.count_restart()
+        relay = Relay(site.uplink, site.backlog, site.sender, site.inbox)
+        children = (
+            ChildSpec(id="connection", factory=lambda: ConnectionActor(site)),
+            ChildSpec(id="monitor", factory=lambda: UplinkMonitor(site)),
+        )
+        await root.ask(StartChild(SupervisorSpec(id=NAME, exceeded="pause", children=children)), timeout=START_S)
+        extensions = embedded_store(settings.store.url).extensions
+        extensions[UPLINK] = relay.submit
+        try:
+            async with background(relay.run):
+                yield site
+        finally:
+            del extensions[UPLINK]
+            with anyio.CancelScope(shield=True), suppress(ActorError):
+                await root.ask(RemoveChild(NAME), timeout=settings.shutdown.timeout_s)
 
     def problems(self) -> Iterator[tuple[object, str]]:
         """Yield a `(key, description)` pair for each current problem. The key identifies the kind of problem."""
-        if not self.center.bus.is_open:
-            if (error := self.center.error) is not None:
-                yield type(error), f"cannot connect to the center ([uplink] url): {error}"
+        if not self.uplink.is_connected:
+            if (error := self.uplink.error) is not None:
+                hint = REJECTED if "rejected the login" in str(error) else ""
+                yield type(error), f"cannot connect to the center{hint}: {error}"
             return
-        if (error := self._store_monitor.error) is not None:
-            yield type(error), _explain(error)
         for queue, error in self.forwarder.errors.items() if self.forwarder else ():
             yield type(error), f"{queue} is paused: {_explain(error)}"
-        for service, error in self._workers.problems().items():
-            fix = f"the site's user must be named {self._context.node}, like the site, and its services must include it"
-            yield service, f"cannot receive the tasks of service {service} from the center; {fix}: {error}"
-
-    def _tree(self) -> SupervisorSpec:
-        children = (
-            ChildSpec(id="forwarder", factory=lambda: ForwarderActor(self)),
-            ChildSpec(id="monitor", factory=lambda: UplinkMonitor(self)),
-            heartbeat.tree(self._context),
-        )
-        return SupervisorSpec(id=NAME, exceeded="pause", children=children)
+        for action, error in self.inbox.errors.items():
+            yield type(error), f"cannot {action}: {error}"
 
 
-class ForwarderActor(Actor[Any]):
-    """The actor that owns the connection to the center, and runs a `Forwarder` on it.
+class ConnectionActor(Actor[Any]):
+    """The actor that owns the connection to the center.
 
     Unlike a `BusLink`, it does not exit when the connection fails, because being offline is a normal state for a site.
     """
 
     def __init__(self, site: Site) -> None:
-        self._site = site
+        self._site, self._uplink = site, site.uplink
+        self._round_trip_s: float | None = None
+        self._is_skewed = False
 
     async def run(self) -> None:
         failures, rng = 0, new_rng()
-        async with move_on_when(self.ctx.wait_stop):
+        async with move_on_when(self._leave_on_stop):
             while True:
-                failures = 0 if await self._connect_and_forward() >= STABLE_S else failures + 1
-                backoff = RETRY_LOGIN if isinstance(self._site.center.error, AccessRefused) else RECONNECT
+                self._connected_at = math.inf
+                await self._uplink.run(self._greet, self._work)
+                failures = 0 if self.ctx.now() >= self._connected_at + STABLE_S else failures + 1
+                backoff = RETRY_LOGIN if isinstance(self._uplink.error, AccessRefused) else RECONNECT
                 await anyio.sleep(backoff.delay(failures, rng))
         raise StopRequested
 
-    async def _connect_and_forward(self) -> float:
-        """Forward the backlog until the connection is lost, and return how many seconds the connection lasted."""
-        site, center = self._site, self._site.center
-        try:
-            await center.bus.open(timeout=OPEN_TIMEOUT_S)
-        except FogError as error:
-            center.error = error
-            return 0.0
-        started, site.forwarder = self.ctx.now(), Forwarder(site.backlog, site.sender)
-        try:
-            async with background(site.forwarder.run):
-                center.error = BusUnavailable(f"the connection was lost: {await center.bus.wait_lost()}")
-        finally:
-            await close_bus(center.bus)
-        return self.ctx.now() - started
+    async def _leave_on_stop(self) -> None:
+        await self.ctx.wait_stop()
+        if self._uplink.is_connected:  # Otherwise, the center would report the site as lost.
+            with suppress(FogError):
+                await self._send(replace(await self._heartbeat(), ttl_s=0), LEAVING_S)
+
+    async def _greet(self) -> None:
+        await self._send(await self._heartbeat(), GREETING_S)
+
+    async def _work(self) -> None:
+        site, config, self._connected_at = self._site, self._uplink.settings.heartbeat, self.ctx.now()
+        site.forwarder = Forwarder(site.backlog, self._uplink, site.sender)
+        async with background(site.forwarder.run, site.inbox.run, site.sender.send_cancellations):
+            sent, due = None, 0.0
+            while True:
+                await anyio.sleep(min(1.0, config.interval_s))
+                # Send a heartbeat early if it has news. On a metered link, the progress of a task is not urgent.
+                beat = decode((request := await self._heartbeat()).heartbeat, Heartbeat)
+                statuses = len(request.statuses) if self._uplink.settings.timings.is_metered else request.statuses
+                news = beat.cpu, beat.stuck, beat.failing_jobs, beat.uplink and beat.uplink.error, statuses
+                if (news != sent or self.ctx.now() >= due) and not self.ctx.stop_requested:
+                    sent, due = news, self.ctx.now() + config.interval_s - 0.5
+                    await self._send(request)
+
+    async def _heartbeat(self) -> Beat:
+        """Summarize the heartbeats of the site's own processes."""
+        site, store, uplink = self._site, self._site.program.clients.store, self._uplink
+        now, config = store.clock.now(), uplink.settings.heartbeat
+        beats = [each for each in await store.heartbeats(prune=False) if each.node == uplink.name]
+        beat = merge_heartbeats(beats or [Heartbeat(node=uplink.name, role="site", at=now)])
+        times = {name: beat.uplink and getattr(beat.uplink, name) for name in ("overflowed_at", "displaced_at")}
+        error = "; ".join(text for _, text in site.problems())[:1000] if uplink.is_connected else ""
+        beat.uplink = replace(site.backlog.report(), is_connected=True, error=error, **times)
+        beat.at, beat.interval_s, beat.round_trip_s = now, config.interval_s, self._round_trip_s
+        beat.services, beat.clock_skew_s = tuple(sorted(site.services)), round(uplink.clock.skew_s, 1)
+        return Beat(encode(beat), loop_time() - site.started_at, config.ttl_s, await site.inbox.statuses())
+
+    async def _send(self, beat: Beat, timeout_s: float | None = None) -> None:
+        clock, asked = self._uplink.clock, Clock.steady()
+        welcome: Welcome = await self._uplink.request(beat, Welcome, timeout_s)
+        clock.measured(welcome.unix_time, asked, welcome.epochs)
+        self._round_trip_s, skew_s = round(Clock.steady() - asked, 4), round(clock.skew_s, 1)
+        if (is_skewed := abs(skew_s) >= SKEW_WARNING_S + clock.error_s) and not self._is_skewed:
+            advice = f"{skew_text(skew_s)} at the center; synchronize it, for example with NTP"
+            self.ctx.emit(ClockSkewed(at=clock.now(), node=self._uplink.name, skew_s=skew_s, error=advice))
+        self._is_skewed = is_skewed
 
 
 class UplinkMonitor(Actor[Any]):
@@ -219,8 +233,8 @@ class UplinkMonitor(Actor[Any]):
     def _report(self) -> None:
         site, problems = self._site, dict(self._site.problems())
         site.backlog.shovels()  # Attach to new queues even while offline, so that they do not appear to be abandoned.
-        error, is_connected = "; ".join(problems.values())[:1000], site.center.bus.is_open
-        report = structs.replace(site.backlog.report(), is_connected=is_connected, error=error)
+        error, is_connected = "; ".join(problems.values())[:1000], site.uplink.is_connected
+        report = replace(site.backlog.report(), is_connected=is_connected, error=error)
         site.program.context.uplink.report = report
         if disk_error := site.backlog.journal.last_error:
             problems["disk"] = f"new messages are rejected, because {disk_error}"
@@ -251,9 +265,9 @@ def _explain(error: FogError) -> str:
     match error:
         case Unroutable():
             return f"the center has no such queue; start a worker for the service there ({error})"
-        case AccessRefused():
-            return f'the site\'s user needs the role "site" ({error})'
+        case QueueFull() if "full" not in str(error):
+            return f"the central queue is full ({error})"
         case StoreError():
-            return f"a request to the central store ([uplink] store_url) failed: {error}"
+            return f"a request to the central store failed: {error}"
         case _:
             return str(error)

@@ -1,4 +1,4 @@
-"""Submit and read flows from a task's child process, through the connections of its worker."""
+"""Submit and read flows through another process: the worker of a task's child process, or an edge site's gateway."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fogactors.flows.model import FlowHead, FlowNode, FlowState, ResultPage, Ste
 from fogactors.flows.returned import outline_nodes
 from fogactors.flows.submit import FlowSubmitter
 from fogactors.tasks.interception import relayed, sending, submit_in_worker
-from fogactors.tasks.process.frames import FlowOperation, QueryFlow, ReserveFlow, SubmitFlow
+from fogactors.tasks.process.frames import FlowOperation, QueryFlow, ReserveFlow, Stamp, SubmitFlow
 from fogactors.util.tracing import correlation_id
 from fogactors.wire.codec import decode
 
@@ -23,15 +23,18 @@ Request = Callable[[FlowOperation, Any], Awaitable[Any]]
 
 
 class RelayedFlows:
-    """The stand-in for `FlowSubmitter`, its advancer and its store in a child process."""
+    """The stand-in for `FlowSubmitter`, its advancer and its store."""
 
     def __init__(self, service: str, request: Request) -> None:
         self.service = service
         self.request = request
         self.advancer = self.flows = self
 
-    async def submission(self, flow: Flow[R]) -> RelayedSubmission[R]:
-        return RelayedSubmission(self, flow, await self.request(ReserveFlow(self.service), str))
+    async def new_id(self) -> str:
+        return await self.request(ReserveFlow(self.service), str)
+
+    async def submission(self, flow: Flow[R], flow_id: str = "") -> RelayedSubmission[R]:
+        return RelayedSubmission(self, flow, flow_id or await self.new_id())
 
     async def state(self, flow_id: str) -> FlowState | None:
         return await self.request(QueryFlow(self.service, "state", flow_id), FlowState | None)
@@ -47,7 +50,7 @@ class RelayedFlows:
 
 
 class RelayedSubmission(Generic[R]):
-    """The stand-in for `Submission` in a child process. It sends the whole flow to the worker as one batch."""
+    """The stand-in for `Submission`. It sends the whole flow as one batch."""
 
     def __init__(self, flows: RelayedFlows, flow: Flow[R], id_: str) -> None:
         self._flows = flows
@@ -58,6 +61,13 @@ class RelayedSubmission(Generic[R]):
         self._name = flow.name
         self.hooks = sending(self._whole, flow.name, is_flow=True)
 
+    @property
+    def stamp(self) -> Stamp:
+        return self._whole.headers, self._whole.traceparent
+
+    def load(self) -> None:
+        """Do nothing, because the receiver checks the steps."""
+
     async def run(self) -> None:
         async with self.hooks:
             await self.add(next(self.batches()))
@@ -66,8 +76,7 @@ class RelayedSubmission(Generic[R]):
         yield outline_nodes(self._plan)
 
     async def add(self, nodes: list[bytes]) -> None:
-        stamp = self._whole.headers, self._whole.traceparent
-        await self._flows.request(SubmitFlow(self._flows.service, self._whole.id, self._name, nodes, stamp), None)
+        await self._flows.request(SubmitFlow(self._flows.service, self._whole.id, self._name, nodes, self.stamp), None)
 
     async def abort(self, error: BaseException) -> None:
         """Do nothing, because the worker aborts a flow that it fails to submit."""

@@ -53,8 +53,6 @@ class FlowSubmitter:
 
     async def new_id(self) -> str:
         """Return an unused flow ID. Raises `StoreUnavailable`."""
-        if self._direct.is_relayed:
-            await self._direct.store.read_clock()
         return marked_flow_id(self._new_id(), await self._direct.store.loss.mark())
 
     async def submission(self, flow: Flow[R], flow_id: str = "") -> Submission[R]:

@@ -35,8 +35,6 @@ REPEAT_S: Final = 60.0
 
 _LINKS: Final = "*/link"
 """The key under which broker outages are tracked. All connections share this key, so an outage is logged only once."""
-_UPLINK: Final = "fogactors/uplink/"
-"""The path of an edge site's connections to the center. The site logs their outages itself."""
 _ACTORS: Final = "fogactors.actors"
 _PERMANENT: Final = ("TaskDeadLettered", "EventDeadLettered", "TurnDeadLettered")
 """The events that have `exc_info` even if there is no traceback, so that error trackers treat them as exceptions."""
@@ -129,8 +127,6 @@ class Log:
 
     def _classify(self, event: ActorEvent, is_link: bool) -> tuple[int, dict[str, float]]:
         """Update the actor's outage state, and return the log level and extra fields for the event."""
-        if event.path.startswith(_UPLINK) and "/connection" in event.path:
-            return logging.DEBUG, {}
         key = _LINKS if is_link else event.path
         match event:
             case ActorExited(exit=Exit(is_failure=True, error=error)) | RestartFailed(error=error):

@@ -40,6 +40,7 @@ class Event(Generic[T]):
         correlation_id: The ID that related messages share. Defaults to the `event_id` of the first event in the chain.
         causation_id: The ID of the message whose handler published this event, if any.
         attempt: The number of the current attempt to handle the event, starting at 1.
+        origin: The verified name of the edge site that published the event, or `None` for a local event.
     """
 
     event_type: str
@@ -50,6 +51,7 @@ class Event(Generic[T]):
     correlation_id: str | None = None
     causation_id: str | None = None
     attempt: int = 1
+    origin: str | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the attributes as a dictionary, with the timestamp in ISO 8601 format."""
@@ -88,6 +90,7 @@ def event_of(wire: EventMessage, data: Any) -> Event[Any]:
         wire.correlation_id,
         wire.causation_id,
         wire.attempt,
+        wire.site,
     )
 
 

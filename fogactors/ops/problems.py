@@ -373,6 +373,13 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
                 "At the budget, the site rejects new messages, or drops old ones, depending on [uplink] overflow.",
                 fix,
             )
+        if uplink.displaced_at and snapshot.at - uplink.displaced_at < OVERFLOW_WARNING:
+            yield Problem(
+                "uplink_events_dropped",
+                f"{count_of(uplink.displaced, 'event')} from {node.name} reached a full queue at the center",
+                "A full event queue drops its oldest events, so its handler has missed that many events.",
+                "start or speed up the handler, or raise [events] max_length at the center",
+            )
         if uplink.overflowed_at and snapshot.at - uplink.overflowed_at < OVERFLOW_WARNING:
             yield Problem(
                 "uplink_overflowed",
@@ -387,9 +394,9 @@ def _check_site_names(snapshot: SystemStatus) -> Iterator[Problem]:
     for name, count in shared_names(snapshot.processes or ()).items():
         yield Problem(
             "site_name_conflict",
-            f"{count} running sites are named {name}",
-            "A task for this name can run at any of these sites, and their reports overwrite each other.",
-            "restart each site with a unique --name",
+            f"{count} running machines have the token of site {name}",
+            "Only the machine that started last can exchange messages. If it is not yours, the token was stolen.",
+            f"give each machine a separate token with `fogactors site add`, or run `fogactors site rotate {name}`",
         )
 
 

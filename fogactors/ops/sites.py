@@ -11,15 +11,17 @@ import anyio
 from fogactors.bus import Bus
 from fogactors.clock import loop_time
 from fogactors.config.settings import Settings
+from fogactors.edge.protocol import Health
 from fogactors.errors import FogError
 from fogactors.ops.dlq import StreamReader
 from fogactors.ops.problems import problems_of
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.runtime.connect import connect
+from fogactors.wire.codec import encode
 from fogactors.wire.messages import SiteFailure, SiteProblem, SiteReport
 
 if TYPE_CHECKING:
-    from fogactors.edge.center import Center
+    from fogactors.edge.uplink import Uplink
 
 REFRESH_S: Final = 900.0
 """The interval in seconds at which an unchanged report is sent again, in case the central store has lost it."""
@@ -33,29 +35,29 @@ IN_HEARTBEATS: Final = ("uplink_", "job_failing", "stuck_threads", "worker_quara
 """The prefixes of the problem codes that reports omit, because the center derives them from a site's heartbeats."""
 
 
-async def send_reports(settings: Settings, center: Center, version: str) -> None:
+async def send_reports(settings: Settings, uplink: Uplink, version: str) -> None:
     """Check the site once per heartbeat, and send its report if it has changed. Run until cancelled.
 
     Args:
         settings: The settings for connecting to the site's own broker and store.
-        center: The connection to the center.
+        uplink: The connection to the center.
         version: The version of the site's application.
     """
     snapshot, sent, sent_at, check_at = None, None, -math.inf, -math.inf
     async with connect(settings, "report") as clients:
         while True:
-            if not center.bus.is_open:  # A center that restarts may lose the report.
+            if not uplink.is_connected:  # A center that restarts may lose the report.
                 sent, check_at = None, -math.inf
             elif (now := loop_time()) >= check_at:
-                check_at = now + center.settings.heartbeat.interval_s
+                check_at = now + uplink.settings.heartbeat.interval_s
                 with suppress(FogError):  # `UplinkMonitor` reports an unavailable center.
                     snapshot = await read_status(settings, snapshot, clients.bus, clients.store)
                     content = _problems(snapshot), snapshot.letters and snapshot.letters.errors
-                    is_urgent = content[0] and not center.settings.timings.is_metered
+                    is_urgent = content[0] and not uplink.settings.timings.is_metered
                     if content != sent or now >= sent_at + (REPEAT_S if is_urgent else REFRESH_S):
-                        failures = await _failures(snapshot, clients.bus, center)
+                        failures = await _failures(snapshot, clients.bus, uplink)
                         report = SiteReport(version=version[:MAX_TEXT], problems=content[0], failures=failures)
-                        await center.store.nodes.write_report(settings.node.name, report)
+                        await uplink.request(Health(encode(report)))
                         sent, sent_at = content, now
             await anyio.sleep(CHECK_S)
 
@@ -65,7 +67,7 @@ def _problems(snapshot: SystemStatus) -> tuple[SiteProblem, ...]:
     return tuple(SiteProblem(it.code, it.summary[:MAX_TEXT], it.impact[:MAX_TEXT]) for it in problems[:MAX_PROBLEMS])
 
 
-async def _failures(snapshot: SystemStatus, bus: Bus, center: Center) -> tuple[SiteFailure, ...]:
+async def _failures(snapshot: SystemStatus, bus: Bus, uplink: Uplink) -> tuple[SiteFailure, ...]:
     failures = list[SiteFailure]()
     async with aclosing(StreamReader(bus)) as reader:
         for entry in snapshot.letters.errors if snapshot.letters else ():
@@ -73,7 +75,7 @@ async def _failures(snapshot: SystemStatus, bus: Bus, center: Center) -> tuple[S
             with suppress(FogError):  # The stream may have dropped the dead letter.
                 error = (await reader.read(entry)).error
                 traceback = ((error and error.traceback) or "")[-MAX_TRACEBACK:]
-            at, name = center.store.clock.now() - (snapshot.at - entry.last), entry.name or entry.queue or ""
+            at, name = uplink.clock.now() - (snapshot.at - entry.last), entry.name or entry.queue or ""
             error = (entry.error or entry.reason)[:MAX_TEXT]
             failures.append(SiteFailure(id=entry.id, name=name, at=at, error=error, traceback=traceback))
     return tuple(failures)

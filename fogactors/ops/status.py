@@ -18,7 +18,15 @@ from fogactors.bus import Bus
 from fogactors.clock import utc_now
 from fogactors.config.settings import Settings, updated
 from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
-from fogactors.errors import AccessRefused, BusError, BusUnavailable, ConfigError, StoreError, StoreUnavailable
+from fogactors.errors import (
+    AccessRefused,
+    BusError,
+    BusUnavailable,
+    ConfigError,
+    QueueFull,
+    StoreError,
+    StoreUnavailable,
+)
 from fogactors.ops.actors import ActorSummary, summarize
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.nodes import read_nodes
@@ -194,7 +202,7 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
         bus = await clients.open_bus()
         version = ".".join(map(str, bus.version))
         status.queues = await read_queues(clients)
-    except BusUnavailable as error:
+    except (BusUnavailable, QueueFull) as error:  # `fogactors up` rejects the request if its disk is full.
         status.broker.error = str(error)
         return
     if clients.settings.uses_up:

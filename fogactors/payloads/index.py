@@ -48,7 +48,6 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fogactors.errors import MessageTooLarge
 from fogactors.payloads.references import Reference
 from fogactors.store.client import FeatureStore
 from fogactors.store.scripts import LuaScript
@@ -177,9 +176,7 @@ class PayloadIndex(FeatureStore):
         """
         fields = {"name": holder.name, "kind": holder.kind, "generation": holder.generation, "ids": ids}
         fields |= {"keys": " ".join(holder.keys), "ttl_ms": ttl_ms(ttl_s), "is_forced": is_forced}
-        if (reply := await _HOLD.run(self.transport, "hold payloads", durable=True, **fields)) < 0:
-            raise MessageTooLarge("an event at an edge site must fit in [bus] max_body_bytes, and cannot have files")
-        return bool(reply)
+        return bool(await _HOLD.run(self.transport, "hold payloads", durable=True, **fields))
 
     async def release(self, name: str) -> None:
         """Release a holder, so that it no longer keeps its payloads."""

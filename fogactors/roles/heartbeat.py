@@ -227,11 +227,12 @@ class _HeartbeatThread:
         self.round_trip_s = round(time.monotonic() - started, 4)
 
     def _with_times(self, uplink: UplinkReport, now: datetime) -> UplinkReport:
-        """Add the times of the first heartbeat and of the last overflow, according to the store's clock."""
+        """Add the times of the last overflows, according to the store's clock."""
         last = self._uplink
         has_overflowed = uplink.rejected > last.rejected or uplink.dropped > last.dropped
         overflowed_at = now if has_overflowed else last.overflowed_at
-        self._uplink = replace(uplink, overflowed_at=overflowed_at, started_at=last.started_at or now)
+        displaced_at = now if uplink.displaced > last.displaced else last.displaced_at
+        self._uplink = replace(uplink, overflowed_at=overflowed_at, displaced_at=displaced_at)
         return self._uplink
 
     def _check_loop(self, silent_s: float) -> None:

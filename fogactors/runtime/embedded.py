@@ -31,7 +31,7 @@ async def embedded_servers(
 
     With a journal, their data persists. Pass `is_shared=True` if other processes use them.
     """
-    if settings.uplink.url:  # A site's backlog has a separate budget and overflow policy, which must apply first.
+    if settings.uplink.token:  # A site's backlog has a separate budget and overflow policy, which must apply first.
         size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb)
         settings = replace(settings, tasks=replace(settings.tasks, max_queued_mb=size_mb))
     topology = topology_of(settings, tier_max_length=TIER_MAX_LENGTH if journal is None else WORK_MAX_LENGTH)

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import anyio
 
@@ -16,7 +16,7 @@ from fogactors import messaging
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
-from fogactors.edge.client import CentralStore, SiteSubmitter, is_forwarded
+from fogactors.edge.client import SiteSubmitter, is_forwarded
 from fogactors.errors import (
     BusError,
     BusUnavailable,
@@ -33,8 +33,7 @@ from fogactors.runtime.discovery import attach, find, remember, with_instance
 from fogactors.service.connection import current_host, remote_hosts
 from fogactors.service.isolation import check_instance, check_isolation, is_isolated
 from fogactors.service.nodes import Node, live_nodes
-from fogactors.store import Store, placements_key
-from fogactors.store.embedded.uplink import RelayCalls, ask_relay
+from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.resources import opened
 from fogactors.tasks.routes import TaskRoutes
@@ -51,6 +50,7 @@ if TYPE_CHECKING:
 
 C = TypeVar("C", bound=Connected)
 
+_AT_CENTER: Final = "submit a central task that does this"
 _log: Final = logging.getLogger("fogactors.service")
 
 
@@ -64,7 +64,7 @@ class Link:
         nodes: A function that lists the nodes that run the service's tasks and have the given label, if any.
         drain: A function that waits for the work running in this process, or `None` if the link has no workers.
         check: A function that raises an error if the link must not accept new work.
-        site_store: The store of the edge site through which the service is reached, if it runs at the center.
+        central: The name of the service if it is reached through an edge site's uplink, and otherwise `None`.
         actors: The sender for the service's durable actors, if it has any.
     """
 
@@ -75,7 +75,7 @@ class Link:
     nodes: Callable[[str | None], Awaitable[list[Node]]]
     drain: Callable[[], Awaitable[None]] | None = None
     check: Callable[[], None] = lambda: None
-    site_store: Store | None = None
+    central: str | None = None
     actors: Sender | None = None
     _clients: dict[object, Any] = field(default_factory=dict[object, Any])
     _lock: anyio.Lock = field(default_factory=anyio.Lock)
@@ -85,13 +85,19 @@ class Link:
         """The client for flows."""
         from fogactors.flows.submit import FlowSubmitter
 
-        return FlowSubmitter(self.submitter)
+        if self.central is None:
+            return FlowSubmitter(self.submitter)
+        from fogactors.edge.features import site_flows
+
+        return cast("FlowSubmitter", site_flows(self.central, self.submitter))
 
     @cached_property
     def schedules(self) -> ScheduleClient:
         """The client for schedules."""
         from fogactors.schedules.manage import ScheduleClient
 
+        if self.central is not None:
+            raise ConfigError(f"an edge site cannot use the central schedules of {self.central}; {_AT_CENTER}")
         return ScheduleClient(self.store)
 
     async def publish(self, source: str, event_type: str, data: Any, event_id: str | None = None) -> Event[Any]:
@@ -102,18 +108,24 @@ class Link:
 
     async def call(self, function: str, request: Any, timeout: float, returns: Any) -> Any:
         """Call a remote function. See `RPCClient.call`."""
-        kind = messaging.RPCClient
-        client: messaging.RPCClient | None = self._clients.get(kind) if self.site_store is None else None
+        kind = self._rpc_client
+        client: messaging.RPCClient | None = self._clients.get(kind)
         if client is not None:
             return await client.call(function, request, timeout=timeout, returns=returns)
         with anyio.move_on_after(timeout):  # Opening the client counts toward the timeout.
-            if self.site_store is not None:
-                await ask_relay(self.site_store, RelayCalls(function))
             client = await self._client(kind)
             return await client.call(function, request, timeout=timeout, returns=returns)
         if client is None:
             raise BusUnavailable(f"call to {function}: the request could not be sent within {timeout:g} s")
         raise CallTimeout(f"call to {function}: no reply within {timeout:g} s; the handler may have run")
+
+    @cached_property
+    def _rpc_client(self) -> Callable[[Session], messaging.RPCClient]:
+        if self.central is None:
+            return messaging.RPCClient
+        from fogactors.edge.features import SiteRPCClient
+
+        return partial(SiteRPCClient, store=self.store)
 
     def send_to_actor(self, message: ActorMessage) -> Awaitable[ActorReply | None]:
         """Send a message to a durable actor. See `Sender.send`."""
@@ -124,7 +136,7 @@ class Link:
         from fogactors.actors.store import MAYBE_LOST
         from fogactors.actors.turn import ActorSnapshot
 
-        if self.site_store is None:
+        if self.central is None:
             return await self._sender(address).read(address, known, timeout_s)
         if known is not None:
             raise ConfigError(f"an edge site cannot wait for the central actor {address}; ask it periodically instead")
@@ -150,7 +162,7 @@ async def settings_of(service: Service) -> Settings:
     host = current_host.get() or next(iter(remote_hosts), None)
     if host is not None and service in host.services:
         return host.settings
-    if host is not None and host.settings.uplink.url and host.settings.uses_up and service.url is None:
+    if host is not None and host.settings.uplink.token and host.settings.uses_up and service.url is None:
         return host.settings  # An edge site forwards the tasks of all other services.
     env = with_urls(os.environ, bus=service.url, store=service.store)
     settings = await discover(service, load(host and host.config, env, default_ok=True))
@@ -186,7 +198,7 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
     if opener is _open_in_process and service.missing_broker:
         raise BusUnavailable(service.missing_broker)
     async with opener(service, settings) as link:
-        if settings.uses_up and not is_hosted and service.registry.names() and link.site_store is None:
+        if settings.uses_up and not is_hosted and service.registry.names() and link.central is None:
             await _warn_without_worker(link, routes_of(settings, service.name))
         yield link
 
@@ -244,30 +256,39 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
                 await clients.store.check_writable()
         if service.registry.names():
             await _ensure_queues(session, clients.store, routes_of(settings, name))
-        is_central = await is_forwarded(clients.store, routes_of(settings, name))
-        factory, store = (SiteSubmitter, CentralStore(clients.store)) if is_central else (Submitter, clients.store)
-        submitter = create_submitter(settings, session.bus, clients.store, name, factory=factory)
+        store, is_central = clients.store, await is_forwarded(clients.store, routes_of(settings, name))
+        submitter = create_submitter(
+            settings, session.bus, store, name, factory=SiteSubmitter if is_central else Submitter
+        )
         await stack.enter_async_context(submitter)
         session.payloads = submitter.direct.payloads
-        link = Link(submitter, session, store, stack, partial(live_nodes, store, name))
-        link.site_store = clients.store if is_central else None
+        nodes = partial(_reject_nodes, name) if is_central else partial(live_nodes, store, name)
+        link = Link(submitter, session, store, stack, nodes, central=name if is_central else None)
         if service.actor_types:
             from fogactors.actors.sender import Sender
 
-            # An edge site does not forward the fallback queue, so messages for the center require the uplink.
-            bus, location = None if is_central else session.bus, (settings.store.url, is_central)
-            sender = Sender(name, store, bus, location, settings.timings, settings.store.idempotency_ttl_s)
+            if is_central:
+                from fogactors.edge.features import SiteSender as Sender
+
+                await session.bus.declare(Sender.topology(name))
+            location = settings.store.url, is_central
+            sender = Sender(name, store, session.bus, location, settings.timings, settings.store.idempotency_ttl_s)
             link.actors = await stack.enter_async_context(sender.open())
         yield link
+
+
+async def _reject_nodes(service: str, _: str | None) -> list[Node]:
+    raise ConfigError(f"an edge site cannot list the nodes of the central service {service}; {_AT_CENTER}")
 
 
 async def _ensure_queues(session: Session, store: Store, routes: TaskRoutes) -> None:
     try:
         await session.ensure_queues(routes)
     except TopologyMismatch as error:
-        # A service that runs only at edge sites has no tier queues, because a site may create only its own queues.
+        # A service that runs only at edge sites has no tier queues, because it has no central worker.
         with suppress(StoreError):
-            if error.code == "no_queue" and await store.members(placements_key(routes.service)):
+            sites = await store.sites.read() if error.code == "no_queue" else {}
+            if any(routes.service in each.runs for each in sites.values()):
                 return
         raise
 

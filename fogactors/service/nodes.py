@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fogactors.errors import StoreUnavailable
 from fogactors.store import Store
@@ -18,6 +19,7 @@ class Node(Struct, frozen=True):
         cpu: The number of cores of its largest worker, or `None` if unknown.
         memory_mb: The memory of its largest worker in MiB, or `None` if unknown.
         is_site: Whether the node is an edge site, which takes only the central tasks that specify its name.
+        is_online: Whether the node has a current heartbeat. Only enrolled sites are listed while they are offline.
     """
 
     name: str
@@ -25,10 +27,11 @@ class Node(Struct, frozen=True):
     cpu: float | None = None
     memory_mb: int | None = None
     is_site: bool = False
+    is_online: bool = True
 
 
 async def live_nodes(store: Store, service: str, label: str | None) -> list[Node]:
-    """Return the nodes whose heartbeats list the service, sorted by name and optionally filtered by `label`."""
+    """Return the running nodes and the enrolled sites of a service, sorted by name and filtered by `label`."""
     try:
         # A full store serves reads but rejects new heartbeats, so live nodes would be missing from the list.
         await store.check_writable(RESULT_PREFIX)
@@ -41,4 +44,8 @@ async def live_nodes(store: Store, service: str, label: str | None) -> list[Node
         nodes[beat.node] = Node(
             beat.node, tuple(sorted(labels)), beat.cpu or None, beat.memory_mb or None, beat.uplink is not None
         )
-    return [node for node in nodes.values() if label in (None, node.name, *node.labels)]
+    for site in (await store.sites.read()).values():
+        if service in site.runs:
+            node = nodes.get(site.name, Node(site.name, is_site=True, is_online=False))
+            nodes[site.name] = replace(node, labels=tuple(sorted(site.labels)))
+    return [node for _, node in sorted(nodes.items()) if label in (None, node.name, *node.labels)]

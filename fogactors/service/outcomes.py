@@ -114,8 +114,6 @@ async def _publish_flow(link: Link, message: ActorMessage) -> None:
         return
     name, nodes = json.decode(message.args, type=tuple[str, list[Raw]])
     flow = Outlined(name, [decode(bytes(each), FlowNode) for each in nodes])
-    if link.submitter.direct.is_relayed:
-        await link.store.read_clock()
     with relayed((message.headers, message.traceparent)):
         submission = await link.flows.submission(flow, message.id)
     for batch in submission.batches():  # `Submission.run` would fail the flow after an error.
@@ -125,14 +123,14 @@ async def _publish_flow(link: Link, message: ActorMessage) -> None:
 async def _hold(link: Link, holder: str | None, task_id: str) -> None:
     # The center cannot wake an edge site's actors, so a site polls without a hold. `StoreFull` is ignored because
     # `fogactors status` reports a rejected hold.
-    if holder is not None and link.site_store is None:
+    if holder is not None and link.central is None:
         with suppress(StoreFull):
             await link.store.holds.hold(holder, [task_id], HOLD_S)
 
 
 async def release(link: Link, holder: str) -> None:
     """Release an actor's hold, so that the held results can expire."""
-    if link.site_store is None:
+    if link.central is None:
         await link.store.holds.release(holder, link.submitter.direct.result_ttl_s)
 
 

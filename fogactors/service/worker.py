@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from fogactors.core import ActorSystem, Backoff, ChildSpec
+import anyio
+
+from fogactors.core import ActorSystem, Backoff, ChildSpec, scopes
+from fogactors.errors import StoreError
 from fogactors.messaging import EventBus, RPCServer, Session
+from fogactors.messaging.event import group_queue
 from fogactors.payloads.client import Payloads
 from fogactors.roles import background
 from fogactors.runtime.connect import open_session
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
+from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.tasks.resources import injected
 
 if TYPE_CHECKING:
@@ -51,12 +56,23 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             )
             await stack.enter_async_context(actors)
             await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
+            await stack.enter_async_context(scopes.background(partial(_list_subscriptions, service, program)))
         if service.registry.names():
             await program.serve(service.name, service.registry, service.schedules.declared(settings.schedules))
         if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
             await start_background(service, program.system, program.context.backoff, labels)
         yield
         await program.drain()  # Tasks drain first, because they may need the handlers, remote functions and actors.
+
+
+async def _list_subscriptions(service: Service, program: Program) -> None:
+    """Record the service's event queues in the store, so that site gateways can avoid overflowing them."""
+    store, timings = program.clients.store, program.settings.timings
+    while members := {f"{it.pattern} {group_queue(it.group, it.pattern)}" for it in service.event_handlers if it.group}:
+        with suppress(StoreError):
+            for member in sorted(members - await store.members(SUBSCRIPTIONS)):
+                await store.join(SUBSCRIPTIONS, member)
+        await anyio.sleep(timings.idle_s(timings.placement_poll_s))
 
 
 @asynccontextmanager

@@ -37,6 +37,7 @@ class Context(AttemptContext):
             submits inherits it.
         due: The time in UTC at which a scheduled run was due, even if it started late. `None` if the task was not
             started by a schedule.
+        origin: The verified name of the edge site that submitted the task, or `None` if it was submitted locally.
         node: The name of the node that is running this attempt, or an empty string if the function was called directly.
         log: A standard logger named after the task. Its records appear in the worker's log along with the task's IDs.
     """

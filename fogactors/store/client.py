@@ -25,6 +25,7 @@ from fogactors.store.loss import LossDetector
 from fogactors.store.nodes import NodeStore
 from fogactors.store.quarantine import QuarantineStore
 from fogactors.store.results import ResultOperations
+from fogactors.store.sites import SiteStore
 from fogactors.store.statuses import StatusStore
 from fogactors.store.transport import Notifications, Operations, Transport
 from fogactors.wire.calls import BAD_VALUE
@@ -59,6 +60,7 @@ class Store(
         self.history = HistoryStore(transport)
         self.loss = LossDetector(transport)
         self.nodes = NodeStore(transport)
+        self.sites = SiteStore(transport)
         self.statuses = StatusStore(transport)
 
     async def open(self, timeout: float = 10.0) -> None:

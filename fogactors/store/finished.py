@@ -41,7 +41,7 @@ def chunks_of(tasks: Iterable[tuple[str, int]]) -> list[str | bytes]:
     chunks: dict[tuple[str, int], int] = {}
     for task_id, generation in tasks:
         # Ignore the random part of a generated ID, because the rest is already unique.
-        counted = task_id[:17] if len(task_id) == UUID_LENGTH and is_generated(task_id) else task_id
+        counted = task_id[:17] if len(task_id) == UUID_LENGTH and is_generated(task_id) else _counted(task_id)
         bit = _BITS.get(counted[-2:])
         chunk = counted[:-2] if bit else counted, generation
         chunks[chunk] = chunks.get(chunk, 0) | (bit or 1)
@@ -50,3 +50,9 @@ def chunks_of(tasks: Iterable[tuple[str, int]]) -> list[str | bytes]:
         for (start, generation), bits in chunks.items()
         for argument in (f"{generation}:{start}", bits.to_bytes(_BITMAP_BYTES))
     ]
+
+
+def _counted(task_id: str) -> str:
+    """Return the part of an ID that is recorded, so that the tasks of an edge site also share chunks."""
+    site = task_id[UUID_LENGTH:]
+    return site + task_id[:17] if site.startswith("@") and "." not in site and is_generated(task_id) else task_id

@@ -54,7 +54,18 @@ class HeartbeatOperations(Operations):
             with suppress(WireError):  # Skip values that were written by another program.
                 found.append(decode(body, Heartbeat))
         found.sort(key=(worker := attrgetter("node", "role", "instance")))
-        return [_merged(list(beats)) for _, beats in groupby(found, worker)]
+        return [merge_heartbeats(list(beats)) for _, beats in groupby(found, worker)]
+
+    async def write_heartbeat(self, heartbeat: Heartbeat, ttl_s: float) -> None:
+        """Write the heartbeat and the node record of an edge site. If `ttl_s` is 0, delete them."""
+        command, key = partial(self.transport.command, "write a site's heartbeat", durable=False), _key(heartbeat)
+        if ttl_s:
+            await command("SET", key, encode(heartbeat), "PX", ttl_ms(ttl_s))
+            await command("SADD", _INDEX, key)
+            await command("HSET", NODES, heartbeat.node, encode(replace(state_of(heartbeat), ttl_s=ttl_s)))
+        else:
+            await command("DEL", key)
+            await command("HDEL", NODES, heartbeat.node)
 
     def heartbeat_writer(self) -> HeartbeatWriter:
         """Return a heartbeat writer for use in another thread. That thread must close the writer."""
@@ -141,7 +152,7 @@ def _key(heartbeat: Heartbeat) -> str:
     return f"{key}:{heartbeat.instance}:{heartbeat.process}" if heartbeat.instance else key
 
 
-def _merged(beats: list[Heartbeat]) -> Heartbeat:
+def merge_heartbeats(beats: list[Heartbeat]) -> Heartbeat:
     """Combine the heartbeats of a worker's processes. Each of them reports the whole capacity, but its own load."""
     whole = max(beats, key=lambda beat: (bool(beat.cpu), beat.at))
     for name in ("cpu_used", "memory_used_mb", "running", "waiting", "limited", "unrecorded"):

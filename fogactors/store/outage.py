@@ -96,8 +96,6 @@ class OutageMonitor:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self.is_muted = False
-        """Whether another component, such as the uplink of an edge site, logs this store's outages instead."""
         self.error: StoreError | None = None
         """The error that started the current outage, if any."""
         self._changed_at = -math.inf
@@ -135,9 +133,8 @@ class OutageMonitor:
             now, is_down = monotonic(), isinstance(error, StoreUnreachable)
             # Ignore requests that started before the last state change, because their outcomes are out of date.
             if is_down != (self.error is not None) and started >= self._changed_at:
-                if not self.is_muted:
-                    downtime_s = round(now - self._changed_at, 1)
-                    report(StoreOutageStarted(str(error)) if is_down else StoreOutageEnded(downtime_s))
+                downtime_s = round(now - self._changed_at, 1)
+                report(StoreOutageStarted(str(error)) if is_down else StoreOutageEnded(downtime_s))
                 self.error, self._changed_at, self._reports_error = error if is_down else None, now, True
             if is_down:
                 OutageMonitor._failed_at = now

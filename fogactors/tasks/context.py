@@ -86,12 +86,13 @@ class AttemptInfo(Struct, frozen=True, array_like=True):
     fingerprint: str | None = None
     submission: str | None = None
     generation: int = 0
+    origin: str | None = None
 
     @classmethod
     def of(cls, task: TaskMessage) -> AttemptInfo:
         """Return the details of a task's next attempt."""
         correlation_id, attempts = task.correlation_id or task.id, max(1, task.max_attempts)
-        identity = task.fingerprint, task.submission, task.generation
+        identity = task.fingerprint, task.submission, task.generation, task.site
         return cls(task.id, task.attempt, attempts, correlation_id, task.due, current_node.get(), *identity)
 
 
@@ -101,7 +102,18 @@ class AttemptContext(ProgressReporter):
     A parameter whose default is an instance of this class receives a new instance of the default's class.
     """
 
-    __slots__ = ("_fingerprint", "_steps", "attempt", "correlation_id", "due", "id", "log", "max_attempts", "node")
+    __slots__ = (
+        "_fingerprint",
+        "_steps",
+        "attempt",
+        "correlation_id",
+        "due",
+        "id",
+        "log",
+        "max_attempts",
+        "node",
+        "origin",
+    )
 
     def __init__(
         self,
@@ -112,6 +124,7 @@ class AttemptContext(ProgressReporter):
         name: str = "",
         due: datetime | None = None,
         node: str = "",
+        origin: str | None = None,
     ) -> None:
         """Create a context. Use `Context()` in a task's signature, or pass arguments to simulate an attempt in a test.
 
@@ -123,6 +136,7 @@ class AttemptContext(ProgressReporter):
             name: The name of the logger in `log`. Defaults to the root logger.
             due: The time at which a scheduled run was due.
             node: The name of the node.
+            origin: The name of the edge site that submitted the task.
         """
         super().__init__()
         self.id = id
@@ -131,6 +145,7 @@ class AttemptContext(ProgressReporter):
         self.correlation_id = correlation_id
         self.due = due
         self.node = node
+        self.origin = origin
         self.log = logging.getLogger(name)
         self._steps: set[str] = set()
         self._fingerprint: str | None = None
@@ -150,7 +165,7 @@ class AttemptContext(ProgressReporter):
             The new context.
         """
         context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due, about.node)
-        context._fingerprint = about.fingerprint
+        context._fingerprint, context.origin = about.fingerprint, about.origin
         keep(about.id, context)
         return context
 

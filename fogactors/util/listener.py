@@ -39,6 +39,9 @@ Elapsed time alone is not a fair measure, because clients cannot log in while th
 ACCEPT_BATCH: Final = 16
 """The maximum number of connections to accept per event loop iteration."""
 
+_TLS_HANDSHAKE: Final = b"\x16"
+"""The first byte that a TLS client sends."""
+
 ProtocolFactory = Callable[[Callable[[], None]], asyncio.Protocol]
 """A factory that creates the protocol for a connection.
 
@@ -75,6 +78,7 @@ class Listener:
         max_bytes: The maximum number of bytes passed to a protocol before login. Further input is held back until the
             client has logged in.
         ssl: The TLS context, or `None` for plain TCP.
+        allows_plain: Whether to also accept plain TCP if there is a TLS context. The client must send first.
         alternatives: Protocols to use instead of the default, selected by the first byte that the client sends.
         max_pending: The maximum number of unauthenticated connections.
         timings: Provides the login timeout and grace period.
@@ -90,6 +94,7 @@ class Listener:
         *,
         max_bytes: int,
         ssl: SSLContext | None = None,
+        allows_plain: bool = False,
         alternatives: Alternatives | None = None,
         max_pending: int = MAX_PENDING,
         timings: Timings = DEFAULT_TIMINGS,
@@ -100,6 +105,7 @@ class Listener:
         self.alternatives = alternatives or {}
         self.max_bytes = max_bytes
         self.ssl = ssl
+        self.allows_plain = allows_plain
         self.pending: dict[_Connection, tuple[float, int]] = {}
         self._handshakes: set[asyncio.Task[None]] = set()
         self._limit = _pending_limit(max_pending)
@@ -180,7 +186,10 @@ class _Connection(asyncio.Protocol):
     async def open(self) -> None:
         try:
             self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await self._listener.loop.connect_accepted_socket(lambda: self, self._sock, ssl=self._listener.ssl)
+            if (ssl := self._listener.ssl) is not None and self._listener.allows_plain:
+                await anyio.wait_readable(self._sock)  # `abort` ends this wait.
+                ssl = ssl if self._sock.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE else None
+            await self._listener.loop.connect_accepted_socket(lambda: self, self._sock, ssl=ssl)
         except OSError:
             self.abort()
 

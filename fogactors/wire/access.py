@@ -34,6 +34,7 @@ from fogactors.wire.topology import (
     RETRY_STEPS_S,
     RPC,
     RPC_PREFIX,
+    SITE_INGRESS_PREFIX,
     TASK_CONTROL,
     TASK_QUEUES,
     TASKS,
@@ -57,7 +58,7 @@ AccessRole = Literal[
     "event-subscriber",
     "rpc-caller",
     "rpc-server",
-    "site",
+    "site-gateway",
     "operator",
     "admin",
     "redis-admin",
@@ -65,15 +66,15 @@ AccessRole = Literal[
 """The roles that a user can have.
 
 The first four roles are used by `fogactors run`. The roles from `submitter` to `rpc-server` are for applications,
-`site` is for an edge site, and `operator` is for people who monitor and control the system. `admin` administers both
-the broker and Redis, and `redis-admin` administers only Redis.
+`site-gateway` lets a reaper serve edge sites, and `operator` is for people who monitor and control the system. `admin`
+administers both the broker and Redis, and `redis-admin` administers only Redis.
 """
 ACCESS_ROLES: Final[tuple[AccessRole, ...]] = get_args(AccessRole)
 
 RedisGrants = Mapping[tuple[AccessRole, ...], tuple[str, ...]]
 """The Redis ACL selectors that a feature adds, keyed by the roles that need them. See `fogactors.features.access`."""
-EXECUTORS: Final = ("tier-executor", "task-worker", "site")
-SUBMITTERS: Final = ("submitter", "task-submitter", "site", "operator")
+EXECUTORS: Final = ("tier-executor", "task-worker")
+SUBMITTERS: Final = ("submitter", "task-submitter", "site-gateway", "operator")
 RECORDERS: Final = (*EXECUTORS, *SUBMITTERS, "dlq-reaper")
 """The roles that record results, including cancellations."""
 
@@ -97,7 +98,7 @@ class Grant(Struct, frozen=True):
         inspects: The name prefixes of queues whose existence it checks. RabbitMQ requires a permission on the queue
             for this check, so the role is granted write permission.
         tasks: Whether it consumes from the task queues of its tiers.
-        pinned: Whether it declares and consumes from the queues of the tasks that have `on="<user>"`.
+        sites: Whether it consumes the requests of edge sites, and declares and consumes the queues of labeled tasks.
         control: Whether it has private queues, named `ctl.<user>.*`.
         everything: Whether it has all permissions in the virtual host.
         on_broker: Whether it needs a broker account.
@@ -110,7 +111,7 @@ class Grant(Struct, frozen=True):
     declares: tuple[str, ...] = ()
     inspects: tuple[str, ...] = ()
     tasks: bool = False
-    pinned: bool = False
+    sites: bool = False
     control: bool = False
     everything: bool = False
     on_broker: bool = True
@@ -168,11 +169,12 @@ _RECORD: Final = (
 )
 _READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
 _CANCEL: Final = "~fog:cancelled +type +zcard +zrange +del +zadd +zrem"
+_READ_SITES: Final = "~fog:sites +hgetall"
+_HOLD: Final = ("~fog:result:* +type", "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink")
 _EXECUTE: Final = (
     *_RECORD,
     *_EVICT,
-    "~fog:result:* +type",
-    "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink",
+    *_HOLD,
     "~fog:attempt:* +get +scard +type +del +sadd +set +sismember +srem",
     _REPORT_DAMAGE,
     "~fog:paused +smembers",
@@ -257,7 +259,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=_SUBMITTER.read,
         inspects=(WORK_PREFIX,),
         control=True,
-        redis=(*_SUBMITTER.redis, _PLACEMENTS, "~fog:beat:* +mget", "~fog:beats +smembers"),
+        redis=(*_SUBMITTER.redis, _PLACEMENTS, _READ_SITES, "~fog:beat:* +mget", "~fog:beats +smembers"),
     ),
     # This role also publishes scheduled runs, and cancels runs that have been replaced.
     "task-worker": Grant(
@@ -265,25 +267,35 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         read=(CONTROL, TASK_CONTROL, CANCELLATIONS, TASK_QUEUES),
         declares=_WORKER_PREFIXES,
         control=True,
-        redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _PLACEMENTS),
+        redis=(*_EXECUTE, *_AWAIT_RESULTS, _CANCEL, _PLACEMENTS, _READ_SITES),
     ),
     "event-publisher": Grant(write=(EVENTS,)),
     "event-subscriber": Grant(
         write=(DLX, *_RETRY),
         read=(EVENTS,),
         declares=(EVENTS_PREFIX, LIVE_PREFIX),
-        redis=(_SCRIPTS, "~fog:once:@event:* +get +type +set", *_BUDGET),
+        redis=(_SCRIPTS, "~fog:once:@event:* +get +type +set", "~fog:sites:subscriptions +smembers +sadd", *_BUDGET),
     ),
     "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), inspects=(RPC_PREFIX,), control=True),
     "rpc-server": Grant(write=(REPLIES,), read=(RPC,), declares=(RPC_PREFIX,)),
-    # A site submits tasks and events like an application, but it receives only the tasks that are addressed to it.
-    "site": Grant(
-        write=(RESULTS, REPLIES, DLX, *_RETRY, TASK_QUEUES, TASK_CONTROL, CANCELLATIONS, EVENTS),
+    "site-gateway": Grant(
+        write=(REPLIES, *_RETRY, TASK_QUEUES, TASK_CONTROL, CANCELLATIONS, EVENTS, RPC),
         read=(CONTROL, TASK_CONTROL, CANCELLATIONS, TASK_QUEUES, REPLIES),
-        inspects=(WORK_PREFIX,),
-        pinned=True,
+        inspects=(WORK_PREFIX, EVENTS_PREFIX, RPC_PREFIX),
+        sites=True,
         control=True,
-        redis=(*_EXECUTE, *_SUBMITTER.redis, _PLACEMENTS),
+        redis=(
+            *_SUBMITTER.redis,
+            *_EVICT,
+            *_HOLD,
+            *_HEARTBEATS,
+            _PLACEMENTS,
+            _READ_SITES,
+            "~fog:sites +hsetnx",
+            "&fog:sites +publish +subscribe",
+            "~fog:sites:subscriptions +smembers",
+            "~fog:status:* +get +del +set",
+        ),
     ),
     "operator": Grant(
         write=(*_SUBMITTER.write, TASK_QUEUES, CONTROL, DLQ_STREAM),
@@ -300,6 +312,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:damage:* +hgetall +smembers +del",
             "~fog:budget:ledger +zrange",  # `fogactors flow list` finds the largest flows in the ledger.
             _READ_NODES,
+            _READ_SITES,
             "~rabbitmq:cluster:master ~fog:cluster:* +get",
             "&fog:cluster:events +subscribe",
         ),
@@ -400,7 +413,8 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
     reads += [_quoted(name) for name in user.reads]
     writes = [_quoted(name) for names in (*(grant.write for grant in grants), user.writes) for name in names]
     declared = control + [_family(prefix, user.services) for grant in grants for prefix in grant.declares]
-    declared += _pinned(user)
+    declared += _labeled(user)
+    reads += [_family(SITE_INGRESS_PREFIX) for grant in grants if grant.sites]
     seen = [_family(prefix) for grant in grants for prefix in grant.inspects]
     read = _anchored(declared + reads)
     binds = {exchange: keys for exchange, keys in _binds(user).items() if re.search(read, exchange)}
@@ -418,16 +432,14 @@ def _binds(user: User) -> dict[str, str]:
     served = [_family(prefix, user.services) for prefix in _WORKER_PREFIXES]
     return {
         REPLIES: _anchored([_quoted(reply_key(user.name, "")) + ".+"]),
-        TASK_QUEUES: _anchored(served if "task-worker" in user.roles else _pinned(user) or served),
+        TASK_QUEUES: _anchored(served if "task-worker" in user.roles else _labeled(user) or served),
         RPC: _anchored([_named(user.services)]),
     }
 
 
-def _pinned(user: User) -> list[str]:
-    """Return the patterns for the queues of the tasks that have `on="<user>"`, if the user may consume from them."""
-    if not any(grant.pinned for grant in user.grants):
-        return []
-    return [f"{_family(prefix, user.services)}@{_quoted(user.name)}(\\.high|\\.low)?" for prefix in _WORK_PREFIXES]
+def _labeled(user: User) -> list[str]:
+    """Return the patterns for the queues of the tasks that have a label, if the user relays such tasks to sites."""
+    return [f"{_family(prefix)}@.+" for grant in user.grants if grant.sites for prefix in _WORK_PREFIXES]
 
 
 def _quoted(name: str) -> str:

@@ -40,6 +40,7 @@ _IGNORED: Final = {
 }
 # The embedded broker implements no consumer timeouts, and no size limits that drop messages.
 _ARGUMENTS: Final = {f"x-{theirs}": ours for ours, theirs in _KEYS if ours not in ("consumer_timeout_ms", "max_bytes")}
+_ARGUMENTS["x-single-active-consumer"] = "single_active_consumer"
 
 
 def policy_name(queue: str) -> str:

@@ -11,6 +11,8 @@ consecutive IDs share a chunk in `fogactors.store.finished`. `r` is random, and 
 
 The ID of a flow is such a UUID with a suffix, and the ID of a step is its flow's ID with a further suffix. Applications
 and third-party clients can also choose *custom* IDs.
+
+At the center, an ID that an edge site has chosen also contains `@` and the site's name. See `scoped`.
 """
 
 from __future__ import annotations
@@ -96,6 +98,12 @@ def check_custom(task_id: object) -> None:
         raise TaskDefinitionError(
             f"id {task_id!r} is reserved; it must not contain .flow, end with .django or start with a version 8 UUID"
         )
+
+
+def scoped(task_id: str, site: str) -> str:
+    """Return the ID that a site's task, flow or step has at the center. No other client can create that ID."""
+    start, flow, rest = task_id.partition(FLOW)
+    return f"{start}@{site}{flow}{rest}"
 
 
 def notification_of(task_id: str) -> tuple[str, str]:

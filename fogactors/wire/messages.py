@@ -156,6 +156,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         flow_generation: The generation in which the flow last started this step. If `generation` is higher, the
             message is the replay of a dead letter.
         is_optional: Whether the step's flow continues if the step fails.
+        site: The edge site that submitted the task, as verified by its gateway.
     """
 
     schema: str = _schema("task/1")
@@ -199,6 +200,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     is_optional: bool = False
     result_ttl: Seconds | None = None
     headers: Headers | None = None
+    site: Text | None = None
 
 
 class TaskResult(Struct, kw_only=True, omit_defaults=True):
@@ -244,6 +246,7 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
         attempt: The number of the handler's next attempt, starting at 1.
         unknown_s: The time in seconds that the event has spent in delay queues, waiting for a handler that accepts its
             data.
+        site: The edge site that published the event, as verified by its gateway.
     """
 
     schema: str = _schema("event/1")
@@ -258,6 +261,7 @@ class EventMessage(Struct, kw_only=True, omit_defaults=True):
     attempt: Attempt = 1
     unknown_s: Seconds = 0.0
     headers: Headers | None = None
+    site: Text | None = None
 
 
 class DeadLetter(Struct, kw_only=True, omit_defaults=True):
@@ -324,8 +328,10 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
         age_s: The age of the oldest message in the backlog, in seconds.
         rejected: The number of new messages rejected because the backlog was full, since the site started.
         dropped: The number of old messages dropped because the backlog was full, since the site started.
+        displaced: The number of events that were added to full queues at the center, since the site started.
         error: The reason why forwarding is paused, or an empty string.
         overflowed_at: The time of the last heartbeat at which `rejected` or `dropped` had increased.
+        displaced_at: The same for `displaced`.
         started_at: The time of the process's first heartbeat.
     """
 
@@ -336,8 +342,10 @@ class UplinkReport(Struct, kw_only=True, omit_defaults=True, frozen=True):
     age_s: Seconds = 0.0
     rejected: Count = 0
     dropped: Count = 0
+    displaced: Count = 0
     error: Text = ""
     overflowed_at: UTC | None = None
+    displaced_at: UTC | None = None
     started_at: UTC | None = None
 
 
@@ -798,6 +806,7 @@ class ActorMessage(Struct, kw_only=True, omit_defaults=True):
             ID.
         holder: In an outbox, the name under which an actor holds the result of the task or flow.
         depth: The length of the chain of turns that led to this message, or 0 if it was not sent by a turn.
+        site: The edge site that sent the message, as verified by its gateway.
     """
 
     schema: str = _schema("actor/1")
@@ -816,6 +825,7 @@ class ActorMessage(Struct, kw_only=True, omit_defaults=True):
     correlation_id: Text | None = None
     traceparent: Text | None = None
     headers: Headers | None = None
+    site: Text | None = None
 
 
 class ActorReply(Struct, kw_only=True, omit_defaults=True):

@@ -96,6 +96,11 @@ not block publishers."""
 RPC_PREFIX: Final = "rpc."
 """The prefix for remote call queues: `rpc.<service>`."""
 
+SITE_PREFIX: Final = "site."
+SITE_INGRESS_PREFIX: Final = f"{SITE_PREFIX}up."
+SITE_REPLIES_PREFIX: Final = f"{SITE_PREFIX}down."
+"""The prefixes of the queues for an edge site's requests and for their replies. See `fogactors.wire.sites`."""
+
 WORK_PREFIX: Final = "work."
 """The name prefix for the broker queues that back a task queue: `work.<name>`. See `fogactors.wire.work`."""
 ACTORS_PREFIX: Final = f"{WORK_PREFIX}_actors."
@@ -142,6 +147,8 @@ class Policy(Struct, frozen=True):
         max_age_s: Seconds that a stream keeps its messages.
         max_bytes: The approximate size at which a queue is full, or at which a stream removes its oldest messages.
         consumer_timeout_ms: Milliseconds that a consumer may hold an unsettled message before it is redelivered.
+        single_active_consumer: Whether only the oldest consumer receives messages. RabbitMQ accepts this only as a
+            queue argument.
     """
 
     max_length: int | None = None
@@ -155,6 +162,7 @@ class Policy(Struct, frozen=True):
     max_age_s: int | None = None
     max_bytes: int | None = None
     consumer_timeout_ms: int | None = None
+    single_active_consumer: bool = False
 
 
 class Queue(Struct, frozen=True):
@@ -332,6 +340,7 @@ def fog_topology(
     )
     tier = work_policy(tier_max_length, consumer_timeout_s)
     work = replace(tier, max_length=work_max_length, max_bytes=work_max_mb << 20)
+    site = Policy(max_length=1000, max_bytes=16 << 20, overflow="reject-publish", message_ttl_ms=60_000)
     families = (
         QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
         QueueFamily(WORK_PREFIX, work),
@@ -340,6 +349,9 @@ def fog_topology(
         QueueFamily(due_queue(WORK_PREFIX), delay_policy(0, exchange=TASK_QUEUES)),
         # The queue expires a minute after its last server disconnects, so calls to an abandoned service fail fast.
         QueueFamily(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),
+        # A site repeats any request that has no reply, so these queues may lose messages.
+        QueueFamily(SITE_INGRESS_PREFIX, replace(site, single_active_consumer=True)),
+        QueueFamily(SITE_REPLIES_PREFIX, site),
     )
     keys = {task_queue(p, name, tiers[0]): task_key(p, name, tiers[0]) for name in tiers for p in PRIORITIES}
     return task_topology(TASKS, keys, tier) + Topology(exchanges, queues, bindings, families) + _retry_part()

@@ -43,7 +43,6 @@ class ParentLink:
     Attributes:
         assignment: The parent's reply to the manifest.
         part: The process's number, budget and other state within the worker, for `Program.start`.
-        problems: The problems to report to the parent's uplink, by service.
     """
 
     def __init__(self, connection: socket.socket, manifest: Manifest) -> None:
@@ -66,7 +65,6 @@ class ParentLink:
         for name in given.paused:
             pauses[name].paused = True
         self.part = WorkerPart(given.instance, given.number, self._budget, pauses)
-        self.problems: dict[str, str] = {}
         self._status = WorkerStatus()
         self._is_ready = False
 
@@ -136,7 +134,7 @@ class ParentLink:
     def _send_status(self) -> None:
         self._health.run_checks()
         paused = tuple(name for name, state in self.part.pauses.items() if state.paused)
-        status = WorkerStatus(self._is_ready, self._health.report("readyz", 0).checks, paused, dict(self.problems))
+        status = WorkerStatus(self._is_ready, self._health.report("readyz", 0).checks, paused)
         if status != self._status:
             self._status = status
             self.send(status)

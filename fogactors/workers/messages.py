@@ -45,13 +45,11 @@ class WorkerStatus(Struct, frozen=True, tag=True):
         is_ready: Whether the process has finished starting.
         checks: The results of its readiness checks, by name.
         paused: The executors that an operator has paused.
-        problems: The reasons why an edge site cannot receive central tasks, by service.
     """
 
     is_ready: bool = False
     checks: dict[str, str] = {}
     paused: tuple[str, ...] = ()
-    problems: dict[str, str] = {}
 
 
 class Surplus(Struct, frozen=True, tag=True):

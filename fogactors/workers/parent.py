@@ -221,10 +221,6 @@ class Workers:
         found = [state.status.checks or {PROGRAM: "starting"} for state in self._states]
         return min(found, key=lambda checks: sum(text != OK for text in checks.values()))
 
-    def problems(self) -> dict[str, str]:
-        """Return the reasons why an edge site cannot receive central tasks, by service."""
-        return {service: text for state in self._states for service, text in state.status.problems.items()}
-
     async def _start(self) -> None:
         for state in self._states:
             factory = partial(WorkerProcess, partial(self._run, state))

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+from msgspec.structs import replace
+
 from fogactors import Service
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.registry import embedded_broker
@@ -17,25 +19,29 @@ from fogactors.config.settings import Settings
 from fogactors.config.tables import BusSettings, NodeSettings, StoreSettings, UplinkSettings
 from fogactors.core import Events
 from fogactors.core.scopes import background
-from fogactors.edge.commands import CentralTasks
-from fogactors.edge.site import Site, SiteWorkers
+from fogactors.edge.gateway import start_gateway
+from fogactors.edge.site import Site
 from fogactors.journal import Journal
-from fogactors.runtime.connect import routes_of
+from fogactors.ops import enrollment
+from fogactors.runtime.connect import Clients, connect, routes_of
+from fogactors.runtime.discovery import with_instance
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
 from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.embedded.server import serve as listen
 from fogactors.testing import EventRecorder
+from fogactors.util.role_config import HeartbeatConfig
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage, UplinkReport
 from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
 
+GRANTS = {"runs": ("cams",), "submits": ("hub", "other", "research"), "publishes": ("door.#", "camera.#")}
 PASSWORD = uuid4().hex
 
 
-def url_of(port: int, password: str = PASSWORD) -> str:
-    return f"amqp://up:{password}@127.0.0.1:{port}"
+def url_of(port: int) -> str:
+    return f"amqp://up:{PASSWORD}@127.0.0.1:{port}"
 
 
 @asynccontextmanager
@@ -59,6 +65,8 @@ class Network:
     folder: Path
     center: Program
     proxy: TcpProxy
+    admin: Clients
+    token: str
     ran: list[Any] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -74,30 +82,38 @@ class Network:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, folder: Path, *, online: bool = True) -> AsyncIterator[Network]:
-        async with _up("center") as (center, port), TcpProxy.to("127.0.0.1", port) as proxy:
+    async def open(cls, folder: Path, *, online: bool = True, **tables: Any) -> AsyncIterator[Network]:
+        async with (
+            _up("center", **tables) as (center, port),
+            background(partial(start_gateway, center)),
+            TcpProxy.to("127.0.0.1", port) as proxy,
+            connect(with_instance(center.settings, url_of(port)), "admin") as admin,
+        ):
             proxy.refusing = not online
-            yield cls(folder, center, proxy)
+            token = await enrollment.add_site(admin, "north", [f"127.0.0.1:{proxy.port}"], **GRANTS)
+            yield cls(folder, center, proxy, admin, token)
 
     @asynccontextmanager
-    async def running_site(self, password: str = PASSWORD, **uplink: Any) -> AsyncIterator[Site]:
-        settings = UplinkSettings(url=url_of(self.proxy.port, password), **uplink)
+    async def running_site(
+        self, *, ttl_s: float = 30, tables: dict[str, Any] | None = None, **uplink: Any
+    ) -> AsyncIterator[Site]:
+        """Run the site without workers. `ttl_s` is the TTL of its heartbeats."""
+        tables = {"uplink": UplinkSettings(token=self.token, **uplink), **(tables or {})}
+        heartbeat = HeartbeatConfig(interval_s=ttl_s / 3, ttl_s=ttl_s)
         async with (
             Journal.open(self.folder, sync="normal") as journal,
-            _up("north", journal, uplink=settings) as (program, port),
+            _up("north", journal, heartbeat=heartbeat, **tables) as (program, port),
         ):
             self.recorder = EventRecorder(program.system.events)
             self.hub.url = self.hub.store = url_of(port)
-            problems: dict[str, str] = {}
-            async with (
-                Site.start(program, journal, SiteWorkers(("cams",), problems=lambda: problems)) as self.site,
-                CentralTasks.start(program, ["cams"], problems) as central,
-                background(partial(central.serve, "cams", self.cams.registry)),
-                self.hub,
-            ):
-                if not self.proxy.refusing and password == PASSWORD:
+            async with Site.start(program, journal, ("cams",)) as self.site, self.hub:
+                if not self.proxy.refusing:
                     await self.connect()
                 yield self.site
+
+    def site_worker(self) -> Any:
+        """Run the worker of `cams` at the site."""
+        return serve(self.cams, self.site.program, None)
 
     def worker(self) -> Any:
         """Run the worker of `hub` at the center."""
@@ -112,18 +128,19 @@ class Network:
         return self.site.program.context.uplink.report or UplinkReport()
 
     def queued(self, queue: str = "work.hub") -> list[TaskMessage]:
-        """Return the tasks in one of the center's queues."""
-        return [decode(each.body, TaskMessage) for name, _, each in self.broker.undelivered() if name == queue]
+        """Return the tasks in one of the center's queues, with the IDs that they have at the site."""
+        tasks = [decode(each.body, TaskMessage) for name, _, each in self.broker.undelivered() if name == queue]
+        return [replace(task, id=task.id.removesuffix("@north")) for task in tasks]
 
     async def connect(self) -> None:
         self.proxy.refusing = False
         self.proxy.resume()
-        await eventually(lambda: self.site.center.bus.is_open, "the uplink")
+        await eventually(lambda: self.site.uplink.is_connected, "the uplink")
 
     async def disconnect(self) -> None:
         self.proxy.refusing = True
         self.proxy.cut()
-        await eventually(lambda: not self.site.center.bus.is_open, "the outage")
+        await eventually(lambda: not self.site.uplink.is_connected, "the outage")
 
     async def drain(self) -> None:
         await self.connect()

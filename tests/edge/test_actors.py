@@ -4,7 +4,7 @@ import pytest
 
 from fogactors import Durable, Service, TaskFailure, chain, query
 from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.errors import ConfigError, RemoteError, StoreUnavailable
+from fogactors.errors import BusUnavailable, ConfigError, RemoteError
 from fogactors.service.worker import serve
 from fogactors.wire.work import actor_queue
 from tests.edge.network import Network
@@ -30,17 +30,34 @@ def define_counter(service: Service):
     return Counter
 
 
-async def test_site_reaches_central_actor_only_while_online(tmp_path):
-    async with Network.open(tmp_path) as net:
+async def test_ask_follows_the_tells_that_were_sent_offline(tmp_path):
+    async with Network.open(tmp_path, online=False) as net:
         counter = define_counter(net.hub)
         async with net.worker(), net.running_site():
-            await counter.ref("a").tell(counter.add)
-            assert await counter.ref("a").ask(counter.add) == 2
-            await net.disconnect()
-            with raises(StoreUnavailable, "uplink of site north is down"):
+            for _ in range(50):
                 await counter.ref("a").tell(counter.add)
+            with raises(BusUnavailable, "uplink of site north is down"):
+                await counter.ref("a").ask(counter.add)
             await net.connect()
-            assert await counter.ref("a").ask(counter.add) == 3
+            assert await counter.ref("a").ask(counter.add) == 51
+
+
+async def test_unconfirmed_tell_takes_effect_once_with_its_origin(tmp_path):
+    async with Network.open(tmp_path) as net:
+
+        @net.hub.actor
+        class Log(Durable):
+            async def add(self) -> None:
+                net.ran.append(self.ctx.origin)
+
+        async with net.worker(), net.running_site():
+            net.proxy.half_open()
+            await Log.ref("a").tell(Log.add)
+            await eventually(lambda: net.ran)
+            await net.disconnect()
+            await net.drain()
+            await Log.ref("a").ask(Log.add)
+            assert net.ran == ["north", "north"]
 
 
 async def test_offline_actor_reaches_the_center_through_a_task(tmp_path):

@@ -1,17 +1,26 @@
-"""Test the operations between an edge site and the center that need a connection."""
+"""Test the results, cancellations, flows and calls of an edge site."""
 
 from __future__ import annotations
 
 import anyio
 import pytest
 
-from fogactors import TaskQueue, chain, gather
+from fogactors import Context, TaskQueue, chain, gather
 from fogactors.edge.client import SiteTracker
-from fogactors.errors import BusUnavailable, NoSuchService, RemoteError, ResultTimeout, StoreUnavailable, TaskCancelled
+from fogactors.errors import (
+    BusUnavailable,
+    ConfigError,
+    NoSuchService,
+    RemoteError,
+    ResultExpired,
+    ResultTimeout,
+    TaskCancelled,
+)
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.wire.topology import TASK_QUEUES
 from tests.edge.network import Network
-from tests.support.errors import raises
+from tests.payloads.support import data
+from tests.support.errors import Mentions, raises
 from tests.support.polling import TIMEOUT_S, eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
@@ -23,13 +32,63 @@ async def invert(number: float) -> float:
 
 async def test_operations_that_need_center_fail_while_offline(tmp_path):
     async with Network.open(tmp_path, online=False) as net, net.running_site():
-        handle, flow = await net.echo.submit(1), chain(net.echo.call(1), net.echo)
-        for operation in (handle.cancel, net.hub.nodes, flow.submit, net.hub.schedules.list):
-            with raises(StoreUnavailable, "uplink of site north is down"):
-                await operation()
+        handle = await net.echo.submit(1)
         for operation in (handle.status, lambda: net.hub.rpc(invert).call(2)):
             with raises(BusUnavailable, "uplink of site north is down"):
                 await operation()
+
+
+async def test_site_cannot_list_central_nodes_or_schedules(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        for operation in (net.hub.nodes, net.hub.schedules.list):
+            with raises(ConfigError, "an edge site cannot", "central task"):
+                await operation()
+
+
+async def test_central_task_knows_its_origin(tmp_path):
+    async with Network.open(tmp_path) as net:
+
+        @net.hub.task(name="origin")
+        async def origin(ctx: Context = Context()) -> str | None:
+            return ctx.origin
+
+        async with net.worker(), net.running_site():
+            assert await (await origin.submit()).result(TIMEOUT_S) == "north"
+            assert await (await chain(origin.call()).submit()).result(TIMEOUT_S) == "north"
+
+
+async def test_status_has_the_id_that_the_site_chose(tmp_path):
+    async with Network.open(tmp_path) as net:
+        hang = net.hub.task(name="hang")(_hang(net.ran))
+        async with net.worker(), net.running_site():
+            handle = await hang.submit()
+
+            async def is_running() -> bool:
+                return ((status := await handle.status()).task_id, status.state) == (handle.id, "running")
+
+            await eventually(is_running)
+            await handle.cancel()
+
+
+async def test_result_waits_for_an_offline_site(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site(ttl_s=1):
+        handle, store = await net.echo.options(result_ttl=1).submit(7), net.center.clients.store
+        await net.drain()
+        await net.disconnect()
+        async with net.worker():
+            await eventually(lambda: store.result(f"{handle.id}@north"))
+            await anyio.sleep(4)  # This exceeds the result's TTL, which the gateway has raised to two seconds.
+        await net.connect()
+        assert await handle.result(TIMEOUT_S) == 7
+
+
+async def test_expired_result_raises_an_error(tmp_path):
+    async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+        handle, store = await net.echo.submit(7), net.center.clients.store
+        await eventually(lambda: store.result(f"{handle.id}@north"))
+        await store.delete_result(f"{handle.id}@north")
+        with pytest.raises(ResultExpired):
+            await handle.result(TIMEOUT_S)
 
 
 async def test_result_timeout_mentions_uplink(tmp_path):
@@ -67,17 +126,29 @@ def _hang(log: list[str]):
     return hang
 
 
-async def test_cancel_by_id_reaches_forwarded_and_waiting_tasks(tmp_path):
+async def test_cancel_by_id_reaches_a_forwarded_task(tmp_path):
     async with Network.open(tmp_path) as net, net.running_site() as site:
         tracker = SiteTracker(site.program.clients.bus, site.program.clients.store, CLIENT_HOOKS)
         forwarded = await net.echo.submit(1)
         await net.drain()
         await tracker.cancel(forwarded.id, wait_s=0)
-        assert forwarded in await net.center.clients.store.cancelled()
-        await net.disconnect()
-        with raises(StoreUnavailable, "may run if it has been forwarded"):
-            await tracker.cancel((await net.echo.submit(2)).id, wait_s=0)
-        await net.drain()
+        assert f"{forwarded.id}@north" in await net.center.clients.store.cancelled()
+
+
+async def test_offline_cancellation_is_forwarded_after_a_restart(tmp_path):
+    async with Network.open(tmp_path) as net:
+        async with net.running_site():
+            forwarded = await net.echo.submit(1)
+            await net.drain()
+            await net.disconnect()
+            handles = [forwarded, await net.echo.submit(2)]
+            for each in handles:
+                assert (await each.cancel()).note == Mentions("uplink is down")
+        async with net.running_site():
+            await net.drain()
+            for each in handles:
+                with pytest.raises(TaskCancelled):
+                    await net.hub.handle(each.id).result(TIMEOUT_S)
         assert [task.id for task in net.queued()] == [forwarded]
 
 
@@ -87,10 +158,7 @@ async def test_no_copy_of_cancelled_task_is_forwarded(tmp_path):
         [(_, key, message)] = [each for each in broker.undelivered() if each[0] == "work.hub"]
         broker.publish(TASK_QUEUES, key, message, mandatory=True)  # A client resends an unconfirmed message.
         kept = await net.echo.submit(2)
-        with pytest.raises(StoreUnavailable):
-            await SiteTracker(site.program.clients.bus, site.program.clients.store, CLIENT_HOOKS).cancel(
-                cancelled.id, wait_s=0
-            )
+        await cancelled.cancel()
         await net.drain()
         assert [task.id for task in net.queued()] == [kept]
 
@@ -103,13 +171,50 @@ async def test_task_queue_at_site_uses_central_store(tmp_path):
     ):
         handle = await queue.submit("search", {"query": "fog"})
         await handle.cancel()
-        assert handle in await net.center.clients.store.cancelled()
+        assert f"{handle.id}@north" in await net.center.clients.store.cancelled()
 
 
-async def test_site_submits_central_flow(tmp_path):
-    async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+async def test_flow_submitted_offline_runs_at_the_center(tmp_path):
+    async with Network.open(tmp_path, online=False) as net, net.worker(), net.running_site():
         flow = gather([chain(net.echo.call(1), net.echo.options(on="center")), net.echo.call(2)])
-        assert await (await flow.submit()).result(TIMEOUT_S) == [1, 2]
+        handle = await flow.submit()
+        await net.connect()
+        assert await handle.result(TIMEOUT_S) == [1, 2]
+
+
+async def test_flow_that_exceeds_the_size_of_a_message_is_forwarded(tmp_path):
+    async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+        texts = [f"{number} " * 100_000 for number in range(8)]
+        assert await (await gather(map(net.echo.call, texts)).submit()).result(TIMEOUT_S) == texts
+
+
+async def test_site_resumes_its_failed_flow(tmp_path):
+    async with Network.open(tmp_path) as net:
+
+        @net.hub.task(name="second_try")
+        async def second_try() -> float:
+            net.ran.append("tried")
+            return 1 / (len(net.ran) - 1)
+
+        async with net.worker(), net.running_site():
+            handle = await chain(second_try.call(), net.echo).submit()
+            assert (await handle.outcome(TIMEOUT_S)).state == "failed"
+            assert [step.task_id async for step in handle.steps()] == [f"{handle.id}.1", f"{handle.id}.2"]
+            assert await handle.resume()
+            assert await handle.result(TIMEOUT_S) == 1
+
+
+async def test_slow_call_outlasts_the_timeout_of_a_store_request(tmp_path, monkeypatch):
+    monkeypatch.setattr("fogactors.edge.relay.WAIT_S", 0.05)
+    async with Network.open(tmp_path) as net:
+
+        @net.hub.rpc
+        async def slow(content: bytes) -> bytes:
+            await anyio.sleep(0.3)
+            return content[::-1]
+
+        async with net.worker(), net.running_site():
+            assert await slow.call(content := data(2)) == content[::-1]
 
 
 async def test_site_calls_central_function(tmp_path):
@@ -121,36 +226,6 @@ async def test_site_calls_central_function(tmp_path):
             assert await function.call(2) == 0.5
             with raises(RemoteError, "ZeroDivisionError"):
                 await function.call(0)
-
-
-async def test_central_task_waits_for_its_site(tmp_path):
-    async with Network.open(tmp_path, online=False) as net, net.cams, net.running_site():
-        await net.look.submit("anywhere")
-        await net.look.options(on="south").submit("south")
-        handle = await net.look.options(on="north").submit("north")
-        await net.connect()
-        assert await handle.result(TIMEOUT_S) == "north"
-        consumed = {queue for queue, _ in net.broker.consumers() if queue.startswith("work.")}
-        assert all("@north" in queue for queue in consumed)
-
-
-async def test_central_task_keeps_running_through_outage(tmp_path):
-    async with Network.open(tmp_path) as net:
-        proceed = anyio.Event()
-
-        @net.cams.task(name="wait", on="north")
-        async def wait() -> None:
-            net.ran.append("started")
-            await proceed.wait()
-
-        async with net.cams, net.running_site():
-            handle = await wait.submit()
-            await eventually(lambda: net.ran)
-            await net.disconnect()
-            await net.connect()
-            proceed.set()
-            await handle.result(TIMEOUT_S)
-            assert net.ran == ["started"]
 
 
 async def test_center_lists_site_with_its_uplink(tmp_path):

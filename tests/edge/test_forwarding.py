@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from contextlib import AsyncExitStack
+from datetime import datetime
+from unittest.mock import patch
 
+import anyio
 import pytest
+from msgspec.structs import replace
 
-from fogactors import File, MessageTooLarge, Service, StoreUnavailable
+from fogactors import Event, File, Service
 from fogactors.bus.base import Message
 from fogactors.bus.embedded.queue import IN_MEMORY
+from fogactors.config.tables import EventsSettings
 from fogactors.deadletters.replay import replay_of
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.edge.backlog import count_stranded
-from fogactors.edge.forwarder import MIN_WINDOW, TARGET_DELAY_S, Window
+from fogactors.edge.gateway.peer import Peer
+from fogactors.edge.protocol import Upload
 from fogactors.edge.site import UplinkProblem
+from fogactors.edge.uplink import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.errors import QueueFull, TaskExpired, TaskFailed
 from fogactors.journal import Journal
+from fogactors.ops import enrollment
 from fogactors.runtime.connect import create_submitter, routes_of
 from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.results import result_key
-from fogactors.wire.codec import decode, encode
-from fogactors.wire.messages import DeadLetter, TaskMessage
+from fogactors.store.sites import SUBSCRIPTIONS
+from fogactors.wire.codec import decode
+from fogactors.wire.messages import DeadLetter
 from fogactors.wire.topology import DLQ_STREAM, EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
 from tests.edge.network import Network
 from tests.payloads.support import clear_cache, data
@@ -38,7 +47,7 @@ async def test_task_submitted_offline_returns_result_after_reconnect(tmp_path):
         assert await handle.result(TIMEOUT_S) == 7
 
 
-async def test_site_exchanges_files_with_the_center_while_online(tmp_path):
+async def test_file_submitted_offline_returns_a_file(tmp_path):
     async with Network.open(tmp_path, online=False) as net:
 
         @net.hub.task(name="reverse")
@@ -47,18 +56,64 @@ async def test_site_exchanges_files_with_the_center_while_online(tmp_path):
 
         content = data(2.5)
         async with net.worker(), net.running_site():
-            with pytest.raises(StoreUnavailable):
-                await reverse.submit(File.from_bytes(content, "a.bin"))
+            handle = await reverse.submit(File.from_bytes(content, "a.bin"))
+            clear_cache()
             await net.connect()
-            await (handle := await reverse.submit(File.from_bytes(content, "a.bin"))).outcome(TIMEOUT_S)
+            await handle.outcome(TIMEOUT_S)
             clear_cache()
             assert (await handle.result(TIMEOUT_S)).path.read_bytes() == content[::-1]
 
 
-async def test_event_with_a_payload_is_rejected_at_a_site(tmp_path):
-    async with Network.open(tmp_path) as net, net.running_site(local=("hub",)):
-        with pytest.raises(MessageTooLarge, match="edge site"):
-            await net.hub.publish("camera.frame", data(2))
+async def test_event_with_a_payload_reaches_its_handler_with_its_origin(tmp_path):
+    async with Network.open(tmp_path) as net:
+
+        @net.hub.on("camera.frame")
+        async def save(event: Event[bytes]) -> None:
+            net.ran.append((event.origin, event.data))
+
+        async with net.worker(), net.running_site(events=("#",)):
+            await net.hub.publish("camera.frame", content := data(2))
+            await eventually(lambda: net.ran)
+            assert net.ran == [("north", content)]
+
+
+@pytest.mark.parametrize("size_mb", [0.5, 2])
+async def test_interrupted_upload_resumes(tmp_path, size_mb):
+    async with Network.open(tmp_path, online=False) as net, net.running_site():
+        await net.echo.submit(content := data(size_mb / 2).hex(" "))
+        uploaded, upload = list[int](), Peer.upload
+
+        async def cut_halfway(peer: Peer, request: Upload) -> int:
+            if sum(uploaded) < request.blob.size / 2 <= sum(uploaded) + len(request.data):
+                net.proxy.cut()
+            uploaded.append(len(request.data))
+            return await upload(peer, request)
+
+        with patch.object(Peer, "upload", cut_halfway):
+            await net.drain()
+        assert len(net.queued()) == 1
+        assert uploaded.count(0) == 2  # Each attempt starts by asking where to resume.
+        assert sum(uploaded) < 1.4 * len(content)
+
+
+async def test_urgent_task_overtakes_an_upload(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        proceed, upload = anyio.Event(), Peer.upload
+
+        async def stall(peer: Peer, request: Upload) -> int:
+            if request.data:
+                net.ran.append("uploading")
+                await proceed.wait()
+            return await upload(peer, request)
+
+        with patch.object(Peer, "upload", stall):
+            await net.echo.options(priority="low").submit(data(1).hex())
+            await eventually(lambda: net.ran)
+            await net.echo.options(priority="high").submit("alarm")
+            await eventually(lambda: net.queued("work.hub.high"))
+            proceed.set()
+        await net.drain()
+        assert len(net.queued("work.hub.low")) == 1
 
 
 async def test_backlog_keeps_ids_and_order_across_restart(tmp_path):
@@ -117,11 +172,11 @@ async def test_unconfirmed_task_is_kept_and_has_one_outcome(tmp_path, has_expire
         await net.drain()
         net.proxy.half_open()
         handle = await net.echo.submit("unconfirmed")
-        await eventually(lambda: net.center.clients.store.result(handle.id))
+        await eventually(lambda: net.center.clients.store.result(f"{handle.id}@north"))
         await net.disconnect()
         assert site.backlog.report().messages == 1
         if has_expired:
-            embedded_store(net.center.settings.store.url).execute("DEL", result_key(handle.id))
+            embedded_store(net.center.settings.store.url).execute("DEL", result_key(f"{handle.id}@north"))
         await net.drain()
         await eventually(lambda: not (net.queued() or net.broker.depths()["work.hub"].unsettled))
         assert net.ran == ["first", "unconfirmed"]
@@ -156,14 +211,28 @@ async def test_full_queue_pauses_forwarding_and_keeps_order(tmp_path):
         assert [task.id for task in first + net.queued()] == ids
 
 
-async def test_wrong_password_is_reported_and_loses_nothing(tmp_path):
+async def test_rotated_token_is_reported_and_loses_nothing(tmp_path):
     async with Network.open(tmp_path) as net:
-        async with net.running_site(password="incorrect-secret"):
-            await net.echo.submit(1)
-            problem = await net.recorder.wait_for(UplinkProblem, timeout=TIMEOUT_S)
-            assert problem.error == Mentions("[uplink] url", "password")
-            assert "incorrect-secret" not in problem.error
         async with net.running_site():
+            found = await enrollment.find_site(net.admin, "north")
+            net.token = await enrollment.issue_token(net.admin, found, [f"127.0.0.1:{net.proxy.port}"])
+            await eventually(lambda: net.report.error == Mentions("token was rotated"))
+            await net.echo.submit(1)
+        async with net.running_site():
+            await net.drain()
+        assert len(net.queued()) == 1
+
+
+async def test_service_that_is_not_granted_pauses_until_it_is_granted(tmp_path):
+    async with Network.open(tmp_path) as net:
+        found, sites = await enrollment.find_site(net.admin, "north"), net.admin.store.sites
+        await sites.write(replace(found, submits=("other",)))
+        async with net.running_site():
+            await net.echo.submit(1)
+            fix = "fogactors site update north --submits other --submits hub"
+            await eventually(lambda: net.report.error == Mentions(fix))
+            assert net.queued() == []
+            await sites.write(found)
             await net.drain()
         assert len(net.queued()) == 1
 
@@ -180,7 +249,7 @@ async def test_malformed_message_is_dead_lettered_at_site(tmp_path):
 async def test_task_too_large_for_center_fails_at_site(tmp_path, monkeypatch):
     async with Network.open(tmp_path, online=False) as net, net.running_site():
         large, small = await net.echo.submit("x" * 50_000), await net.echo.submit(1)
-        monkeypatch.setattr("fogactors.bus.embedded.server.channel.BODY_MAX", 10_000)
+        monkeypatch.setattr("fogactors.edge.gateway.peer.MAX_BODY_BYTES", 10_000)
         await net.drain()
         with raises(TaskFailed, "MessageTooLarge"):
             await large.result(TIMEOUT_S)
@@ -190,14 +259,13 @@ async def test_task_too_large_for_center_fails_at_site(tmp_path, monkeypatch):
 async def test_replayed_dead_letter_is_forwarded(tmp_path, monkeypatch):
     async with Network.open(tmp_path, online=False) as net, net.worker(), net.running_site() as site:
         handle, clients = await net.echo.submit("x" * 50_000), site.program.clients
-        with monkeypatch.context() as patch:
-            patch.setattr("fogactors.bus.embedded.server.channel.BODY_MAX", 10_000)
+        with monkeypatch.context() as patched:
+            patched.setattr("fogactors.edge.gateway.peer.MAX_BODY_BYTES", 10_000)
             await net.drain()
         await eventually(lambda: DeadLetterIndex(clients.store).get(handle.id))
         replay = replay_of(decode(site.backlog.broker.read(DLQ_STREAM)[0].body, DeadLetter))
         await clients.bus.publish(replay.exchange, replay.key, replay.message)
-        await eventually(lambda: net.center.clients.store.result(handle.id))
-        assert await handle.result(TIMEOUT_S) == "x" * 50_000
+        await eventually(lambda: net.ran == ["x" * 50_000])
 
 
 async def test_flapping_link_is_logged_once(tmp_path):
@@ -208,63 +276,91 @@ async def test_flapping_link_is_logged_once(tmp_path):
             await eventually(lambda: not net.report.is_connected)
             await net.connect()
         await eventually(lambda: net.report.is_connected)
-        assert sum("[uplink] url" in each.error for each in net.recorder.of(UplinkProblem)) == 1
+        assert sum("cannot connect" in each.error for each in net.recorder.of(UplinkProblem)) == 1
 
 
 # -- idempotency
 
 
-@pytest.mark.parametrize("options", [{"idempotency_key": "order-7"}, {"unique": "args"}])
+@pytest.mark.parametrize("options", [{"idempotency_key": "order-7"}, {"unique": "args", "unique_until": "finished"}])
 async def test_duplicates_in_backlog_share_one_result(tmp_path, options):
     async with Network.open(tmp_path, online=False) as net, net.worker(), net.running_site():
         handles = await net.hub.submit_many(net.echo.options(**options).call(7) for _ in range(30))
         await net.drain()
         assert [await each.result(TIMEOUT_S) for each in handles] == [7] * 30
-        assert (await handles[-1].status()).task_id == handles[0]
         assert net.ran == [7]
 
 
-@pytest.mark.parametrize("options", [{}, {"priority": "high", "tier": "medium"}, {"on": "center"}])
-async def test_key_is_shared_with_central_submitters(tmp_path, options):
-    async with Network.open(tmp_path) as net, net.worker(), net.running_site():
-        task, clients = net.echo.options(idempotency_key="order-7", **options), net.center.clients
+@pytest.mark.parametrize("options", [{"idempotency_key": "order-7"}, {"unique": "args", "unique_until": "finished"}])
+async def test_key_does_not_reveal_the_task_of_a_central_submitter(tmp_path, options):
+    async with Network.open(tmp_path) as net, net.running_site():
+        task, clients = net.echo.options(**options), net.center.clients
         await create_submitter(clients.settings, await clients.open_bus(), clients.store, "hub").submit(task, 1)
-        assert await (await task.submit(2)).result(TIMEOUT_S) == 1
-
-
-async def test_key_lifetime_starts_at_submission(tmp_path):
-    async with Network.open(tmp_path, online=False) as net, net.running_site() as site:
-        now = datetime.now(UTC)
-        for minutes in (300, 290, 200, 70, 20, 5, 1):
-            created = now - timedelta(minutes=minutes)
-            task = TaskMessage(id=str(minutes), name="echo", created=created, idempotency_key="k", unique_s=3600)
-            site.backlog.broker.publish(TASK_QUEUES, "work.hub", Message(encode(task)), mandatory=True)
+        await task.submit(1)
         await net.drain()
-        assert [task.id for task in net.queued()] == ["300", "200", "70", "5"]
+        assert [task.site for task in net.queued()] == [None, "north"]
 
 
-async def test_key_of_dead_lettered_task_can_be_reused(tmp_path, monkeypatch):
-    async with Network.open(tmp_path, online=False) as net, net.running_site():
-        task = net.echo.options(idempotency_key="order-7")
-        await task.submit("x" * 50_000)
-        monkeypatch.setattr("fogactors.bus.embedded.server.channel.BODY_MAX", 10_000)
-        await net.drain()
-        handle = await task.submit("small")
-        await net.drain()
-        assert not (await handle.status()).is_finished
-        async with net.worker():
-            assert await handle.result(TIMEOUT_S) == "small"
+async def test_unique_task_can_be_submitted_again_after_it_has_finished(tmp_path):
+    async with Network.open(tmp_path) as net, net.worker(), net.running_site():
+        for _ in range(2):
+            await (await net.echo.options(unique="args", unique_until="finished").submit(7)).result(TIMEOUT_S)
+        assert net.ran == [7, 7]
 
 
 async def test_full_central_store_pauses_forwarding(tmp_path):
     async with Network.open(tmp_path) as net, net.running_site():
         keyspace = embedded_store(net.center.settings.store.url)
         keyspace.full = True
-        ids = [await net.echo.options(idempotency_key="order-7").submit(1), await net.echo.submit(2)]
+        ids = [await net.echo.options(unique="args", unique_until="finished").submit(1), await net.echo.submit(2)]
         await eventually(lambda: net.report.error == Mentions("central store", "full"))
         keyspace.full = False
         await net.drain()
         assert [task.id for task in net.queued()] == ids
+
+
+# -- events
+
+
+async def test_events_wait_for_a_full_queue_that_has_a_consumer(tmp_path):
+    async with Network.open(tmp_path, online=False, events=EventsSettings(max_length=20)) as net:
+        proceed = anyio.Event()
+
+        @net.hub.on("door.*.opened")
+        async def count(event: Event[int]) -> None:
+            await proceed.wait()
+            net.ran.append(event.data)
+
+        async with net.worker(), net.running_site(events=("#",)):
+            for number in range(100):
+                await net.hub.publish("door.front.opened", number)
+            await net.connect()
+            await eventually(lambda: net.report.error == Mentions("is full", "handler is slow"))
+            proceed.set()
+            await eventually(lambda: len(net.ran) == 100)
+            assert (net.ran, net.report.displaced) == (list(range(100)), 0)
+
+
+@pytest.mark.parametrize("has_consumer", [True, False])
+async def test_events_that_overflow_a_central_queue_are_counted(tmp_path, monkeypatch, has_consumer):
+    monkeypatch.setattr("fogactors.edge.gateway.submissions.PAUSE_S", 0.1)
+    async with Network.open(tmp_path, events=EventsSettings(max_length=20)) as net, AsyncExitStack() as worker:
+        proceed = anyio.Event()
+
+        @net.hub.on("door.*.opened")
+        async def count(event: Event[int]) -> None:
+            await proceed.wait()
+
+        await worker.enter_async_context(net.worker())
+        await eventually(lambda: net.center.clients.store.members(SUBSCRIPTIONS))
+        if not has_consumer:
+            await worker.aclose()
+        async with net.running_site(events=("#",)):
+            for number in range(100):
+                await net.hub.publish("door.front.opened", number)
+            await net.drain()
+            await eventually(lambda: net.report.displaced >= 70)
+        proceed.set()
 
 
 # -- budget

@@ -5,25 +5,19 @@ from pathlib import Path
 import pytest
 
 from fogactors.config.settings import center_settings, load
+from fogactors.config.token import encode_token
 from fogactors.errors import ConfigError
 
+TOKEN = encode_token("amqps://site.north:secret@a,b/%2Ffog")
 
-@pytest.mark.parametrize(
-    ("broker", "store"),
-    [
-        ("amqp://north:secret@a,b/%2Ffog", "redis://north:secret@a:6379/0"),
-        ("amqps://north:secret@[::1]?cafile=/ca.pem", "rediss://north:secret@[::1]:6379/0?ssl_ca_certs=/ca.pem"),
-        ("amqp://up:secret@a:4000", "amqp://up:secret@a:4000"),
-    ],
-)
-def test_store_url_defaults_to_host_of_broker(broker, store):
-    center = center_settings(load(None, {"FOGACTORS_UPLINK__URL": broker}, default_ok=True))
-    assert (center.bus.url, center.store.url) == (broker, store)
+
+def test_token_provides_the_name_and_the_broker():
+    settings = load(None, {"FOGACTORS_UPLINK__TOKEN": TOKEN}, default_ok=True)
+    assert (settings.node.name, center_settings(settings).bus.url) == ("north", "amqps://site.north:secret@a,b/%2Ffog")
 
 
 @pytest.mark.parametrize(
-    ("key", "value"),
-    [("url", "secret"), ("url", "amqp://a:secret@b:x"), ("store_url", "http://a"), ("events", '["a b"]')],
+    ("key", "value"), [("token", "secret"), ("token", TOKEN[:-3]), ("token", "fog1.secret"), ("events", '["a b"]')]
 )
 def test_invalid_setting_is_rejected_without_showing_password(key, value):
     with pytest.raises(ConfigError) as raised:
@@ -34,5 +28,5 @@ def test_invalid_setting_is_rejected_without_showing_password(key, value):
 
 def test_metered_link_applies_only_to_center():
     sample = Path(__file__).parents[2] / "actors.toml"
-    site = load(sample, {"FOGACTORS_UPLINK__URL": "amqp://a", "FOGACTORS_NODE__LINK": "metered"}, default_ok=True)
+    site = load(sample, {"FOGACTORS_UPLINK__TOKEN": TOKEN, "FOGACTORS_NODE__LINK": "metered"}, default_ok=True)
     assert center_settings(site).heartbeat.interval_s > site.heartbeat.interval_s

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 
-from fogactors import Service
+from fogactors import Context, Durable, File, Service, chain
 
 __version__ = "1.4.0"
 
@@ -33,3 +33,40 @@ async def relay(delay_s: float | None = None) -> float:
 @cams.task(name="analyze")
 async def analyze() -> None:
     raise FileNotFoundError("model.onnx")
+
+
+@hub.task(name="reverse")
+async def reverse(source: File, ctx: Context = Context()) -> File:
+    return File.from_bytes(source.path.read_bytes()[::-1] + f" {ctx.origin}".encode(), "reversed")
+
+
+@hub.task(name="double")
+async def double(number: int) -> int:
+    return 2 * number
+
+
+@hub.rpc
+async def square(number: int) -> int:
+    return number**2
+
+
+@hub.actor
+class Counter(Durable):
+    total: int = 0
+
+    async def add(self, amount: int) -> int:
+        self.total += amount
+        return self.total
+
+
+@cams.task(name="tour")
+async def tour(source: File) -> File:
+    """Use each feature of the center."""
+    reversed_file, counter = await (await reverse.submit(source)).result(timeout=60), Counter.ref(secrets.token_hex(4))
+    await (waiting := await clock.options(delay_s=600).submit()).cancel()
+    assert (await waiting.status()).state == "cancelled"
+    await counter.tell(Counter.add, 1)
+    await cams.publish("door.front.opened")
+    numbers = await (await chain(double.call(1)).submit()).result(timeout=60), await square.call(2)
+    text = " ".join(map(str, (reversed_file.path.read_text(), *numbers, await counter.ask(Counter.add, 0))))
+    return File.from_bytes(text.encode(), "tour")

@@ -1,4 +1,4 @@
-"""Test a `fogactors up --uplink` process with a real center. The site logs in with the `site` role."""
+"""Test a `fogactors up --join` process with a real center, whose gateway has only the permissions of its role."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import resource
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -20,12 +20,11 @@ import anyio
 import psutil
 import pytest
 
-from fogactors import Service
+from fogactors import File, Service
 from fogactors.core.scopes import background
 from fogactors.errors import AccessRefused, BusError
-from fogactors.tasks.routes import TaskRoutes
 from fogactors.wire.access import User, user_definitions
-from fogactors.wire.topology import TASK_QUEUES
+from tests.edge.attacker import check_confinement, url_of
 from tests.integration import edge_app
 from tests.integration.fog import Command, Fog, Services, connected, open_store
 from tests.integration.lan import OUTSIDE, Lan
@@ -42,40 +41,60 @@ from tests.swarm.shell import run
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
 TIERS = ("light", "medium", "heavy")
-SITE = User(f"north-{token_hex(3)}", ("site",), password=token_hex(12), services=("cams",))
+SITE = f"north-{token_hex(3)}"
+PASSWORD = token_hex(12)
+GATEWAY = User(f"reaper-{token_hex(3)}", ("dlq-reaper", "site-gateway"), password=token_hex(12))
 APP = User(f"app-{token_hex(3)}", ("task-submitter",), password=token_hex(12))
+GRANTS = ("--runs", "cams", "--submits", "hub", "--publishes", "door.#")
 WAIT_S = 120
 
 
 @pytest.fixture(scope="module")
 def center(services: Services) -> Iterator[Services]:
-    redis = AclRedis({"site": SITE, "app": APP})
+    redis = AclRedis({"gateway": GATEWAY, "app": APP})
     try:
         anyio.run(redis.start)
     except ServiceUnavailable as error:
         skip_or_fail(error)
-    services.api("POST", "/definitions", user_definitions([SITE, APP], TIERS, services.vhost))
+    services.api("POST", "/definitions", user_definitions([GATEWAY, APP], TIERS, services.vhost))
     yield replace(services, redis_url=redis.url)
-    for user in (SITE, APP):
+    for user in (GATEWAY, APP):
         services.api("DELETE", f"/users/{user.name}")
     anyio.run(redis.stop, 0)
 
 
-def _as(user: User, url: str, port: int = 0) -> str:
-    parts = urlsplit(url)
-    return parts._replace(netloc=f"{user.name}:{user.password}@127.0.0.1:{port or parts.port}").geturl()
+def _as(user: User, center: Services) -> Services:
+    def login(url: str) -> str:
+        parts = urlsplit(url)
+        return parts._replace(netloc=f"{user.name}:{user.password}@127.0.0.1:{parts.port}").geturl()
+
+    return replace(center, amqp_url=login(center.amqp_url), redis_url=login(center.redis_url))
+
+
+@asynccontextmanager
+async def enrolled(fog: Fog, center: Services, name: str, *options: str) -> AsyncIterator[str]:
+    """Add a site, and yield its token."""
+    added = await fog.run("site", "add", name, *GRANTS, *options, services=center)
+    assert added.code == 0, added
+    try:
+        yield added.out.strip()
+    finally:
+        await fog.run("site", "remove", name, services=center)
 
 
 @dataclass
 class Edge:
-    """A site and the worker of the center."""
+    """A site, and the worker and the gateway of the center."""
 
     fog: Fog
     center: Services
-    urls: list[str]
+    token: str
     set_link: Callable[[bool], None]
     address: str = field(default_factory=lambda: f"127.0.0.1:{free_port()}")
     via: tuple[str, ...] = ()
+
+    async def start_gateway(self) -> Command:
+        return await self.fog.role("dlq-reaper", services=_as(GATEWAY, self.center))
 
     async def start_worker(self) -> None:
         shutil.copy(edge_app.__file__, self.fog.folder)
@@ -83,12 +102,11 @@ class Edge:
 
     async def start_site(self, **settings: str) -> Command:
         site = self.fog.start(
-            *("up", "edge_app:cams", "--name", SITE.name, "--data", "site", "--listen", self.address),
-            *("--uplink", self.urls[0]),
+            *("up", "edge_app:cams", "--join", self.token, "--data", "site", "--listen", self.address),
             services=Services("", ""),
             via=self.via,
-            UPLINK__STORE_URL=self.urls[1],
-            UP__PASSWORD=SITE.password,
+            CACHE_DIR=str(self.fog.folder / "site-cache"),
+            UP__PASSWORD=PASSWORD,
             CONSOLE__PORT="0",
             RUNTIME_DIR=str(self.fog.folder),
             **settings,
@@ -98,31 +116,28 @@ class Edge:
 
     def at_site(self) -> Any:
         """Return the task `record` of a client that connects to the site."""
-        url = f"amqp://up:{SITE.password}@{self.address}"
+        url = f"amqp://up:{PASSWORD}@{self.address}"
         return Service("hub", url=url, store=url).task(name="record", result_ttl=3600)(edge_app.record.fn)
 
     def at_center(self) -> Any:
         """Return the task `relay` of a client that connects to the center."""
-        cams = Service("cams", url=_as(APP, self.center.amqp_url), store=_as(APP, self.center.redis_url))
-        return cams.task(name="relay", on=SITE.name)(edge_app.relay.fn)
-
-    async def wait_for_site(self) -> None:
-        async with open_store(self.center) as store:
-            await eventually(lambda: store.members("fog:placements:cams"), "the site's queues")
+        cams = Service("cams", url=(app := _as(APP, self.center)).amqp_url, store=app.redis_url)
+        return cams.task(name="relay", on=SITE)(edge_app.relay.fn)
 
 
 @asynccontextmanager
 async def behind_proxy(fog: Fog, center: Services) -> AsyncIterator[Edge]:
     def set_link(is_up: bool) -> None:
-        for proxy in proxies:
-            proxy.refusing = not is_up
-            if not is_up:
-                proxy.cut()
+        proxy.refusing = not is_up
+        if not is_up:
+            proxy.cut()
 
-    async with AsyncExitStack() as stack:
-        urls = center.amqp_url, center.redis_url
-        proxies = [await stack.enter_async_context(TcpProxy.to("127.0.0.1", urlsplit(url).port)) for url in urls]
-        edge = Edge(fog, center, [_as(SITE, url, it.port) for url, it in zip(urls, proxies, strict=True)], set_link)
+    async with (
+        TcpProxy.to("127.0.0.1", urlsplit(center.amqp_url).port) as proxy,
+        enrolled(fog, center, SITE, "--address", f"127.0.0.1:{proxy.port}") as token,
+    ):
+        edge = Edge(fog, center, token, set_link)
+        edge.gateway = await edge.start_gateway()
         await edge.start_worker()
         yield edge
 
@@ -137,7 +152,7 @@ async def survive_outage(edge: Edge, offline_s: float, flaps: int, flap_s: float
             key = token_hex(8) if rng.random() < 0.1 else None
             task = record.options(priority=rng.choice(["high", "normal", "low"]), idempotency_key=key)
             with suppress(BusError):
-                confirmed.append((await task.submit("x" * 1000)).id)
+                confirmed.append(f"{(await task.submit('x' * 1000)).id}@{SITE}")
             await anyio.sleep(0.01)
 
     async def read_outcomes() -> bool:
@@ -145,8 +160,6 @@ async def survive_outage(edge: Edge, offline_s: float, flaps: int, flap_s: float
             outcomes[task_id] = bytes((await store.result(task_id)).value)
         return len(outcomes) == len(confirmed)
 
-    # If Redis is slow to reply, the worker leaves its results in the broker, and only a reaper records them.
-    await edge.fog.role("dlq-reaper", services=edge.center)
     first = await edge.start_site()
     async with open_store(edge.center) as store, record.service:
         async with background(submit):
@@ -186,7 +199,6 @@ async def test_wrong_site_clock_is_reported_and_corrected(fog, center, skewed, s
     async with behind_proxy(fog, center) as edge:
         with skewed(skew):
             site = await edge.start_site()
-        await edge.wait_for_site()
         async with (relay := edge.at_center()).service:
             submitted = time.time()
             assert await (await relay.submit(delay_s=3)).result(WAIT_S) > submitted + 2
@@ -214,37 +226,72 @@ async def test_full_disk_rejects_new_tasks_and_forwards_confirmed_ones(fog, cent
 async def test_center_shows_a_sites_failure_until_it_is_purged(fog, center):
     async def site_problems() -> list[str]:
         problems = json.loads((await fog.run("status", "--json", services=center)).out)["problems"]
-        return [each["code"] for each in problems if f"at the site {SITE.name}" in each["what"]]
+        return [each["code"] for each in problems if f"at the site {SITE}" in each["what"]]
 
     async def is_healthy() -> bool:
         return not await site_problems()
 
     async with behind_proxy(fog, center) as edge:
         await edge.start_site(HEARTBEAT__INTERVAL_S="1")
-        url = f"amqp://up:{SITE.password}@{edge.address}"
+        url = f"amqp://up:{PASSWORD}@{edge.address}"
         async with Service("cams", url=url, store=url) as cams:
             await (await cams.task(name="analyze")(edge_app.analyze.fn).submit()).outcome(WAIT_S)
         await eventually(site_problems, "the site's report")
         assert await site_problems() == ["dead_letters"]
-        shown = await fog.run("site", "show", SITE.name, services=center)
+        shown = await fog.run("site", "show", SITE, services=center)
         assert shown.out == Mentions("version", "1.4.0")
         assert shown.out == Mentions("edge_app.py", "in analyze")
         listed = await fog.run("site", "list", "--json", services=center)
-        assert [(each["name"], each["version"]) for each in json.loads(listed.out)] == [(SITE.name, "1.4.0")]
+        assert [(each["name"], each["version"]) for each in json.loads(listed.out)] == [(SITE, "1.4.0")]
         assert (await fog.run("dlq", "purge", "--all", "--yes", services=Services(url, "", url))).code == 0
         await eventually(is_healthy, "the site's next report")
 
 
-async def test_site_cannot_read_tasks_of_others(center):
-    cams, hub = (TaskRoutes(TIERS, name, service=name) for name in ("cams", "hub"))
-    async with connected(center) as admin, connected(center.as_user(SITE.name, SITE.password)) as site:
-        for routes, placement in ((cams, "light@south"), (hub, f"light@{SITE.name}"), (hub, "light")):
-            await admin.declare(routes.topology_of(placement))
-            queue = routes.of("normal", placement).queue
-            with pytest.raises(AccessRefused):
-                await site.consume(queue, print, prefetch=1)
-            with pytest.raises(AccessRefused):
-                await site.open_exclusive(f"ctl.{SITE.name}.spy", ((TASK_QUEUES, queue),))
+async def test_file_flow_call_and_tell_work_with_the_permissions_of_a_gateway(fog, center):
+    async with behind_proxy(fog, center) as edge:
+        await edge.start_site()
+        cams = edge.at_center().service
+        async with cams:
+            handle = await cams.task(name="tour", on=SITE)(edge_app.tour.fn).submit(File.from_bytes(b"abc", "a"))
+            assert (await handle.result(WAIT_S)).path.read_bytes() == f"cba {SITE} 2 4 1".encode()
+
+
+async def test_removed_site_is_disconnected_and_cannot_log_in(fog, center):
+    async with behind_proxy(fog, center) as edge:
+        site = await edge.start_site()
+        await site.line("UplinkHealthy")
+        assert (await fog.run("site", "remove", SITE, services=center)).code == 0
+        await site.line("the site was removed")
+        assert json.loads((await fog.run("site", "list", "--json", services=center)).out) == []
+
+
+async def test_rotation_revokes_only_the_old_token(fog, center):
+    async with enrolled(fog, center, SITE) as token, connected(replace(center, amqp_url=url_of(token))) as old:
+        new = (await fog.run("site", "rotate", SITE, services=center)).out.strip()
+        await eventually(lambda: not old.is_open, "the disconnection")
+        with pytest.raises(AccessRefused):
+            await old.open()
+        async with connected(replace(center, amqp_url=url_of(new))) as bus:
+            assert bus.is_open
+
+
+async def test_credential_gives_no_access_to_other_sites_or_services(fog, center):
+    async with enrolled(fog, center, SITE) as token, enrolled(fog, center, f"south-{SITE}"):
+        await check_confinement(url_of(token), SITE, f"south-{SITE}")
+
+
+async def test_second_gateway_takes_over(fog, center):
+    async with behind_proxy(fog, center) as edge:
+        gateways = [edge.gateway]
+        await edge.start_site()
+        async with (record := edge.at_site()).service, (relay := edge.at_center()).service:
+            for _ in range(2):
+                gateways.append(await edge.start_gateway())
+                handles = [await record.submit() for _ in range(100)] + [await relay.submit(delay_s=1)]
+                gateways.pop(0).kill9()
+                handles += [await record.submit() for _ in range(100)] + [await relay.submit()]
+                for each in handles:
+                    await each.result(WAIT_S)
 
 
 @pytest.fixture
@@ -254,7 +301,7 @@ def lossy(tmp_path: Path) -> Iterator[Edge]:
     broker, redis = TlsRabbitMQ(ca), TlsRedis(ca)
 
     def set_link(is_up: bool) -> None:
-        ports, drop = f"{{ {broker.port}, {redis.port} }}", "numgen random mod 100 < 2 drop" if is_up else "drop"
+        ports, drop = f"{{ {broker.port} }}", "numgen random mod 100 < 2 drop" if is_up else "drop"
         # The servers listen only on loopback. Drop packets where they arrive, so that their senders get no error.
         (tmp_path / "center.nft").write_text(f"""flush ruleset
             table ip uplink {{
@@ -279,8 +326,10 @@ def lossy(tmp_path: Path) -> Iterator[Edge]:
                 center = Services(broker.amqp_url, broker.management_url, redis.url)
                 assert anyio.run(partial(fog.run, "topology", "apply", services=center)).code == 0
                 set_link(True)
-                urls = [url.replace("127.0.0.1", OUTSIDE) for url in (broker.amqp_url, redis.url)]
-                yield Edge(fog, center, urls, set_link, f"{host.address}:5672", host.enter)
+                add = ("site", "add", SITE, *GRANTS, "--address", f"{OUTSIDE}:{broker.port}")
+                token = anyio.run(partial(fog.run, *add, services=center)).out.strip()
+                anyio.run(partial(fog.role, "dlq-reaper", services=center))
+                yield Edge(fog, center, token, set_link, f"{host.address}:5672", host.enter)
             finally:
                 fog.clean_up()
                 anyio.run(broker.stop, 0)

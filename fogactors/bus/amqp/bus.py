@@ -317,6 +317,8 @@ def _declarations(topology: Topology, policies_as_arguments: bool) -> Generator[
         yield commands.Exchange.Declare(exchange=exchange.name, exchange_type=exchange.type, durable=True)
     for queue in topology.queues:
         arguments: dict[str, Any] = {"x-queue-type": queue.type}
+        if queue.policy.single_active_consumer:
+            arguments["x-single-active-consumer"] = True
         if policies_as_arguments:
             arguments |= {f"x-{key}": value for key, value in policy_definition(queue).items()}
         yield commands.Queue.Declare(0, queue.name, durable=True, arguments=arguments)

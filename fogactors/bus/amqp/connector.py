@@ -94,16 +94,20 @@ class Connector:
         name: The connection name that the broker shows.
         heartbeat_s: The heartbeat interval in seconds.
         is_metered: Whether to use the heartbeat and keepalive times for a metered link instead.
+        is_single: Whether to use one connection for both purposes.
 
     Raises:
         ConfigError: The URL is invalid.
     """
 
-    def __init__(self, url: str, name: str, heartbeat_s: int = HEARTBEAT_S, *, is_metered: bool = False) -> None:
+    def __init__(
+        self, url: str, name: str, heartbeat_s: int = HEARTBEAT_S, *, is_metered: bool = False, is_single: bool = False
+    ) -> None:
         self.hosts = parse_hosts(url)
         self._name = name
         self._heartbeat_s = METERED_HEARTBEAT_S if is_metered else heartbeat_s
         self._is_metered = is_metered
+        self._purposes = ("publish",) if is_single else ("publish", "consume")
         self._rng = new_rng()
         self._lock = anyio.Lock()
         self._pair: ConnectionPair | None = None
@@ -146,7 +150,7 @@ class Connector:
         deadline = loop_time() + timeout
         opened: list[AmqpConnection] = []
         try:
-            for purpose in ("publish", "consume"):
+            for purpose in self._purposes:
                 name, rest = f"{self._name} ({purpose})", max(0.0, deadline - loop_time())
                 opened.append(await connect(self.hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=rest))
             if (reason := opened[0].close_reason) is not None:
@@ -156,7 +160,7 @@ class Connector:
                 connection.abort(BY_CLIENT.text)
             raise
         self._last_host = index
-        return ConnectionPair(*opened)
+        return ConnectionPair(opened[0], opened[-1])
 
     def require_first_confirm(self, upload: Upload) -> None:
         """After a reconnect, abort the connection if no publisher confirm arrives within `FIRST_CONFIRM_S` seconds.

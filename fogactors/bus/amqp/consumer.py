@@ -169,6 +169,10 @@ class AmqpDelivery:
         return self._properties.get("reply_to")
 
     @property
+    def user_id(self) -> str | None:
+        return self._properties.get("user_id")
+
+    @property
     def priority(self) -> int | None:
         return self._properties.get("priority")
 

@@ -129,6 +129,9 @@ def publish_frames(channel: int, exchange: str, key: str, message: Message, mess
     if message.type:
         flags |= _FLAGS["message_type"]
         properties += _common_short(message.type)
+    if message.user_id is not None:
+        flags |= _FLAGS["user_id"]
+        properties += _common_short(message.user_id)
     header = _CONTENT.pack(commands.Basic.frame_id, 0, len(message.body), flags) + properties
     return _method_frame(channel, exchange, key, mandatory) + frame_of(HEADER, channel, header)
 

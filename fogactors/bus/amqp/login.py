@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import re
 import ssl
 from collections.abc import Awaitable, Callable
@@ -31,6 +32,9 @@ HOST_TIMEOUT_S: Final = 2.0
 """The per-host connection timeout in seconds. This limit does not apply to the last host that is tried."""
 OLDEST: Final = (4, 0)
 """The oldest supported RabbitMQ version. Earlier versions reject `delivery-limit: -1`, which the policies use."""
+
+_NO_CHECK_TIME: Final = 0x200000
+"""OpenSSL's `X509_V_FLAG_NO_CHECK_TIME`, which the `ssl` module does not define."""
 
 T = TypeVar("T")
 
@@ -96,8 +100,11 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
 async def _open_socket(connection: AmqpConnection, hosts: Hosts, host: str, port: int) -> None:
     address = connection.control.purpose
     tls = tls_context(hosts, address)
+    name: dict[str, Any] = (
+        {"server_hostname": wanted} if tls and (wanted := dict(hosts.options).get("server_name")) else {}
+    )
     try:
-        await connection.loop.create_connection(lambda: connection, host, port, ssl=tls)
+        await connection.loop.create_connection(lambda: connection, host, port, ssl=tls, **name)
     except OSError as error:
         raise socket_error(address, error) from error
 
@@ -122,11 +129,14 @@ def tls_context(hosts: Hosts, address: str) -> ssl.SSLContext | None:
         return None
     options = dict(hosts.options)
     try:
-        context = ssl.create_default_context(cafile=options.get("cafile"), capath=options.get("capath"))
+        cadata = base64.urlsafe_b64decode(options.get("cadata", "")) or None
+        context = ssl.create_default_context(cafile=options.get("cafile"), capath=options.get("capath"), cadata=cadata)
         if certificate := options.get("certfile"):
             context.load_cert_chain(certificate, options.get("keyfile"))
-    except OSError as error:  # This also catches `ssl.SSLError`.
+    except (OSError, ValueError) as error:  # This also catches `ssl.SSLError`.
         raise AccessRefused(f"{address}: cannot load the TLS files specified in the broker URL: {error}") from error
+    if "no_check_time" in options:
+        context.verify_flags |= _NO_CHECK_TIME
     if options.get("no_verify_ssl", "0") != "0":
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

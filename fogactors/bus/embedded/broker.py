@@ -9,6 +9,7 @@ from itertools import count
 from typing import Any, Literal, Self
 
 import anyio
+from msgspec.structs import replace
 
 from fogactors.bus.base import BusStats, DeliveryHandler, LostHandler, Message
 from fogactors.bus.embedded.channel import MemoryConnection, MemoryConsumer, MemoryDelivery, StoredMessage
@@ -32,7 +33,17 @@ from fogactors.errors import (
 )
 from fogactors.journal import Journal, SavedMessage
 from fogactors.timeline import Timeline
-from fogactors.wire.topology import METRICS_QUEUE, RPC_PREFIX, Binding, Exchange, Policy, Queue, QueueFamily, Topology
+from fogactors.wire.topology import (
+    METRICS_QUEUE,
+    RPC_PREFIX,
+    SITE_PREFIX,
+    Binding,
+    Exchange,
+    Policy,
+    Queue,
+    QueueFamily,
+    Topology,
+)
 
 
 def _loop_time() -> float:
@@ -156,10 +167,12 @@ class MemoryBroker:
     def _log_for(self, queue: MemoryQueue | MemoryStream) -> QueueLog | None:
         """Return the log that saves a queue's messages, or `None` if they are not saved.
 
-        Remote calls are not saved, because callers are notified when this process exits and can then retry. Metrics
-        are not saved, because they expire within seconds, and an idle process must not write to the disk.
+        Remote calls and the requests of edge sites are not saved, because their senders retry after this process exits.
+        Metrics are not saved, because they expire within seconds, and an idle process must not write to the disk.
         """
-        return None if queue.is_transient or queue.name.startswith((RPC_PREFIX, METRICS_QUEUE)) else self._log
+        return (
+            None if queue.is_transient or queue.name.startswith((RPC_PREFIX, SITE_PREFIX, METRICS_QUEUE)) else self._log
+        )
 
     def _restored_queue(self, name: str) -> MemoryQueue | MemoryStream:
         """Return the queue into which saved messages are restored, declaring it if necessary."""
@@ -497,10 +510,11 @@ class MemoryBroker:
             self.delete_queue(queue.name)
 
     def _policy(self, queue: Queue) -> Policy:
-        if queue.policy != Policy():
+        if queue.policy not in (Policy(), Policy(single_active_consumer=True)):
             return queue.policy
         fitting = [each for each in self._families.values() if queue.name.startswith(each.prefix)]
-        return max(fitting, key=lambda each: len(each.prefix)).policy if fitting else queue.policy
+        policy = max(fitting, key=lambda each: len(each.prefix)).policy if fitting else queue.policy
+        return replace(policy, single_active_consumer=True) if queue.policy.single_active_consumer else policy
 
     def _route(self, exchange: str, key: str, message: Message) -> Sequence[str] | None:
         """Return the queues that receive a message, or `None` if the exchange does not exist."""

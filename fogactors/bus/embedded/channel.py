@@ -84,6 +84,7 @@ class MemoryDelivery:
         self.content_type: str = message.content_type
         self.correlation_id: str | None = message.correlation_id
         self.reply_to: str | None = message.reply_to
+        self.user_id: str | None = message.user_id
         self.priority: int | None = message.priority
         self.redelivered: bool = stored.returns > 0 or stored.was_released
         is_uncounted = self.redelivered and (source.is_transient or not stored.returns)

@@ -509,6 +509,8 @@ class MemoryQueue(MessageSource):
         self._orphaned |= subscription.connection.lost
         self._consumers.pop(subscription, None)
         self._ring.remove(subscription)
+        if self._policy.single_active_consumer and self._consumers:
+            self.resumed(next(iter(self._consumers)))
         self.used()
         if subscription.is_consumer:
             self._leaving = [each for each in (*self._leaving, subscription) if each.has_unsettled]
@@ -580,6 +582,8 @@ class MemoryQueue(MessageSource):
             if subscription is None:
                 break
             if not subscription.has_capacity:  # The consumer is paused. It rejoins the ring when it is resumed.
+                continue
+            if self._policy.single_active_consumer and subscription is not next(iter(self._consumers), subscription):
                 continue
             ready.pop()
             self.unsettled += 1

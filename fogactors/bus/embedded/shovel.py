@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from fogactors.bus.base import BusStats, Delivery, Message
 from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.bus.embedded.channel import MemoryDelivery, Settlement
+from fogactors.bus.embedded.queue import MemoryQueue
 from fogactors.clock import loop_time
 from fogactors.errors import FogError
 
@@ -61,9 +62,14 @@ class Shovel:
         source = self.source
         return max(0, source.taken - self._consumer.next_offset) if source.is_stream else source.info().ready
 
-    def take(self, max_count: int, max_bytes: float = math.inf) -> Batch:
-        """Take the next messages that are in memory. The last message may exceed `max_bytes`."""
-        self._max_count, self._bytes_left = max_count, max_bytes
+    def take(
+        self, max_count: int, max_bytes: float = math.inf, is_alone: Callable[[bytes], bool] = lambda _: False
+    ) -> Batch:
+        """Take the next messages that are in memory. The last message may exceed `max_bytes`.
+
+        A message for whose body `is_alone` returns true is not combined with others.
+        """
+        self._max_count, self._bytes_left, self._is_alone = max_count, max_bytes, is_alone
         self._connection.resume()  # The broker delivers the messages during this call.
         self._connection.is_paused = True
         batch, self._batch = self._batch, []
@@ -72,7 +78,10 @@ class Shovel:
     def _on_delivery(self, delivery: Delivery) -> None:
         self._batch.append(cast("MemoryDelivery", delivery))
         self._bytes_left -= len(delivery.body)
-        self._connection.is_paused = len(self._batch) >= self._max_count or self._bytes_left <= 0
+        following = self.source.peek() if isinstance(self.source, MemoryQueue) else None
+        is_last = len(self._batch) == 1 and self._is_alone(delivery.body)
+        is_last |= following is not None and self._is_alone(following.message.body)
+        self._connection.is_paused = is_last or len(self._batch) >= self._max_count or self._bytes_left <= 0
 
     def close(self) -> None:
         self._broker.disconnect(self._connection, "closed by this client", by_client=True)

@@ -1,10 +1,8 @@
--- Adds payloads to a holder. Returns 1 if all of them are complete, and otherwise 0. Returns -1 for an event at an edge
--- site, which cannot have payloads because its subscribers may be in the center.
+-- Adds payloads to a holder. Returns 1 if all of them are complete, and otherwise 0.
 
 --- @include payloads/_index
 --- @args name, kind, generation:number, keys, ttl_ms:number, is_forced:boolean, ids:list
 
-if kind == 'event' and has_extension('UPLINK') then return -1 end
 local entries, is_complete = {}, true
 for _, id in ipairs(ids) do
   local entry = read_entry(id)

@@ -20,7 +20,7 @@ from fogactors.store.transport import Argument
 HEADER: Final = b"FOGSTOR1"
 MAX_REQUEST_BYTES: Final = 64 * 1024 * 1024
 UPLINK: Final = b"UPLINK"
-"""The command that carries the requests in `uplink`. Only an edge site's store accepts it."""
+"""The command that carries the requests in `fogactors.edge.client`. Only an edge site's store accepts it."""
 
 
 class StoreRequest(Struct, array_like=True):

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import hmac
 import socket
-from collections.abc import AsyncGenerator, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
+from ssl import SSLContext
 from typing import Any, Final, cast
 
 from msgspec import DecodeError, Struct
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.server import serve as serve_broker
+from fogactors.bus.embedded.server.connection import SiteAccounts
 from fogactors.errors import StoreError, StoreFull, StoreRejected
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.protocol import (
@@ -25,6 +27,7 @@ from fogactors.store.embedded.protocol import (
     frame,
     pop_frame,
 )
+from fogactors.store.sites import SITES, decode_sites
 
 MAX_UNREAD_BYTES: Final = 4 * 1024 * 1024
 """The size limit of a client's send buffer, in bytes.
@@ -35,9 +38,17 @@ While a client is at this limit, the server defers its requests and drops its no
 
 @asynccontextmanager
 async def serve(
-    broker: MemoryBroker, keyspace: Keyspace, *, password: str, host: str = "127.0.0.1", port: int = 0
+    broker: MemoryBroker,
+    keyspace: Keyspace,
+    *,
+    password: str,
+    host: str = "127.0.0.1",
+    port: int = 0,
+    ssl: SSLContext | None = None,
 ) -> AsyncGenerator[tuple[str, int]]:
     """Serve a broker and a keyspace on one port, with one password. Yield the host and the port.
+
+    The edge sites that are enrolled in the keyspace can also log in to the broker. `ssl` enables TLS for them.
 
     Raises:
         OSError: The address is in use or not available.
@@ -45,11 +56,36 @@ async def serve(
     transports: set[asyncio.Transport] = set()
     alternatives = {HEADER[:1]: partial(StoreServerProtocol, keyspace, password, transports)}
     try:
-        async with serve_broker(broker, password=password, host=host, port=port, alternatives=alternatives) as address:
-            yield address
+        with site_accounts(keyspace) as sites:
+            async with serve_broker(
+                broker, password=password, host=host, port=port, alternatives=alternatives, sites=sites, ssl=ssl
+            ) as address:
+                yield address
     finally:
         for transport in tuple(transports):
             transport.abort()
+
+
+@contextmanager
+def site_accounts(keyspace: Keyspace) -> Generator[SiteAccounts]:
+    """Yield the accounts of the enrolled sites, and keep them up to date."""
+
+    def update() -> None:
+        with suppress(StoreError):
+            accounts.update(
+                {name: it.password_sha256 for name, it in decode_sites(keyspace.execute("HGETALL", SITES)).items()}
+            )
+
+    def changed(*_: str) -> None:
+        loop.call_soon(update)  # The keyspace may be in the middle of a transaction.
+
+    accounts, loop = SiteAccounts(), asyncio.get_running_loop()
+    update()
+    keyspace.subscribe(SITES, changed)
+    try:
+        yield accounts
+    finally:
+        keyspace.unsubscribe(SITES, changed)
 
 
 class StoreServerProtocol(asyncio.Protocol):

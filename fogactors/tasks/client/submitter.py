@@ -94,12 +94,11 @@ class DirectRoute(Struct, frozen=True):
     """The parts of a submitter that a feature needs to store tasks, and to publish them directly to their queues.
 
     Attributes:
-        bus: The broker that hosts the queues. For an edge site, this is the central broker.
+        bus: The broker that hosts the queues.
         store: The store that holds the results.
         payloads: The client for the payload store that the workers read.
         route: A thread-safe function that checks a task's message, and fills in its tier and queue.
         prepare: A function that creates the queues for a placement, if they do not exist.
-        is_relayed: Whether `store` is reached through an edge site, so that its clock is read only on demand.
     """
 
     bus: Publishes
@@ -111,7 +110,6 @@ class DirectRoute(Struct, frozen=True):
     timings: Timings
     route: Callable[[TaskMessage], TaskMessage]
     prepare: Callable[[str], Awaitable[None]]
-    is_relayed: bool = False
 
 
 class Submitter:
@@ -158,8 +156,6 @@ class Submitter:
         self._ids = TaskIds()
         self._bus = bus
         self._store = store
-        self._outcomes = store
-        """The store that holds the results. It differs from `_store` only at an edge site."""
         self._timings = timings
         self._routes = routes or TaskRoutes(tiers.names)
         self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
@@ -576,7 +572,7 @@ class Submitter:
         :meta private:
         """
         with suppress(StoreError, WireError), anyio.move_on_after(self._store.round_trip.extend(CLOCK_WAIT_S)):
-            return await self._outcomes.results(task_ids)
+            return await self._store.results(task_ids)
         return []  # `wait` retries, and explains the problem.
 
     async def peek(self, task_id: str) -> TaskResult | None:
@@ -642,7 +638,7 @@ class Submitter:
         if task.hops and is_custom(task.id):
             task.fingerprint = blake2b(b"%b %b" % (task.name.encode(), bytes(task.args)), digest_size=8).hexdigest()
             with suppress(StoreError):  # Like any plain task, this one can be submitted during a store outage.
-                await within(self._store.round_trip.extend(CLOCK_WAIT_S), self._outcomes.reuse_id(task.id))
+                await within(self._store.round_trip.extend(CLOCK_WAIT_S), self._store.reuse_id(task.id))
         async with sending(task, task.origin or "") as outgoing:
             if not self._routes.is_fixed(task.tier):
                 await self._placements.prepare(task.tier)
@@ -743,7 +739,7 @@ class Submitter:
         was_paused, retry_s = True, self._timings.retry_s
         while True:
             with anyio.CancelScope() as scope:
-                await self._outcomes.subscribe(
+                await self._store.subscribe(
                     DONE + channel, ResultsReady, receive, retry_s=retry_s, on_subscribed=catch_up
                 )
             was_paused = True
@@ -764,11 +760,11 @@ class Submitter:
                 if loop_time() >= measured + MEMORY_S:
                     self._is_store_full = self._has_flow_backpressure = False
                     if waiters:
-                        measured, memory = loop_time(), await self._outcomes.budget.usage()
+                        measured, memory = loop_time(), await self._store.budget.usage()
                         self._is_store_full = memory.has_backpressure or memory.used >= memory.limit
                         self._has_flow_backpressure = memory.has_flow_backpressure
                 has_flows = any(each.task_id.endswith(FLOW) for each in waiters)
-                if has_flows and (loss := await self._outcomes.loss.check()) != known:
+                if has_flows and (loss := await self._store.loss.check()) != known:
                     known = loss
                     self._waiters.wake(each for each in self._waiters if each.task_id.endswith(FLOW))
                 self._store_error = ""
@@ -784,10 +780,10 @@ class Submitter:
 
         Expired results are also detected here, so that a short wait needs no additional request.
         """
-        finished = set(await self._outcomes.finished([each.task_id for each in waiters]))
+        finished = set(await self._store.finished([each.task_id for each in waiters]))
         self._waiters.wake(found := [each for each in waiters if each.task_id in finished])
         unchecked = [each for each in waiters if not each.is_checked and each.task_id not in finished]
-        expired = set(await self._outcomes.expired([each.task_id for each in unchecked]))
+        expired = set(await self._store.expired([each.task_id for each in unchecked]))
         self._waiters.wake(each for each in unchecked if each.task_id in expired)
         for waiter in waiters:
             waiter.is_checked = True

@@ -37,8 +37,6 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True):
     """The worker's CPU and memory. Defaults to the size of `tier`."""
     labels: tuple[str, ...] = ()
     """The worker's labels. The name of its node is always a label too."""
-    pinned: tuple[str, ...] = ()
-    """The placements to consume from at startup. If set, the worker takes only tasks that have its labels."""
     runs_everything: bool = False
     """Ignore the labels and resource requirements of tasks. Set this if the system can have only one worker."""
     lookahead: int | None = None

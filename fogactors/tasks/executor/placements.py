@@ -44,8 +44,6 @@ class Placements(Loader):
 
     def tier_sources(self) -> list[Source[HeldTask]]:
         """Return the queues of the worker's tiers, which it always consumes from."""
-        if self._config.pinned:
-            return []
         priorities, own = self._routes.priorities, self._served[-1]
         sources = [each for tier in self._served for each in self._sources(Placement(tier), is_preferred=tier == own)]
         return sorted(sources, key=lambda source: priorities.index(source.priority))
@@ -53,7 +51,7 @@ class Placements(Loader):
     def add(self, text: str) -> None:
         """Start consuming a placement's tasks if this worker is eligible for them."""
         placement, config = Placement.parse(text), self._config
-        if text in self._known or not self._routes.is_on_demand(placement) or (config.pinned and not placement.label):
+        if text in self._known or not self._routes.is_on_demand(placement):
             return
         if config.runs_everything or placement.suits(self._served, self._capacity.size, (config.node, *config.labels)):
             self._known.add(text)
@@ -103,8 +101,6 @@ class Placements(Loader):
     async def _load(self) -> None:
         if not self._routes.service:
             return
-        for placement in self._config.pinned:
-            self.add(placement)
         key = placements_key(self._routes.service)
         try:
             stored = await self._store.members(key)

@@ -28,6 +28,7 @@ from fogactors.bus.embedded.routing import Router, headers_key
 from fogactors.bus.embedded.server.messages import header_of, read_message
 from fogactors.errors import AccessRefused, BusError, QueueFull, QueueMissing, TopologyMismatch, Unroutable
 from fogactors.wire.definitions import policy_from_arguments
+from fogactors.wire.sites import ingress, reply_queue, site_login
 from fogactors.wire.topology import Binding, Exchange, Policy, Queue, Topology
 
 if TYPE_CHECKING:
@@ -174,6 +175,8 @@ class ServerChannel:
             elif isinstance(method, commands.Channel.CloseOk):
                 self._connection.remove(self._number)
             return None
+        if (site := self._connection.site) and not _is_allowed(site, method):
+            raise ProtocolError(403, f"ACCESS_REFUSED - {method.name} is not permitted for user '{site_login(site)}'")
         try:
             self._handle(method)
         except QueueMissing as error:
@@ -215,6 +218,8 @@ class ServerChannel:
         exchange, key, mandatory = publishing = cast("tuple[str, str, bool]", self._publishing)
         header, self._publishing = self._header, None
         self._parts.clear()
+        if (site := self._connection.site) and exchange != ingress(site):
+            raise ProtocolError(403, f"ACCESS_REFUSED - write access to exchange '{exchange}' refused")
         if exchange and self._exchange(exchange).is_internal:
             raise ProtocolError(403, f"ACCESS_REFUSED - cannot publish to internal exchange '{exchange}' in vhost '/'")
         if self._transaction is not None:
@@ -224,6 +229,8 @@ class ServerChannel:
             message = read_message(header, body)
         except ValueError as error:
             raise ProtocolError(406, f"PRECONDITION_FAILED - invalid expiration: {error}") from error
+        if site and message.user_id not in (None, site_login(site)):
+            raise ProtocolError(406, "PRECONDITION_FAILED - the user_id property differs from the authenticated user")
         taken = True
         try:
             self._broker.publish(exchange, key, message, mandatory=mandatory)
@@ -535,6 +542,14 @@ class ServerChannel:
             self._broker.delete_queue(info.name)
             count = info.ready
         self._reply(method, commands.Queue.DeleteOk(count))
+
+
+def _is_allowed(site: str, method: Frame) -> bool:
+    """Return whether an edge site may send a method other than `basic.publish` and `basic.ack`."""
+    if isinstance(method, commands.Basic.Consume):
+        return method.queue == reply_queue(site) and not method.exclusive
+    basic = commands.Basic
+    return isinstance(method, (basic.Qos, basic.Cancel, basic.Nack, commands.Confirm.Select, commands.Channel.Close))
 
 
 def _offset(value: Any) -> int | Literal["first", "next"] | None:

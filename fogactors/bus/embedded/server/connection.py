@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import hmac
 import logging
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import lru_cache, partial
+from ssl import SSLContext
 from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
 
 from pamqp import commands, frame
 from pamqp.base import Frame
@@ -31,12 +34,14 @@ from fogactors.bus.embedded.server.channel import ProtocolError, ServerChannel
 from fogactors.core.timers import resolve
 from fogactors.errors import BusError
 from fogactors.util.listener import Alternatives, Listener, bind
+from fogactors.wire.sites import SITE_LOGIN_PREFIX
 from fogactors.wire.topology import Exchange, Topology
 
 FRAME_MAX: Final = 131_072
 FRAME_MIN: Final = 4096
 """The smallest frame size limit that an AMQP client may negotiate. This is also the limit before login."""
 CHANNEL_MAX: Final = 2047
+SITE_CHANNELS: Final = 16
 HEARTBEAT_S: Final = 60
 OPEN_S: Final = 10.0
 """How long the server waits for `connection.open` after a client logs in, in seconds."""
@@ -61,6 +66,29 @@ CAPABILITIES: Final[dict[str, Any]] = {
 }
 
 
+class SiteAccounts:
+    """The logins of edge sites, which have the permissions of `fogactors.wire.sites.site_permissions`."""
+
+    def __init__(self) -> None:
+        self._hashes: Mapping[str, str] = {}
+        self.connections = WeakKeyDictionary["ServerConnection", tuple[str, str]]()
+
+    def update(self, hashes: Mapping[str, str]) -> None:
+        """Set the SHA-256 hash of each site's password, and disconnect the sites whose passwords are now invalid."""
+        self._hashes = hashes
+        for connection, (site, digest) in tuple(self.connections.items()):
+            if hashes.get(site) != digest:
+                connection.fail(320, "CONNECTION_FORCED - the site was removed, or its token was rotated")
+
+    def log_in(self, connection: ServerConnection, user: str, password: str) -> str:
+        """Return the name of the site, or an empty string if the login is invalid."""
+        site, digest = user.removeprefix(SITE_LOGIN_PREFIX), hashlib.sha256(password.encode()).hexdigest()
+        if site == user or not hmac.compare_digest(digest, self._hashes.get(site, "")):
+            return ""
+        self.connections[connection] = site, digest
+        return site
+
+
 @asynccontextmanager
 async def serve(
     broker: MemoryBroker,
@@ -69,6 +97,8 @@ async def serve(
     host: str = "127.0.0.1",
     port: int = 0,
     alternatives: Alternatives | None = None,
+    sites: SiteAccounts | None = None,
+    ssl: SSLContext | None = None,
 ) -> AsyncGenerator[tuple[str, int]]:
     """Serve the embedded broker to other processes, and yield the address and port.
 
@@ -78,14 +108,17 @@ async def serve(
         host: The address to listen on.
         port: The port to listen on, or 0 to let the operating system choose one.
         alternatives: Other protocols to serve on the same port.
+        sites: The accounts of edge sites.
+        ssl: The context for the clients that use TLS. Other clients can still connect to the same port.
 
     Raises:
         OSError: The server cannot listen on this address and port.
     """
     broker.declare(Topology(tuple(Exchange(f"amq.{kind}", kind) for kind in ("direct", "topic", "fanout", "headers"))))
     connections: set[ServerConnection] = set()
-    factory = partial(ServerConnection, broker, password, connections)
-    listener = Listener(factory, max_bytes=len(PROTOCOL_HEADER) + FRAME_MIN, alternatives=alternatives)
+    factory = partial(ServerConnection, broker, password, connections, sites=sites)
+    max_bytes = len(PROTOCOL_HEADER) + FRAME_MIN
+    listener = Listener(factory, max_bytes=max_bytes, ssl=ssl, allows_plain=True, alternatives=alternatives)
     try:
         with bind(host, port) as sock:
             async with listener.accepting(sock):
@@ -107,8 +140,16 @@ class ServerConnection(asyncio.Protocol):
     """
 
     def __init__(
-        self, broker: MemoryBroker, password: str, connections: set[ServerConnection], on_login: Callable[[], None]
+        self,
+        broker: MemoryBroker,
+        password: str,
+        connections: set[ServerConnection],
+        on_login: Callable[[], None],
+        sites: SiteAccounts | None = None,
     ) -> None:
+        self.site = ""
+        """The name of the edge site that has logged in, or an empty string for a client with full access."""
+        self._sites = sites or SiteAccounts()
         self.loop = asyncio.get_running_loop()
         self.broker = broker
         self.link: BrokerConnection
@@ -189,8 +230,8 @@ class ServerConnection(asyncio.Protocol):
             method = read_method(payload) if kind == METHOD else None
             if not isinstance(method, commands.Channel.Open):
                 raise ProtocolError(504, f"CHANNEL_ERROR - expected 'channel.open' on channel {number}")
-            if (opened := len(self._channels)) >= CHANNEL_MAX:
-                text = f"number of channels opened ({opened}) has reached the negotiated channel_max ({CHANNEL_MAX})"
+            if (opened := len(self._channels)) >= (limit := SITE_CHANNELS if self.site else CHANNEL_MAX):
+                text = f"number of channels opened ({opened}) has reached the negotiated channel_max ({limit})"
                 raise ProtocolError(530, f"NOT_ALLOWED - {text}")
             self._channels[number] = ServerChannel(self, number)
             return self.send(number, commands.Channel.OpenOk())
@@ -243,8 +284,11 @@ class ServerConnection(asyncio.Protocol):
         credentials = payload[8 + int.from_bytes(payload[4:8]) :]
         start = commands.Connection.StartOk()
         start.unmarshal(bytes(4) + credentials)
-        password = str(start.response).rpartition("\0")[2]
-        if start.mechanism != "PLAIN" or not hmac.compare_digest(password.encode(), self._password.encode()):
+        *_, user, password = f"\0{start.response!s}".split("\0")
+        self.site = self._sites.log_in(self, user, password)
+        if start.mechanism != "PLAIN" or not (
+            self.site or hmac.compare_digest(password.encode(), self._password.encode())
+        ):
             raise ProtocolError(403, "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN")
         start.unmarshal(payload[4:])
         client = start.client_properties or {}

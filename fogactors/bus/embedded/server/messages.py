@@ -31,6 +31,7 @@ def read_message(header: bytes, body: bytes) -> WireMessage:
         priority=properties.get("priority"),
         expiration=None if expiration is None else int(expiration) / 1000,
         persistent=properties.get("delivery_mode") == 2,
+        user_id=properties.get("user_id"),
         header=header,
     )
 
@@ -95,4 +96,5 @@ def _own_properties(delivery: MemoryDelivery) -> commands.Basic.Properties:
         expiration=None if message.expiration is None else str(int(message.expiration * 1000)),
         message_id=delivery.message_id,
         message_type=message.type,
+        user_id=message.user_id,
     )

@@ -1,0 +1,74 @@
+"""The receiving end of a transfer in parts, which is the same at a site and at a gateway.
+
+Parts are appended to a file in the payload cache, so a transfer resumes at that file's size. Each peer has a separate
+file, which becomes the cached copy only after its hash has been checked. A site can therefore neither replace a
+payload, nor use one that it has not sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+
+from fogactors.edge.protocol import Blob
+from fogactors.errors import PayloadLost
+from fogactors.payloads.backends import run_local
+from fogactors.payloads.cache import SEALED_AT, content_id, local_cache, seal, writing
+from fogactors.payloads.references import Reference, find_references
+from fogactors.util.files import link_or_copy
+
+
+def received(blob: Blob, peer: str) -> Path | None:
+    """Return the path of a blob that a peer has sent completely, or `None` if there is none."""
+    path = local_cache().root / blob.id / _name(blob, peer)
+    with suppress(OSError):
+        return path if path.stat().st_mtime == SEALED_AT else None
+    return None
+
+
+async def append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
+    """Add a part if it is the next one, and return the number of bytes received. Raises `StoreFull`, `PayloadLost`."""
+    cache = local_cache()
+    with writing(cache.root):
+        path = cache.entry(blob.id) / _name(blob, peer)
+        if received(blob, peer) is None:
+            with path.open("ab") as file:
+                if file.tell() == offset <= blob.size - len(data):
+                    file.write(data)
+                if file.tell() < blob.size:
+                    return file.tell()
+            if await run_local(blob.size, content_id, path) != blob.id:
+                path.unlink(missing_ok=True)
+                raise PayloadLost("a large value does not match its hash, so it will be transferred again")
+            await run_local(blob.size, seal, path)
+        if cache.find(Reference("bytes", blob.id, blob.size)) is None:
+            with cache.replacing(path.with_name("data")) as draft:
+                link_or_copy(path, draft)
+                seal(draft)
+    return blob.size
+
+
+def read_part(source: Path | bytes, offset: int, size: int) -> bytes:
+    """Return a part of a blob. Raises `PayloadLost`."""
+    if isinstance(source, bytes):
+        return source[offset : offset + size]
+    try:
+        with source.open("rb") as file:
+            file.seek(offset)
+            return file.read(size)
+    except OSError as error:
+        raise PayloadLost(f"cannot read {source}: {error.strerror}") from error
+
+
+async def for_payloads(body: bytes, obtain: Callable[[Blob], Awaitable[Path]]) -> None:
+    """Call `obtain` once for each payload that a message refers to, including through other payloads."""
+    references = find_references(body)
+    for each in references:  # The loop also visits the references that it appends.
+        path = await obtain(Blob(each.id, each.size))
+        if each.kind == "json":
+            references += set(find_references(read_part(path, 0, each.size))).difference(references)
+
+
+def _name(blob: Blob, peer: str) -> str:
+    return f"from-{peer}-{blob.size}"

@@ -1,0 +1,113 @@
+"""The supervised actor that serves the enrolled sites."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import anyio
+
+from fogactors.bus.base import Bus
+from fogactors.bus.commands import ControlActor, control_child
+from fogactors.config.settings import Settings
+from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
+from fogactors.core.scopes import move_on_when
+from fogactors.edge.gateway import watching_sites
+from fogactors.edge.gateway.peer import Center, Peer
+from fogactors.edge.gateway.session import Session
+from fogactors.errors import BusError, BusUnavailable, QueueMissing, StoreError
+from fogactors.roles.base import with_link
+from fogactors.runtime.connect import routes_of, tiers_of
+from fogactors.runtime.program import Program
+from fogactors.store import Store
+from fogactors.store.sites import Enrollment
+from fogactors.tasks.routes import placement_of
+from fogactors.wire.messages import Control
+from fogactors.wire.sites import ingress
+
+NAME: Final = "site-gateway"
+RETRY_S: Final = 1.0
+
+_log: Final = logging.getLogger("fogactors.gateway")
+
+
+class GatewayState:
+    """The state that survives a restart of the actor, so that a gateway can reconnect while the store is down."""
+
+    def __init__(self) -> None:
+        self.sites: dict[str, Enrollment] = {}
+        self.sessions: dict[str, Session] = {}
+
+
+class SiteGateway(Actor[Any]):
+    """The actor that runs a `Session` for each enrolled site."""
+
+    def __init__(self, settings: Settings, bus: Bus, store: Store, state: GatewayState) -> None:
+        self._settings, self._bus, self._store, self._state = settings, bus, store, state
+
+    async def run(self) -> None:
+        sites, sessions = self._state.sites, self._state.sessions
+        sessions.clear()
+        async with (
+            move_on_when(self.ctx.wait_stop),
+            watching_sites(self._store) as changed,
+            anyio.create_task_group() as tasks,
+        ):
+            center = Center(self._settings, self._bus, self._store, tasks)
+            center.sites = sites
+            while await changed.wait():
+                changed.clear()
+                for name in sorted(sites.keys() - sessions.keys()):
+                    sessions[name] = Session(Peer(center, sites[name]))
+                    tasks.start_soon(self._serve, name)
+                with suppress(StoreError, BusUnavailable):
+                    await self._refresh()
+                    if sites.keys() - sessions.keys():
+                        changed.set()
+        raise StopRequested
+
+    async def _refresh(self) -> None:
+        sites, stored = self._state.sites, await self._store.sites.read()
+        await self._store.read_clock()
+        for name in sorted(sites.keys() - stored.keys()):
+            try:
+                await self._bus.inspect(ingress(name))
+            except QueueMissing:
+                del sites[name]
+            else:  # `fogactors site remove` deletes the queue first, so the store has lost the enrollment.
+                await self._store.sites.write(sites[name], if_absent=True)
+        sites |= stored
+        for name, session in self._state.sessions.items():
+            session.peer.enrollment = sites.get(name, session.peer.enrollment)
+
+    async def _serve(self, name: str) -> None:
+        session, logged = self._state.sessions[name], ""
+        while name in self._state.sites:
+            try:
+                await session.run()
+            except BusError as error:
+                if not isinstance(error, BusUnavailable | QueueMissing) and logged != (logged := str(error)):
+                    _log.warning("cannot serve site %s; give this user the role %s: %s", name, NAME, error)
+            await anyio.sleep(RETRY_S)
+        del self._state.sessions[name]
+
+
+def tree(program: Program) -> SupervisorSpec:
+    """Return the gateway's supervision tree."""
+    context, settings, state = program.context, program.settings, GatewayState()
+    bus = context.create_bus(NAME)
+
+    async def place(_: ControlActor, command: Control) -> bool:
+        """Handle the first task for a site. A service that runs only at sites has no worker to create its queues."""
+        found = placement_of(command.queue or "", tiers_of(settings).names)
+        session = found and state.sessions.get(found[1].label)
+        if not (found and session and found[0] in session.peer.enrollment.runs):
+            return False
+        await bus.declare(routes_of(settings, found[0]).topology_of(str(found[1])))
+        session.deliveries.search_queues()
+        return True
+
+    gateway = ChildSpec(id="gateway", factory=partial(SiteGateway, settings, bus, context.store, state))
+    return with_link(context, NAME, bus, gateway, control_child(bus, context.node, NAME, {"place": place}))

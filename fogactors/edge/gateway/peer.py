@@ -1,0 +1,192 @@
+"""The gateway's clients for the center, and its view of one site."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from collections import OrderedDict
+from collections.abc import Iterable
+from functools import cache, partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+import anyio
+from anyio.abc import TaskGroup, TaskStatus
+from msgspec import msgpack
+from msgspec.structs import astuple, replace
+
+from fogactors.actors.sender import Sender
+from fogactors.bus.base import Bus, Delivery
+from fogactors.bus.replies import ReplyQueue
+from fogactors.config.settings import Settings
+from fogactors.core.timers import resolve
+from fogactors.edge import blobs
+from fogactors.edge.protocol import Blob, Download, Parcel, Ticket, Upload
+from fogactors.errors import AccessRefused, FogError, MessageTooLarge, PayloadLost
+from fogactors.features.client import CLIENT_HOOKS
+from fogactors.payloads.cache import local_cache
+from fogactors.payloads.client import Payloads
+from fogactors.payloads.references import Reference, has_references
+from fogactors.runtime.connect import create_submitter
+from fogactors.store import Store
+from fogactors.store.sites import Enrollment
+from fogactors.tasks.client.tracker import Tracker
+from fogactors.wire.binary import format_size
+from fogactors.wire.messages import TaskMessage
+
+T = TypeVar("T")
+
+INLINE_BYTES: Final = 16 * 1024
+"""The size above which a message for a site is sent in parts."""
+MAX_BODY_BYTES: Final = 64 << 20
+"""The size of the largest message that a gateway reads into memory."""
+MAX_OFFERED: Final = 10_000
+MAX_RECENT: Final = 1000
+CONCURRENCY: Final = 16
+"""The maximum number of batches that a gateway decodes and publishes at a time."""
+
+
+class PendingCall:
+    """A remote call that is waiting for its reply, which is `None` if the connection is lost."""
+
+    def __init__(self) -> None:
+        self.reply: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+
+    def on_reply(self, delivery: Delivery) -> None:
+        resolve(self.reply, delivery.body)
+
+    def on_lost(self, _: str) -> None:
+        resolve(self.reply, None)
+
+
+class Center:
+    """The clients that the sessions of one gateway share.
+
+    Attributes:
+        sites: The enrollments, by name.
+        submitter: A function that returns the submitter for a service.
+        unconfirmed_events: The number of events that are being published.
+    """
+
+    def __init__(self, settings: Settings, bus: Bus, store: Store, tasks: TaskGroup) -> None:
+        self.settings, self.bus, self.store, self.tasks = settings, bus, store, tasks
+        self.sites: dict[str, Enrollment] = {}
+        self.payloads = Payloads(store, settings.payloads, settings.timings)
+        self.tracker = Tracker(bus, store, CLIENT_HOOKS, result_ttl_s=settings.store.result_ttl_s, now=store.clock.now)
+        self.submitter = cache(partial(create_submitter, settings, bus, store))
+        self.replies = ReplyQueue[PendingCall](bus, "reply")
+        self.batches = asyncio.Semaphore(CONCURRENCY)
+        self.unconfirmed_events = 0
+        self._senders: dict[str, Sender] = {}
+
+    async def sender(self, service: str) -> Sender:
+        """Return the sender for the asks to a service's actors."""
+
+        async def run(task_status: TaskStatus[Sender]) -> None:
+            timings, ttl_s = self.settings.timings, self.settings.store.idempotency_ttl_s
+            async with Sender(service, self.store, None, None, timings, ttl_s).open() as sender:
+                task_status.started(sender)
+                await anyio.sleep_forever()
+
+        if service not in self._senders:
+            with anyio.CancelScope(shield=True):  # Starting a sender does not wait for the store.
+                self._senders[service] = await self.tasks.start(run)
+        return self._senders[service]
+
+
+class Peer:
+    """One site, as its gateway sees it. Nothing that the site sends is trusted.
+
+    Attributes:
+        ttl_s: The time without a heartbeat after which the site counts as offline, in seconds.
+        recent: The central IDs of the site's latest tasks, as an ordered set.
+    """
+
+    def __init__(self, center: Center, enrollment: Enrollment) -> None:
+        self.center, self.enrollment, self.name = center, enrollment, enrollment.name
+        self.ttl_s = center.settings.heartbeat.ttl_s
+        self.recent = OrderedDict[str, None]()
+        self._offered = OrderedDict[Blob, None]()
+
+    def require(self, name: str, *, is_exact: bool = False) -> None:
+        """Raise `AccessRefused` unless the site may use a service. Names are hierarchical, as in `[users]`."""
+        grants = self.enrollment.submits
+        if not (name in grants or (not is_exact and name.startswith(tuple(f"{each}." for each in grants)))):
+            raise self.refusal(f"use service {(service := name.partition('.')[0])}", "--submits", grants, service)
+
+    def refusal(self, action: str, option: str, granted: Iterable[str], missing: str) -> AccessRefused:
+        fix = " ".join(
+            f"{option} '{each}'" if "*" in each or "#" in each else f"{option} {each}" for each in (*granted, missing)
+        )
+        return AccessRefused(
+            f"site {self.name} may not {action}; at the center, run `fogactors site update {self.name} {fix}`"
+        )
+
+    def remember(self, task_id: str) -> None:
+        _add(self.recent, task_id, MAX_RECENT)
+
+    def sign(self, task: TaskMessage) -> Ticket:
+        ticket = Ticket(task.id, task.name, task.generation, task.result_ttl, b"")
+        return replace(ticket, signature=self._signature(ticket))
+
+    def is_signed(self, ticket: Ticket) -> bool:
+        return hmac.compare_digest(ticket.signature, self._signature(ticket))
+
+    def _signature(self, ticket: Ticket) -> bytes:
+        return hmac.digest(self.enrollment.key.encode(), msgpack.encode(astuple(ticket)[:-1]), "sha256")[:16]
+
+    # -- from the site
+
+    async def upload(self, request: Upload) -> int:
+        payloads = self.center.payloads
+        if request.blob.size > payloads.config.cache_mb << 20:
+            text = f"a payload of {format_size(request.blob.size)} exceeds [payloads] cache_mb at the site's gateway"
+            raise MessageTooLarge(text)
+        size = await blobs.append(request.blob, self.name, request.offset, request.data)
+        await payloads.trim(len(request.data) + INLINE_BYTES * (not request.offset))
+        return size
+
+    async def unpack(self, parcel: Parcel) -> bytes:
+        """Return the body of a message. Call `require_payloads` before using anything that it refers to."""
+        if isinstance(parcel, bytes):
+            return parcel
+        if parcel.size > MAX_BODY_BYTES:
+            raise MessageTooLarge(f"a message of {format_size(parcel.size)} is too large for the site's gateway")
+        return blobs.read_part(await self._uploaded(parcel), 0, parcel.size)
+
+    async def require_payloads(self, body: bytes) -> None:
+        """Check that the site has uploaded the payloads that a message refers to, so that it cannot use any others."""
+        await blobs.for_payloads(body, self._uploaded)
+
+    async def _uploaded(self, blob: Blob) -> Path:
+        if (path := blobs.received(blob, self.name)) is None:
+            raise FogError("the gateway does not have a large value, so the site will upload it again")
+        return path
+
+    # -- to the site
+
+    async def pack(self, body: bytes) -> Parcel:
+        """Let the site download a message's payloads, and the message itself if it is large. Raises `PayloadLost`."""
+        for each in await self.center.payloads.fetch(body) if has_references(body) else ():
+            _add(self._offered, Blob(each.id, each.size), MAX_OFFERED)
+        if len(body) <= INLINE_BYTES:
+            return body
+        reference = local_cache().add("bytes", body)
+        local_cache().end_lease(reference.id)
+        await self.center.payloads.trim(len(body))
+        _add(self._offered, blob := Blob(reference.id, reference.size), MAX_OFFERED)
+        return blob
+
+    def download(self, request: Download) -> bytes:
+        if (blob := request.blob) not in self._offered:
+            raise PayloadLost(f"this gateway has not sent that value to site {self.name}")
+        local_cache().entry(blob.id)
+        path = local_cache().require(Reference("bytes", blob.id, blob.size))
+        return blobs.read_part(path, request.offset, request.size)
+
+
+def _add(items: OrderedDict[T, None], item: T, limit: int) -> None:
+    items[item] = None
+    items.move_to_end(item)
+    if len(items) > limit:
+        items.popitem(last=False)

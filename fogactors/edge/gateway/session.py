@@ -1,0 +1,263 @@
+"""Serve the requests of one edge site."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Final
+
+import anyio
+from msgspec import DecodeError, msgpack
+from msgspec.structs import replace
+
+from fogactors.bus.base import Delivery, Message
+from fogactors.bus.consuming import CLOSE_S
+from fogactors.clock import loop_time
+from fogactors.core.scopes import move_on_when
+from fogactors.edge import protocol
+from fogactors.edge.gateway.deliveries import Deliveries
+from fogactors.edge.gateway.peer import Peer, PendingCall
+from fogactors.edge.gateway.submissions import Submissions
+from fogactors.edge.protocol import VERSION, AnyRequest, Beat, Call, Parcel, Welcome, timeout_of
+from fogactors.entropy import random_hex
+from fogactors.errors import (
+    AccessRefused,
+    BusError,
+    BusUnavailable,
+    CallLost,
+    CallTimeout,
+    FogError,
+    NoSuchService,
+    StoreError,
+    Unroutable,
+    WireError,
+)
+from fogactors.flows.relayed import perform
+from fogactors.flows.submit import FlowSubmitter
+from fogactors.payloads.index import Holder
+from fogactors.store.statuses import StatusUpdate
+from fogactors.tasks.process.frames import QueryFlow
+from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.wire.calls import to_json
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.ids import scoped
+from fogactors.wire.messages import ActorMessage, Heartbeat, RpcRequest, SiteReport, UplinkReport
+from fogactors.wire.sites import ingress, reply_queue, site_login
+from fogactors.wire.topology import REPLIES, RPC
+
+PREFETCH: Final = 64
+MAX_REQUEST_S: Final = 900.0
+"""The upper limit of a request's timeout, in seconds. The broker limits how long a consumer may hold a message."""
+HOLD_S: Final = 7 * 86_400
+"""How long results wait for an offline site, in seconds."""
+CONFLICT_TTL_S: Final = 150.0
+"""The TTL of a rejected machine's heartbeat, in seconds. It exceeds the interval at which that machine retries."""
+CHECK_S: Final = 1.0
+
+_log: Final = logging.getLogger("fogactors.gateway")
+_decode: Final = msgpack.Decoder(AnyRequest).decode
+_CORRELATION: Final = re.compile(r"([0-9a-f]{8}):[0-9a-f]{1,16}")
+
+
+class Session:
+    """The consumer of one site's requests. A request is acknowledged after its reply has been published."""
+
+    def __init__(self, peer: Peer) -> None:
+        self.peer, self.deliveries = peer, Deliveries(peer)
+        self._submissions = Submissions(peer)
+        self._center, self._store = peer.center, peer.center.store
+        self._owner, self._started_at = "", -math.inf
+        """The instance of the site's process, and its start time. If two machines share a token, the newer one wins."""
+        self._online_until = math.inf
+        self._is_holding: bool | None = None
+        """Whether results are being held for the site, or `None` if another gateway may have held them."""
+        self._has_warned = False
+
+    async def run(self) -> None:
+        """Serve the site until its queue is deleted or the connection is lost. Raises `BusError`."""
+        requests, lost = asyncio.Queue[Delivery](), asyncio.Event()
+        queue = ingress(self.peer.name)
+        consumer = await self._center.bus.consume(
+            queue, requests.put_nowait, prefetch=PREFETCH, on_lost=lambda _: lost.set()
+        )
+        try:
+            async with move_on_when(lost.wait), anyio.create_task_group() as tasks:
+                tasks.start_soon(self._watch_contact)
+                while True:
+                    tasks.start_soon(self._handle, await requests.get())
+        finally:
+            with anyio.move_on_after(CLOSE_S, shield=True), suppress(BusError):
+                await self.deliveries.stop()
+                await consumer.close()
+
+    async def _handle(self, delivery: Delivery) -> None:
+        name, found = self.peer.name, _CORRELATION.fullmatch(delivery.correlation_id or "")
+        if delivery.user_id != site_login(name) or found is None:
+            if not self._has_warned:
+                self._has_warned = True
+                _log.warning("rejected a message in %s that has no valid user_id or correlation_id", delivery.queue)
+            return await delivery.reject()
+        try:
+            kind, body = "", msgpack.encode(await self._reply_to(delivery, found[1]))
+        except FogError as error:
+            kind, body = type(error).__name__, str(error).encode(errors="replace")
+        except Exception as error:  # No request may affect the other requests or the other sites.
+            _log.exception("a request from site %s failed", name)
+            kind, body = FogError.__name__, f"the gateway failed: {error!r}".encode(errors="replace")
+        reply = Message(body, kind, found[0], content_type="", correlation_id=found[0], persistent=False)
+        with suppress(BusError):  # The site reconnects if it receives no reply.
+            await self._center.bus.publish(REPLIES, reply_queue(name), reply, mandatory=False)
+        return await delivery.ack()
+
+    async def _reply_to(self, delivery: Delivery, instance: str) -> object:
+        try:
+            if delivery.type != VERSION:
+                raise DecodeError(f"its protocol is {delivery.type!r:.40}, not {VERSION!r}")
+            request: AnyRequest = _decode(delivery.body)
+        except (DecodeError, RecursionError, UnicodeError) as error:
+            text = f"the gateway cannot read the site's request ({error}); run the same fogactors version at both"
+            raise AccessRefused(text) from None
+        with anyio.move_on_after(timeout_s := min(timeout_of(request), MAX_REQUEST_S)):
+            if not self._store.clock.is_shared:
+                await self._store.check()
+            if isinstance(request, Beat):
+                return await self._beat(request, instance)
+            self._require_owner(instance)
+            if isinstance(request, Call) and delivery.redelivered:
+                raise CallLost("the site's gateway failed during the request; the handler may have run")
+            return await self._perform(request)
+        raise BusUnavailable(f"the site's gateway did not complete the request within {timeout_s:.0f} s")
+
+    async def _perform(self, request: AnyRequest) -> object:
+        center, name = self._center, self.peer.name
+        match request:
+            case protocol.Forward():
+                return await self._submissions.forward(request)
+            case protocol.Upload():
+                return await self.peer.upload(request)
+            case protocol.Download():
+                return self.peer.download(request)
+            case protocol.Poll():
+                return await self.deliveries.poll(request)
+            case protocol.Outcome():
+                return await self.deliveries.record(request)
+            case protocol.Health():
+                return await self._store.nodes.write_report(name, decode(request.report, SiteReport))
+            case protocol.Cancel():
+                task_id = scoped(request.task_id, name)
+                return await self._json(await center.tracker.cancel(task_id, name=request.name, wait_s=request.wait_s))
+            case protocol.Where():
+                return await self._json(await center.tracker.where(scoped(request.task_id, name)))
+            case protocol.FlowRequest():
+                self.peer.require(request.service, is_exact=True)
+                args = (*request.args, 1)[: request.method == "steps"]
+                query = QueryFlow(request.service, request.method, scoped(request.flow_id, name), args)
+                return await self._json(await perform(query, FlowSubmitter(center.submitter(request.service))))
+            case Call():
+                body = await self.peer.unpack(request.message)
+                return await self.peer.pack(
+                    await (self._ask if request.kind == "ask" else self._call)(body, request.timeout_s)
+                )
+            case _:
+                raise WireError(f"unexpected request {type(request).__name__}")
+
+    async def _json(self, value: object) -> Parcel:
+        """Encode a status for the site, with the IDs that the site has chosen."""
+        return await self.peer.pack(re.sub(rb'@%b(?="|\.flow)' % self.peer.name.encode(), b"", to_json(value)))
+
+    # -- heartbeats
+
+    async def _beat(self, request: Beat, instance: str) -> Welcome:
+        peer, clock, beat = self.peer, self._store.clock, decode(request.heartbeat, Heartbeat)
+        started_at, now = loop_time() - request.uptime_s, clock.now()
+        if instance == self._owner or started_at > self._started_at or loop_time() > self._online_until:
+            self._owner, self._started_at = instance, started_at
+            self._online_until, peer.ttl_s = loop_time() + request.ttl_s, request.ttl_s or peer.ttl_s
+        ttl_s = request.ttl_s if instance == self._owner else CONFLICT_TTL_S
+
+        def converted(at: datetime | None) -> datetime | None:
+            return at and now - min(max(beat.at - at, timedelta()), timedelta(days=365))
+
+        uplink = beat.uplink or UplinkReport()
+        times = {name: converted(getattr(uplink, name)) for name in ("overflowed_at", "displaced_at")}
+        beat.uplink = replace(uplink, started_at=now - timedelta(seconds=request.uptime_s), **times)
+        beat.node, beat.role, beat.instance, beat.process, beat.at = peer.name, "site", instance, 1, now
+        beat.services = tuple(each for each in beat.services if each in peer.enrollment.runs)
+        beat.labels = peer.enrollment.labels
+        version = round(now.timestamp() * 1e6)
+        updates = [
+            StatusUpdate(
+                ticket.task_id, version, encode(replace(decode(body, HeldTaskStatus), worker=f"{peer.name}/site"))
+            )
+            for ticket, body in request.statuses
+            if peer.is_signed(ticket)
+        ]
+        with anyio.move_on_after(self._center.settings.timings.store_timeout_s), suppress(StoreError):
+            await self._store.write_heartbeat(beat, ttl_s)  # Tasks can be forwarded even if the store is unavailable.
+            await self._store.statuses.update(updates, max(ttl_s, 1))
+        self._require_owner(instance)
+        return Welcome(clock.now().timestamp(), clock.epochs)
+
+    def _require_owner(self, instance: str) -> None:
+        if self._owner not in ("", instance):
+            raise AccessRefused(
+                f"another machine is connected as site {self.peer.name}; run `fogactors site add` for each machine"
+            )
+
+    async def _watch_contact(self) -> None:
+        """Hold the results of the site's latest tasks while it is offline, so that they do not expire."""
+        holder, store = f"site {self.peer.name}", self._store
+        while True:
+            await anyio.sleep(CHECK_S)
+            if not self._owner or (is_offline := loop_time() > self._online_until) == self._is_holding:
+                continue
+            with suppress(StoreError):
+                if is_offline:
+                    await self.deliveries.stop()
+                    task_ids = list(self.peer.recent | self.deliveries.awaited)
+                    expired = set(await store.expired(task_ids))
+                    await store.holds.hold(holder, [each for each in task_ids if each not in expired], HOLD_S)
+                else:
+                    await store.holds.release(holder, self._center.settings.store.result_ttl_s)
+                    if self._is_holding:
+                        self.peer.recent.clear()  # Otherwise, each outage would extend the lifetime of these results.
+                self._is_holding = is_offline
+
+    # -- calls
+
+    async def _ask(self, body: bytes, timeout_s: float) -> bytes:
+        message = decode(body, ActorMessage)
+        self.peer.require(service := message.address.partition("/")[0], is_exact=True)
+        message = replace(self._submissions.restrict_message(service, message), timeout_s=max(timeout_s, 0.001))
+        return to_json(await (await self._center.sender(service)).send(message))
+
+    async def _call(self, body: bytes, timeout_s: float) -> bytes:
+        request, center, replies = decode(body, RpcRequest), self._center, self._center.replies
+        self.peer.require(request.service)
+        await replies.open()
+        request = replace(request, id=random_hex(16), reply_to=replies.key, created=self._store.clock.now())
+        request.timeout_s = timeout_s
+        await self.peer.require_payloads(bytes(request.args))
+        await center.payloads.store_references(request.args, Holder(f"call {request.id}", ttl_s=timeout_s))
+        message = Message(
+            encode(request), "rpc_request", correlation_id=request.id, reply_to=replies.key, expiration=timeout_s
+        )
+        call = replies.pending[request.id] = PendingCall()
+        try:
+            with anyio.move_on_after(timeout_s):
+                await center.bus.publish(RPC, request.service, message)
+                if (reply := await call.reply) is None:
+                    raise CallLost(
+                        f"call to {request.service}: the gateway lost its connection; the handler may have run"
+                    )
+                return reply
+        except Unroutable:
+            text = f"call to {request.service}: the service is not running at the center; start a worker for it"
+            raise NoSuchService(text) from None
+        finally:
+            del replies.pending[request.id]
+        raise CallTimeout(f"call to {request.service}: no reply within {timeout_s:.3g} s; the handler may have run")

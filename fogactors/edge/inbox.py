@@ -1,0 +1,305 @@
+"""Receive the center's tasks for this site, report their outcomes, and fetch the results that local programs await.
+
+A task from the center is called a *command*. It is saved in the site's own queue, and runs like a local task. The
+journal lists each command until the center has confirmed its outcome, and its result is held for as long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from datetime import timedelta
+from functools import cache, partial
+from itertools import count, islice
+from typing import Final
+
+import anyio
+from anyio.abc import TaskGroup
+from msgspec import Struct, msgpack
+from msgspec.structs import replace
+
+from fogactors.bus.base import Bus, Message
+from fogactors.clock import loop_time
+from fogactors.edge.protocol import (
+    MAX_COMMANDS,
+    MAX_WATCHED,
+    Command,
+    Mail,
+    Outcome,
+    Parcel,
+    Poll,
+    Ticket,
+    is_permanent,
+    rank_of,
+)
+from fogactors.edge.results import final_result, store_value
+from fogactors.edge.uplink import Uplink
+from fogactors.errors import FogError, PayloadLost, ResultExpired, StoreError, StoreUnavailable, WorkerLost
+from fogactors.features.client import CLIENT_HOOKS
+from fogactors.journal import Journal
+from fogactors.runtime.connect import Clients, create_submitter, routes_of
+from fogactors.tasks.client.tracker import Tracker
+from fogactors.tasks.executor.crashes import start_of
+from fogactors.tasks.placement import Placement
+from fogactors.wire.calls import error_info
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import TaskMessage, TaskResult
+from fogactors.wire.topology import Topology
+
+CHECK_S: Final = 0.1
+"""The interval at which the site looks for finished commands while it has any, in seconds."""
+RETRY_S: Final = 2.0
+AWAITED_S: Final = 600.0
+"""The time in seconds after a client's last lookup for which the site keeps waiting for a result."""
+HOLD_S: Final = 400 * 86_400
+TRANSFERS: Final = 8
+"""The maximum number of concurrent transfers of results, for each priority."""
+MAX_STATUSES: Final = 20
+_COMMANDS: Final = "commands"
+
+
+class _Saved(Struct, array_like=True):
+    """The journal's entry for a command. `restarts` counts the restarts of the site since the command first started."""
+
+    ticket: Ticket
+    rank: int
+    max_attempts: int
+    restarts: int = 0
+
+
+class Inbox:
+    """The site's end of the traffic from the center.
+
+    Attributes:
+        errors: The error that is delaying each kind of traffic, by description.
+    """
+
+    def __init__(self, uplink: Uplink, journal: Journal, local: Clients, bus: Bus, services: Collection[str]) -> None:
+        self.errors: dict[str, FogError] = {}
+        self._uplink, self._journal, self._services = uplink, journal, sorted(services)
+        self._settings, self._store, self._bus = local.settings, local.store, bus
+        self._submitter = cache(partial(create_submitter, local.settings, bus, local.store))
+        self._tracker = Tracker(bus, local.store, CLIENT_HOOKS, result_ttl_s=local.settings.store.result_ttl_s)
+        entries = journal.entries.get(_COMMANDS, {})
+        self._commands = {task_id: msgpack.decode(value, type=_Saved) for task_id, (_, value) in entries.items()}
+        self._awaited: dict[str, float] = {}
+        self._has_commands, self._must_poll = asyncio.Event(), asyncio.Event()
+        self._reset()
+
+    def _reset(self) -> None:
+        """Discard the state that belongs to one connection."""
+        self.errors.clear()
+        self._is_synchronized = False
+        """Whether the gateway knows all awaited results and commands, except the new ones."""
+        self._new_results, self._new_tickets, self._saved = list[str](), list[Ticket](), list[str]()
+        self._receiving = defaultdict[str, dict[str, tuple[Command, float]]](dict)
+        """The unsaved commands of each queue by key, with the difference between the site's clock and their clock."""
+        self._unsynced, self._reporting = list[str](), set[str]()
+        self._transfers = defaultdict[int, asyncio.Semaphore](partial(asyncio.Semaphore, TRANSFERS))
+
+    async def count_restart(self) -> None:
+        """Use up an attempt of each started command, so that a command that restarts the site cannot loop.
+
+        Call this before the workers start.
+        """
+        for task_id, saved in self._commands.items():
+            ticket, now = saved.ticket, self._store.clock.now()
+            task = TaskMessage(id=task_id, name=ticket.name, generation=ticket.generation, created=now)
+            with suppress(StoreError):
+                if await self._has_result(ticket) or not (await self._store.count_starts(start_of(task))).has_started:
+                    continue
+                saved.restarts += 1
+                self._journal.put(_COMMANDS, task_id, msgpack.encode(saved))
+                if saved.restarts >= saved.max_attempts:
+                    text = f"site {self._uplink.name} restarted while the task was running, and it has no retries left"
+                    await self._store.record(replace(self._failure(ticket, WorkerLost(text)), state="worker_lost"))
+        await self._journal.saved()
+
+    def await_results(self, task_ids: Iterable[str]) -> None:
+        """Copy the results of the site's central tasks to the site's store, as soon as they exist."""
+        for task_id in task_ids:
+            if task_id not in self._awaited and len(self._awaited) < MAX_WATCHED:
+                self._new_results.append(task_id)
+                self._must_poll.set()
+            elif task_id not in self._awaited:
+                continue  # The client repeats its lookup later.
+            self._awaited[task_id] = loop_time()
+
+    async def statuses(self) -> list[tuple[Ticket, bytes]]:
+        """Return the statuses of the oldest commands that a worker holds."""
+        oldest = list(islice(self._commands.values(), MAX_STATUSES))
+        return [(it.ticket, status) for it in oldest if (status := await self._store.statuses.get(it.ticket.task_id))]
+
+    async def run(self) -> None:
+        """Poll the gateway for the duration of one connection."""
+        self._reset()
+        for service in self._services:  # A command may arrive before the service's worker has started.
+            await self._bus.declare(routes_of(self._settings, service).topology or Topology())
+        numbers = count()
+        async with anyio.create_task_group() as self._tasks:
+            self._tasks.start_soon(self._report_outcomes)
+            while True:
+                self._must_poll.clear()
+                if not self._is_synchronized:
+                    self._awaited = {id_: at for id_, at in self._awaited.items() if loop_time() < at + AWAITED_S}
+                    self._new_results, numbers = list(self._awaited), count()
+                    self._new_tickets = [each.ticket for each in self._commands.values()]
+                services = self._services if len(self._commands) < MAX_COMMANDS else []
+                receiving = [key for commands in self._receiving.values() for key in commands] + self._unsynced
+                self._latest = Poll(
+                    next(numbers), self._new_results, self._new_tickets, services, receiving, self._saved
+                )
+                self._new_results, self._new_tickets, self._saved, self._is_synchronized = [], [], [], True
+                self._tasks.start_soon(self._poll, self._latest, self._tasks)
+                await self._must_poll.wait()
+
+    async def _poll(self, request: Poll, tasks: TaskGroup) -> None:
+        try:
+            mail: Mail = await self._uplink.request(request, Mail)
+        except FogError as error:
+            if request.number == 0:  # Any other poll also fails if another gateway has taken over.
+                self.errors["receive tasks and results"] = error
+                await anyio.sleep(RETRY_S)
+            mail, self._is_synchronized = Mail(), False
+        else:
+            self.errors.pop("receive tasks and results", None)
+        if request is self._latest or not self._is_synchronized:
+            self._is_synchronized &= mail != Mail()  # Resend everything after a quiet period, to discard stale IDs.
+            self._must_poll.set()
+        for command in mail.commands:
+            if not (queued := self._receiving[command.queue]):
+                tasks.start_soon(self._save_commands, command.queue)
+            queued.setdefault(command.key, (command, self._store.clock.now().timestamp() - command.unix_time))
+        for task_id, parcel in mail.results.items():
+            tasks.start_soon(self._save_result, task_id, parcel)
+        for task_id in mail.cancelled:
+            with suppress(FogError):
+                await self._tracker.cancel(task_id, wait_s=0)
+
+    # -- results
+
+    async def _save_result(self, task_id: str, parcel: Parcel | None) -> None:
+        try:
+            if parcel is None:  # Record that the task has finished, so that its handle raises `ResultExpired`.
+                await self._store.record(
+                    TaskResult(task_id=task_id, name="", state="expired", finished=self._store.clock.now()), ttl_s=0
+                )
+            else:
+                result = decode(await self._uplink.unpack(parcel, 1), TaskResult)
+                await store_value(self._uplink.payloads, result, self._settings.bus.max_body_bytes)
+                await self._store.record(result, ttl_s=self._settings.store.result_ttl_s)
+            self.errors.pop("save a result", None)
+        except FogError as error:
+            self.errors["save a result"] = error
+            await anyio.sleep(RETRY_S)
+        self._awaited.pop(task_id, None)  # After an error, the client's next lookup requests the result again.
+
+    # -- commands
+
+    async def _save_commands(self, queue: str) -> None:
+        """Save a queue's commands in order. After an error, discard the rest, so that the gateway resends them."""
+        queued, action = self._receiving[queue], f"save the tasks of {queue}"
+        while queued:
+            command, shift_s = next(iter(queued.values()))
+            try:
+                await self._save_command(command, timedelta(seconds=shift_s))
+            except FogError as error:
+                self.errors[action] = error
+                await anyio.sleep(RETRY_S)
+                queued.clear()
+                self._must_poll.set()
+            else:
+                self.errors.pop(action, None)
+                self._unsynced.append(queued.pop(command.key)[0].key)
+                if len(self._unsynced) == 1:
+                    self._tasks.start_soon(self._confirm_when_synced)
+
+    async def _confirm_when_synced(self) -> None:
+        while self._unsynced:
+            keys = self._unsynced[:]
+            if error := await self._journal.saved():
+                self.errors["save tasks"] = StoreUnavailable(error)
+                await anyio.sleep(RETRY_S)
+                continue
+            self.errors.pop("save tasks", None)
+            self._saved += keys
+            del self._unsynced[: len(keys)]
+            self._must_poll.set()
+
+    async def _save_command(self, command: Command, shift: timedelta) -> None:
+        ticket, rank, known = command.ticket, rank_of(command.queue), self._commands.get(command.ticket.task_id)
+        if known is None or known.ticket.generation < ticket.generation:
+            task = decode(await self._uplink.unpack(command.task, rank), TaskMessage)
+            for name in ("created", "not_before", "deadline"):
+                setattr(task, name, (at := getattr(task, name)) and at + shift)
+            task.tier, task.clock_offset = Placement.parse(task.tier).size, self._store.clock.offset
+            await self._store.holds.hold(_holder(task.id), [task.id], HOLD_S)
+            try:
+                if not await self._has_result(ticket):
+                    await self._submitter(command.service).resubmit(Message(encode(task)))
+            except FogError as error:
+                if not is_permanent(error):
+                    raise
+                await self._store.record(self._failure(ticket, error))
+            self._commands[task.id] = saved = _Saved(ticket, rank, task.max_attempts - task.attempt + 1)
+            self._journal.put(_COMMANDS, task.id, msgpack.encode(saved))
+            self._new_tickets.append(ticket)
+            self._has_commands.set()
+
+    async def _report_outcomes(self) -> None:
+        while True:
+            if not self._commands:
+                self._has_commands.clear()
+                await self._has_commands.wait()
+            await anyio.sleep(CHECK_S * (1 + len(self._commands) / 100))
+            with suppress(StoreError):
+                task_ids = [each for each in self._commands if each not in self._reporting]
+                for task_id in await self._store.finished(task_ids) + await self._store.expired(task_ids):
+                    self._reporting.add(task_id)
+                    self._tasks.start_soon(self._report_outcome, task_id, self._commands[task_id])
+
+    async def _report_outcome(self, task_id: str, saved: _Saved) -> None:
+        try:
+            async with self._transfers[saved.rank]:
+                is_reported = await self._send_outcome(saved)
+            if is_reported and self._commands[task_id] is saved:
+                await self._store.holds.release(_holder(task_id), self._settings.store.result_ttl_s)
+                del self._commands[task_id]
+                self._journal.drop(_COMMANDS, task_id)
+                if len(self._commands) == MAX_COMMANDS // 2:
+                    self._must_poll.set()
+            self.errors.pop("report an outcome", None)
+        except FogError as error:
+            self.errors["report an outcome"] = error
+            await anyio.sleep(RETRY_S)
+        self._reporting.discard(task_id)
+
+    async def _send_outcome(self, saved: _Saved) -> bool:
+        """Send a command's result. Return `False` if it has none yet, for example because it has returned a flow."""
+        ticket = saved.ticket
+        try:
+            result = await final_result(self._store, self._tracker, ticket.task_id)
+            if result is None or result.generation < ticket.generation:
+                return False
+            await self._uplink.request(Outcome(ticket, *await self._uplink.pack(encode(result), saved.rank)))
+        except FogError as error:
+            if not (is_permanent(error) or isinstance(error, PayloadLost)):
+                raise
+            if isinstance(error, ResultExpired) and not await self._store.expired([ticket.task_id], ticket.generation):
+                return False
+            await self._uplink.request(Outcome(ticket, encode(self._failure(ticket, error))))
+        return True
+
+    async def _has_result(self, ticket: Ticket) -> bool:
+        result = await self._store.result(ticket.task_id)
+        return result is not None and result.generation >= ticket.generation
+
+    def _failure(self, ticket: Ticket, error: FogError) -> TaskResult:
+        result = TaskResult(task_id=ticket.task_id, name=ticket.name, state="failed", finished=self._store.clock.now())
+        return replace(result, generation=ticket.generation, error=error_info(error), worker=self._uplink.name)
+
+
+def _holder(task_id: str) -> str:
+    return f"command {task_id}"

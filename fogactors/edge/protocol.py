@@ -1,0 +1,281 @@
+"""The requests that an edge site sends to its gateway, and their replies. Both are encoded as MessagePack.
+
+The site starts every exchange. Neither the broker nor the gateway keeps any state that the site cannot restore by
+repeating a request. A message therefore leaves the site's backlog only after the gateway has confirmed it, and a task
+leaves its central queue only after the site has saved it.
+
+The AMQP `correlation_id` of a request is `<instance>:<number>`, where the instance identifies the site's process. If
+a request fails, the `type` of its reply names a class in `fogactors.errors`, and the body is the error message.
+
+IDs are those that the site has chosen. The gateway converts them with `fogactors.wire.ids.scoped`.
+"""
+
+# This module does not postpone annotations, because msgspec would recompile them on the first use of each type.
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from fogactors import errors
+from fogactors.timeline import Epochs
+from fogactors.wire.messages import Count, Number, Seconds
+
+VERSION: Final = "site/1"
+"""The AMQP `type` of a request. A gateway rejects any other version."""
+EVENT_QUEUE: Final = "uplink.events"
+"""The name of the site's queue for the events that it forwards."""
+TIMEOUT_S: Final = 25.0
+"""The time that a gateway may take for a request, in seconds, in addition to any wait that the request specifies."""
+POLL_S: Final = 300.0
+"""The time in seconds after which a `Poll` returns even if there is nothing to deliver."""
+STORE_BYTES_PER_S: Final = 1 << 20
+"""The assumed minimum rate at which a gateway moves payloads to the payload store."""
+MAX_PART_BYTES: Final = 256 * 1024
+MAX_WATCHED: Final = 10_000
+MAX_COMMANDS: Final = 1000
+"""The number of central tasks that a site holds before it stops receiving more."""
+
+Id = Annotated[str, Meta(min_length=1, max_length=900)]
+
+
+class Blob(Struct, frozen=True, array_like=True):
+    """A large message or a payload, which crosses the link in parts. Its ID is a `content_id`."""
+
+    id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+    size: Count
+
+
+Parcel = bytes | Blob
+"""The body of a message. A large body, and any payloads that a body refers to, are transferred separately."""
+
+
+class Ticket(Struct, frozen=True, array_like=True):
+    """The proof that a central task was sent to a site. Only gateways can compute `signature`."""
+
+    task_id: Id
+    name: Id
+    generation: Count
+    result_ttl: Seconds | None
+    signature: bytes
+
+
+class Request(Struct, frozen=True, array_like=True, tag=True):
+    """The base class of the requests."""
+
+
+# -- the site's state
+
+
+class Beat(Request, frozen=True):
+    """A heartbeat, which is also the first request on each connection. The reply is a `Welcome`.
+
+    Attributes:
+        heartbeat: The JSON of a `Heartbeat`, whose times are on the site's clock.
+        uptime_s: The time since the site started.
+        ttl_s: The time without a heartbeat after which the site counts as offline, or 0 if it is stopping.
+        statuses: The JSON of the `HeldTaskStatus` of central tasks that are running at the site.
+    """
+
+    heartbeat: Annotated[bytes, Meta(max_length=32_000)]
+    uptime_s: Seconds
+    ttl_s: Annotated[float, Meta(ge=0, le=86_400)]
+    statuses: Annotated[list[tuple[Ticket, Annotated[bytes, Meta(max_length=8000)]]], Meta(max_length=100)] = []
+
+
+class Welcome(Struct, frozen=True, array_like=True):
+    """The time of the central store. See `Clock.measured`."""
+
+    unix_time: float
+    epochs: Epochs | None
+
+
+class Health(Request, frozen=True):
+    """A request to store the JSON of a `SiteReport`."""
+
+    report: Annotated[bytes, Meta(max_length=100_000)]
+
+
+# -- from the site to the center
+
+
+class Item(Struct, frozen=True, array_like=True):
+    """A task, a flow, an event or an `ActorBatch` from the backlog.
+
+    Attributes:
+        shift_s: The seconds to add to the message's times in order to convert them to the center's clock.
+        age_s: The time that the message has spent in the backlog.
+        is_resent: Whether the message may have reached the center before.
+    """
+
+    body: Parcel
+    content_type: str
+    shift_s: Number
+    age_s: Number
+    is_resent: bool
+
+
+class Forward(Request, frozen=True):
+    """A batch of messages from one of the backlog's queues. The reply is a `Forwarded`.
+
+    Attributes:
+        number: A number that identifies the batch.
+        after: The number of an unconfirmed batch that this one must not overtake, or 0.
+        payload_bytes: The size of the payloads, which extends the timeout.
+    """
+
+    queue: Annotated[str, Meta(max_length=255)]
+    items: Annotated[list[Item], Meta(max_length=1000)]
+    number: Count
+    after: Count
+    payload_bytes: Count = 0
+
+
+class Forwarded(Struct, frozen=True, array_like=True):
+    """The outcome of a `Forward`.
+
+    Attributes:
+        errors: The class name and the message of the error for each item that was not accepted, by index.
+        displaced: The number of events that were added to full queues.
+    """
+
+    errors: dict[int, tuple[str, str]]
+    displaced: int = 0
+
+
+class Upload(Request, frozen=True):
+    """A part of a blob. The reply is the number of bytes that the gateway has, which is where the upload resumes."""
+
+    blob: Blob
+    offset: Count
+    data: bytes
+
+
+class Outcome(Request, frozen=True):
+    """A request to record the `TaskResult` of a central task that has run at the site."""
+
+    ticket: Ticket
+    result: Parcel
+    payload_bytes: Count = 0
+
+
+# -- from the center to the site
+
+
+class Poll(Request, frozen=True):
+    """A long poll for central tasks and for results. It ends the previous poll. The reply is a `Mail`.
+
+    Attributes:
+        number: 0 if `results` and `tickets` are complete. Otherwise, they add to those of the poll with the previous
+            number.
+        results: The IDs of the site's tasks and flows whose results it is waiting for.
+        tickets: The central tasks whose cancellation the site needs to know about.
+        services: The services whose tasks the site accepts.
+        receiving: The keys of the commands that the site has received but not yet saved.
+        saved: The keys of the commands that it has saved, and that the gateway can therefore acknowledge.
+    """
+
+    number: Count
+    results: Annotated[list[Id], Meta(max_length=MAX_WATCHED)]
+    tickets: Annotated[list[Ticket], Meta(max_length=MAX_WATCHED)]
+    services: list[str]
+    receiving: list[str]
+    saved: list[str]
+
+
+class Command(Struct, frozen=True, array_like=True):
+    """A central task for the site. `unix_time` is the current time on the clock that its times refer to."""
+
+    key: str
+    service: str
+    queue: str
+    ticket: Ticket
+    task: Parcel
+    unix_time: float
+
+
+class Mail(Struct, array_like=True):
+    """The reply to a `Poll`.
+
+    Attributes:
+        results: The JSON of each `TaskResult` by task ID, or `None` if it has expired.
+        cancelled: The IDs of the central tasks that have been cancelled.
+    """
+
+    commands: list[Command] = []
+    results: dict[str, Parcel | None] = {}
+    cancelled: list[str] = []
+
+
+class Download(Request, frozen=True):
+    """A request for a part of a blob that an earlier reply has referred to."""
+
+    blob: Blob
+    offset: Count
+    size: Annotated[int, Meta(ge=0, le=MAX_PART_BYTES)]
+
+
+# -- the operations of the site's clients, whose replies are parcels that contain JSON
+
+
+class Cancel(Request, frozen=True):
+    """A request to cancel a task or a flow, and to wait up to `wait_s` for its worker. Returns a `Cancellation`."""
+
+    task_id: Id
+    name: Annotated[str, Meta(max_length=1000)] = ""
+    wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
+
+
+class Where(Request, frozen=True):
+    """A request for a `TaskStatus`."""
+
+    task_id: Id
+
+
+class FlowRequest(Request, frozen=True):
+    """A request to read or resume a flow. See `QueryFlow`."""
+
+    service: str
+    method: Literal["state", "steps", "resume"]
+    flow_id: Id
+    args: tuple[Count, ...] = ()
+
+
+class Call(Request, frozen=True):
+    """An `RpcRequest`, or an `ActorMessage` that expects a reply. Returns an `RpcReply` or an `ActorReply`."""
+
+    kind: Literal["rpc", "ask"]
+    message: Parcel
+    timeout_s: Seconds
+
+
+Operation = Cancel | Where | FlowRequest | Call
+AnyRequest = Beat | Health | Forward | Upload | Outcome | Poll | Download | Operation
+
+
+def rank_of(queue: str) -> int:
+    """Return 0, 1 or 2 for a queue of high, normal or low priority. Events have normal priority."""
+    return {"high": 0, "low": 2}.get(queue.rpartition(".")[2], 1)
+
+
+def timeout_of(request: Request) -> float:
+    """Return the time that a gateway may take for a request, in seconds."""
+    match request:
+        case Poll():
+            return TIMEOUT_S + POLL_S
+        case Call():
+            return TIMEOUT_S + request.timeout_s
+        case Forward() | Outcome():
+            return TIMEOUT_S + request.payload_bytes / STORE_BYTES_PER_S
+        case _:
+            return TIMEOUT_S
+
+
+def error_of(name: str, text: str) -> errors.FogError:
+    """Return the error that has the given class name and message."""
+    kind = getattr(errors, name, None)
+    is_known = isinstance(kind, type) and issubclass(kind, errors.FogError) and not issubclass(kind, errors.RemoteError)
+    return kind(text) if is_known else errors.FogError(text)  # pyright: ignore
+
+
+def is_permanent(error: Exception) -> bool:
+    """Return whether an error means that the center can never accept a message."""
+    return isinstance(error, errors.WireError | errors.MessageTooLarge | errors.TaskError)

@@ -1,0 +1,288 @@
+"""An edge site's connection to the center: requests, replies, and the transfer of large values in parts."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+
+import anyio
+from msgspec import DecodeError, msgpack
+
+from fogactors.bus.amqp import AmqpBus
+from fogactors.bus.amqp.connector import Connector
+from fogactors.bus.base import Delivery, Message
+from fogactors.bus.connect import close_bus
+from fogactors.bus.link import OPEN_TIMEOUT_S
+from fogactors.clock import loop_time
+from fogactors.config.settings import Settings
+from fogactors.core.scopes import background
+from fogactors.core.timers import resolve
+from fogactors.edge import blobs
+from fogactors.edge.protocol import (
+    MAX_PART_BYTES,
+    VERSION,
+    Blob,
+    Download,
+    Parcel,
+    Request,
+    Upload,
+    error_of,
+    timeout_of,
+)
+from fogactors.entropy import new_rng, random_hex
+from fogactors.errors import BusUnavailable, FogError, PayloadLost, QueueFull
+from fogactors.journal import Journal
+from fogactors.payloads.cache import content_id, local_cache
+from fogactors.payloads.client import Payloads
+from fogactors.payloads.references import has_references
+from fogactors.store.clock import Clock
+from fogactors.wire.sites import ingress, reply_queue
+
+MIN_WINDOW: Final = 4 * 1024
+MAX_WINDOW: Final = 4 * MAX_PART_BYTES
+MIN_PART_BYTES: Final = 8 * 1024
+TARGET_DELAY_S: Final = 0.3
+"""The delay that bulk traffic may add to the other traffic on the uplink, in seconds."""
+TRANSIT_S: Final = 15.0
+"""The time that a request and its reply may spend on the link, in seconds."""
+PREFETCH: Final = 1000
+NO_GATEWAY: Final = "no gateway replied; the center must run `fogactors up` or `fogactors run dlq-reaper`"
+_CENTER: Final = "the.center"
+"""The center's name as a peer in `blobs`. No site can have this name."""
+
+
+@dataclass(slots=True)
+class Window:
+    """The limit on unconfirmed bytes in one direction, which adapts to the link.
+
+    A window that is too small leaves the link idle. One that is too large fills the network's buffers, where urgent
+    messages cannot overtake. As in LEDBAT (RFC 6817), the window grows until the latency exceeds the lowest observed
+    latency by a target delay.
+
+    Traffic has a rank, where lower is more urgent. It waits only for traffic that is at least as urgent.
+    """
+
+    limit: float = MIN_WINDOW
+    base_s: float = math.inf
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    _used: Counter[float] = field(default_factory=Counter[float])
+
+    @property
+    def part_bytes(self) -> int:
+        """The size of a part. A message that exceeds two parts is also sent in parts."""
+        return max(MIN_PART_BYTES, int(self.limit / 4))
+
+    def has_room(self, rank: float) -> bool:
+        return sum(size for each, size in self._used.items() if each <= rank) < self.limit
+
+    def use(self, size: int, rank: float) -> None:
+        """Count `size` bytes as unconfirmed, or release them if `size` is negative."""
+        self._used[rank] += size
+        if size < 0:
+            self.changed.set()
+            self.changed = asyncio.Event()
+
+    def confirmed(self, size: int, latency_s: float, *, has_backlog: bool) -> None:
+        """Adjust the limit after `size` bytes are confirmed. The limit can at most double per round trip."""
+        self.base_s = min(self.base_s, latency_s)
+        # Light traffic does not reveal the link's capacity, so it does not enlarge the window.
+        factor = min(2 if has_backlog else 1, (self.base_s + TARGET_DELAY_S) / max(latency_s, 0.001))
+        self.limit = min(max(self.limit * factor ** min(1, size / self.limit), MIN_WINDOW), MAX_WINDOW)
+
+
+class Uplink:
+    """The connection to the center. Its methods raise `BusUnavailable` immediately while it is down.
+
+    Args:
+        settings: The result of `center_settings`.
+        journal: The site's journal.
+        payloads: The client for the site's own payload store.
+
+    Attributes:
+        is_connected: Whether a gateway has accepted the current connection.
+        error: The reason for the latest disconnection or failed connection attempt.
+        clock: The clock of the central store.
+        window: The window for the traffic to the center.
+    """
+
+    def __init__(self, settings: Settings, journal: Journal, payloads: Payloads) -> None:
+        self.settings, self.payloads, self.name = settings, payloads, settings.node.name
+        self.is_connected = False
+        self.error: FogError | None = None
+        self.clock = Clock()
+        self.window, self._download_window = Window(), Window()
+        url, is_metered = settings.bus.url, settings.timings.is_metered
+        connector = Connector(url, f"{self.name}/site", is_metered=is_metered, is_single=True)
+        self._bus = AmqpBus(url, max_body=4 * MAX_WINDOW, connector=connector)
+        self._journal = journal
+        self._priority = int(journal.entries.get("uplink", {}).get("priority", (0, b"0"))[1])
+        self._instance, self._numbers = random_hex(4), count(1)
+        self._pending: dict[str, asyncio.Future[Delivery | FogError]] = {}
+        self._unacknowledged = asyncio.Queue[Delivery]()
+        self._broken: asyncio.Future[FogError] | None = None
+
+    async def run(self, greet: Callable[[], Awaitable[None]], work: Callable[[], Awaitable[None]]) -> None:
+        """Connect, call `greet`, and then call `work`. Return when the connection fails, and set `error`."""
+        broken = self._broken = asyncio.get_running_loop().create_future()
+
+        async def watch_bus() -> None:
+            self._break(f"the connection was lost: {await self._bus.wait_lost()}")
+
+        async def raise_when_broken() -> None:
+            raise await asyncio.shield(broken)
+
+        try:
+            await self._bus.open(timeout=OPEN_TIMEOUT_S)
+            # The broker may still have the consumer of a lost connection, which must not receive the replies.
+            self._priority = (self._priority + new_rng().randint(1, 20)) % 2**31
+            self._journal.put("uplink", "priority", b"%d" % self._priority)
+            queue = reply_queue(self.name)
+            await self._bus.consume(
+                queue, self._receive, prefetch=PREFETCH, priority=self._priority, on_lost=self._break
+            )
+            async with background(watch_bus, raise_when_broken):
+                self.window, self._download_window, started = Window(), Window(), loop_time()
+                await greet()
+                self.window.base_s = self._download_window.base_s = loop_time() - started
+                self.is_connected = True
+                # Replies are acknowledged only from now on. If the gateway has rejected this machine because another
+                # one has the same token, the other machine's replies are requeued.
+                async with background(self._acknowledge):
+                    await work()
+        except* FogError as failures:
+            self.error = broken.result() if broken.done() else _first(failures)
+        finally:
+            self.is_connected, self._broken = False, None
+            for reply in self._pending.values():
+                resolve(reply, BusUnavailable(f"the uplink of site {self.name} was lost during the request", sent=True))
+            await close_bus(self._bus)
+
+    def require_connection(self) -> None:
+        """Raise `BusUnavailable` if the uplink is down."""
+        if not self.is_connected:
+            raise BusUnavailable(f"the uplink of site {self.name} is down: {self.error or 'it has not connected yet'}")
+
+    async def request(self, request: Request, returns: Any = None, timeout_s: float | None = None) -> Any:
+        """Send a request, and return its reply or raise its error. A missing reply breaks the connection."""
+        if self._broken is None:
+            self.require_connection()
+        key, timeout_s = f"{self._instance}:{next(self._numbers):x}", timeout_s or timeout_of(request) + TRANSIT_S
+        pending = self._pending[key] = asyncio.get_running_loop().create_future()
+        options: dict[str, Any] = {"content_type": "", "persistent": False, "user_id": self._bus.user}
+        message = Message(msgpack.encode(request), VERSION, key, correlation_id=key, **options)
+        try:
+            with anyio.fail_after(timeout_s):
+                await self._bus.publish(ingress(self.name), "", message, timeout=timeout_s)
+                reply = await pending
+        except (TimeoutError, QueueFull):
+            self._break(NO_GATEWAY)
+            raise BusUnavailable(NO_GATEWAY, sent=True) from None
+        finally:
+            del self._pending[key]
+        if isinstance(reply, FogError):
+            raise reply
+        if reply.type:
+            raise error_of(reply.type, reply.body.decode(errors="replace"))
+        try:
+            return msgpack.decode(reply.body, type=returns)
+        except DecodeError as error:
+            raise FogError(f"the gateway's reply is invalid: {error}") from None
+
+    async def pack(self, body: bytes, rank: float) -> tuple[Parcel, int]:
+        """Upload a message's payloads, and the message itself if it is large. Return it, and the payloads' size.
+
+        Raises:
+            PayloadLost: The site's payload store no longer has a payload.
+        """
+        pins = await self.payloads.fetch(body) if has_references(body) else {}
+        for each in pins:
+            await self._upload(Blob(each.id, each.size), local_cache().require(each), rank)
+        size = sum(each.size for each in pins)
+        if not self.is_large(body):
+            return body, size
+        await self._upload(blob := Blob(content_id(body), len(body)), body, rank)
+        return blob, size
+
+    def is_large(self, body: bytes) -> bool:
+        return len(body) > 2 * self.window.part_bytes
+
+    async def unpack(self, parcel: Parcel, rank: float) -> bytes:
+        """Return the body of a message from the center, after downloading its payloads to the cache."""
+        download = partial(self._download, rank)
+        body = parcel if isinstance(parcel, bytes) else blobs.read_part(await download(parcel), 0, parcel.size)
+        await blobs.for_payloads(body, download)
+        return body
+
+    async def _upload(self, blob: Blob, source: Path | bytes, rank: float) -> None:
+        async def send(offset: int, size: int) -> int:
+            return await self.request(Upload(blob, offset, blobs.read_part(source, offset, size)), int)
+
+        try:
+            await _transfer(self.window, rank, await send(0, 0), blob.size, send)
+        except PayloadLost as error:  # The caller would conclude that the site has lost the payload.
+            raise FogError(str(error)) from None
+
+    async def _download(self, rank: float, blob: Blob) -> Path:
+        async def receive(offset: int, size: int) -> int:
+            return await blobs.append(blob, _CENTER, offset, await self.request(Download(blob, offset, size), bytes))
+
+        start = await blobs.append(blob, _CENTER, 0, b"")
+        await self.payloads.trim(blob.size - start)
+        await _transfer(self._download_window, rank, start, blob.size, receive)
+        if (path := blobs.received(blob, _CENTER)) is None:
+            raise PayloadLost("a large value was removed from the cache during its download")
+        return path
+
+    def _receive(self, delivery: Delivery) -> None:
+        self._unacknowledged.put_nowait(delivery)
+        if (reply := self._pending.get(delivery.correlation_id or "")) is not None:
+            resolve(reply, delivery)
+
+    async def _acknowledge(self) -> None:
+        while True:
+            await (await self._unacknowledged.get()).ack()
+
+    def _break(self, reason: str) -> None:
+        if self._broken is not None:
+            resolve(self._broken, BusUnavailable(reason))
+
+
+async def _transfer(
+    window: Window, rank: float, offset: int, end: int, move: Callable[[int, int], Awaitable[int]]
+) -> None:
+    """Move a blob's remaining parts in order. `move` takes a part's offset and size, and returns the peer's total."""
+    errors, rank = list[FogError](), rank + 0.5  # Messages overtake the parts that have the same priority.
+
+    async def move_part(offset: int, size: int) -> None:
+        started = loop_time()
+        try:
+            if await move(offset, size) < offset + size:
+                raise FogError("a part of a large value was lost, so the transfer will resume from that part")
+            window.confirmed(size, loop_time() - started, has_backlog=True)
+        except FogError as error:
+            errors.append(error)
+        finally:
+            window.use(-size, rank)
+
+    async with anyio.create_task_group() as parts:
+        while offset < end and not errors:
+            if window.has_room(rank):
+                window.use(size := min(window.part_bytes, end - offset), rank)
+                parts.start_soon(move_part, offset, size)
+                offset += size
+            else:
+                await window.changed.wait()
+    if errors:
+        raise errors[0]
+
+
+def _first(group: BaseExceptionGroup[FogError]) -> FogError:
+    first = group.exceptions[0]
+    return first if isinstance(first, FogError) else _first(first)

@@ -1,0 +1,128 @@
+"""Add and remove edge sites, and issue their tokens."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+import secrets
+import ssl
+from collections.abc import Sequence
+from contextlib import suppress
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from msgspec.structs import replace
+
+from fogactors.bus.hosts import parse_hosts
+from fogactors.config.token import PEM_CERTIFICATE, UP_SERVER_NAME, encode_token
+from fogactors.config.topology import topology_of
+from fogactors.edge.client import IsForwarded, ask_relay
+from fogactors.errors import ConfigError, StoreRejected
+from fogactors.messaging.event import check_pattern
+from fogactors.ops.topology import require_management
+from fogactors.runtime.connect import Clients
+from fogactors.store.sites import CERTIFICATE, Enrollment
+from fogactors.tasks.placement import LABEL
+from fogactors.wire.sites import site_login, site_topology
+from fogactors.wire.topology import SITE_PREFIX, Topology
+from fogactors.wire.url import join_address
+
+_SERVICE = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}"
+
+
+async def find_site(clients: Clients, name: str) -> Enrollment:
+    """Return a site's enrollment. Raises `ConfigError` if there is none."""
+    if name not in (sites := await (await clients.open_store()).sites.read()):
+        similar = "".join(f"; did you mean {each}?" for each in get_close_matches(name, sites, n=1))
+        raise ConfigError(f"there is no site named {name}{similar or '; see `fogactors site list`'}")
+    return sites[name]
+
+
+async def add_site(clients: Clients, name: str, addresses: Sequence[str] = (), **grants: Any) -> str:
+    """Enroll a site, and return its token. `grants` are fields of `Enrollment`. See `issue_token` for `addresses`."""
+    site, store = checked(Enrollment(name=name, key=secrets.token_hex(16), **grants)), await clients.open_store()
+    if name in await store.sites.read():
+        raise ConfigError(f"site {name} already exists; for a new token, run `fogactors site rotate {name}`")
+    if any(beat.node == name or name in beat.labels for beat in await store.heartbeats() if not beat.uplink):
+        raise ConfigError(f"{name} is already the name or a label of a node, whose tasks the site would receive")
+    with suppress(StoreRejected):  # Only an edge site accepts this request.
+        if clients.settings.uses_up and await ask_relay(store, IsForwarded("")) is not None:
+            raise ConfigError("this `fogactors up` is itself an edge site; run the command at the center")
+    return await issue_token(clients, site, addresses)
+
+
+def checked(site: Enrollment) -> Enrollment:
+    """Return an enrollment. Raises `ConfigError` if it has an invalid name."""
+    for label in (site.name, *site.labels):
+        if not LABEL.fullmatch(label):
+            raise ConfigError(f"{label!r} is not a valid name; use at most 63 letters, digits, hyphens and underscores")
+    for service in (*site.runs, *site.submits):
+        if ":" in service or not re.fullmatch(_SERVICE, service):
+            raise ConfigError(f"{service!r} is not the name of a service; pass the argument of `Service(...)`")
+    for pattern in site.publishes:
+        check_pattern(pattern)
+    return site
+
+
+async def issue_token(clients: Clients, site: Enrollment, addresses: Sequence[str] = ()) -> str:
+    """Give a site a new password, disconnect it, and return its new token. This also recreates its queues.
+
+    Args:
+        clients: The clients of an administrator.
+        site: The enrollment to store.
+        addresses: The brokers' addresses as the site sees them, each as `HOST:PORT`. Defaults to `[bus] url`.
+    """
+    settings, password, bus = clients.settings, secrets.token_urlsafe(24), await clients.open_bus()
+    token = encode_token(await _site_url(clients, site.name, password, addresses))
+    if settings.uses_up:
+        site = replace(site, password_sha256=hashlib.sha256(password.encode()).hexdigest())
+    else:
+        families = tuple(each for each in topology_of(settings).families if each.prefix.startswith(SITE_PREFIX))
+        async with require_management(settings) as management:
+            await management.apply_policies(Topology(families=families))
+            await management.put_site_user(site.name, password)
+    await bus.declare(site_topology(site.name))
+    await clients.store.sites.write(site)
+    return token
+
+
+async def remove_site(clients: Clients, name: str) -> None:
+    """Disconnect a site, and delete its user, its queues and its enrollment. Repeating this is safe."""
+    if not clients.settings.uses_up:  # Revoke the credential first, because this works without the store.
+        async with require_management(clients.settings) as management:
+            await management.delete_site(name)
+    bus = await clients.open_bus()
+    for queue in site_topology(name).queues:
+        await bus.delete(queue.name)
+    store = await clients.open_store()
+    await store.sites.remove(name)
+    await store.holds.release(f"site {name}", clients.settings.store.result_ttl_s)
+    for beat in await store.heartbeats():
+        if beat.node == name and beat.uplink:
+            await store.write_heartbeat(replace(beat, process=1), 0)
+    await store.nodes.forget([name])
+
+
+async def _site_url(clients: Clients, name: str, password: str, addresses: Sequence[str]) -> str:
+    broker = parse_hosts(clients.settings.bus.url)
+    pem, options = "", dict[str, str]()
+    if clients.settings.uses_up:
+        pem = (await clients.store.transport.command("read the certificate", "GET", CERTIFICATE) or b"").decode()
+        # A site may boot with a wrong clock, and its token trusts only this certificate.
+        options = {"server_name": UP_SERVER_NAME, "no_check_time": "1"} if pem else {}
+    elif broker.scheme == "amqps" and (path := dict(broker.options).get("cafile")):
+        pem = Path(path).read_text()  # noqa: ASYNC240
+        options = {"server_name": broker.hosts[0][0]} if addresses else {}
+    if certificates := PEM_CERTIFICATE.findall(pem):
+        options["cadata"] = base64.urlsafe_b64encode(b"".join(map(ssl.PEM_cert_to_DER_cert, certificates))).decode()
+    hosts = ",".join(addresses or [join_address(*each) for each in broker.hosts])
+    login, path = f"{site_login(name)}:{password}", quote(broker.vhost, safe="")
+    url = f"{'amqps' if options else broker.scheme}://{login}@{hosts}/{path}{'?' * bool(options)}{urlencode(options)}"
+    try:
+        parse_hosts(url)
+    except ConfigError:
+        raise ConfigError(f"--address must be HOST:PORT, such as fog.example.org:5671; got {hosts!r}") from None
+    return url

@@ -1,0 +1,49 @@
+"""The names, queues and permissions of edge sites. `fogactors.edge.protocol` defines their requests."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from fogactors.wire.access import NOTHING, Permissions
+from fogactors.wire.topology import (
+    REPLIES,
+    SITE_INGRESS_PREFIX,
+    SITE_REPLIES_PREFIX,
+    Binding,
+    Exchange,
+    Policy,
+    Queue,
+    Topology,
+)
+
+SITE_LOGIN_PREFIX: Final = "site."
+SITE_TAG: Final = "fogactors-site"
+"""The RabbitMQ user tag of a site. It differs from `access.TAG`, so that the sentinel does not remove these users."""
+
+
+def site_login(site: str) -> str:
+    """Return a site's user name on the broker."""
+    return f"{SITE_LOGIN_PREFIX}{site}"
+
+
+def ingress(site: str) -> str:
+    """Return the name of the exchange and the queue that carry a site's requests."""
+    return f"{SITE_INGRESS_PREFIX}{site}"
+
+
+def reply_queue(site: str) -> str:
+    """Return the name of the queue for the gateway's replies to a site. It is also the routing key."""
+    return f"{SITE_REPLIES_PREFIX}{site}"
+
+
+def site_topology(site: str) -> Topology:
+    """Return the exchange, the queues and the bindings of a site."""
+    up, down = ingress(site), reply_queue(site)
+    queues = Queue(up, policy=Policy(single_active_consumer=True)), Queue(down)
+    return Topology((Exchange(up, "fanout"),), queues, (Binding(up, "", up), Binding(REPLIES, down, down)))
+
+
+def site_permissions(site: str) -> Permissions:
+    """Return a site's permissions: it can publish its requests and read their replies, and cannot declare anything."""
+    return Permissions(NOTHING, f"^{re.escape(ingress(site))}$", f"^{re.escape(reply_queue(site))}$")

@@ -1,0 +1,205 @@
+"""Test what the holder of a site's token can do with a raw AMQP client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+
+import pytest
+from msgspec import Raw, json
+from msgspec.structs import replace
+
+from fogactors import File, chain
+from fogactors.edge import protocol
+from fogactors.edge.protocol import EVENT_QUEUE, Beat, Blob, Forward, Forwarded, Item, Mail, Outcome, Poll, Upload
+from fogactors.errors import AccessRefused, PayloadLost, StoreRejected
+from fogactors.flows.define import Plan
+from fogactors.flows.model import FlowNode
+from fogactors.flows.returned import outline_nodes
+from fogactors.ops import enrollment
+from fogactors.payloads.references import find_references
+from fogactors.runtime.connect import create_submitter
+from fogactors.store.connect import close_store, create_store
+from fogactors.store.embedded.registry import embedded_store
+from fogactors.store.sites import SITES
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import (
+    ActorBatch,
+    ActorMessage,
+    EventMessage,
+    Heartbeat,
+    RpcRequest,
+    TaskMessage,
+    TaskResult,
+)
+from tests.edge.attacker import Send, check_confinement, requests_of, url_of
+from tests.edge.network import Network
+from tests.support.errors import Mentions, raises
+from tests.support.polling import eventually
+
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
+
+NOW = datetime.now(UTC)
+
+
+@asynccontextmanager
+async def stolen(folder) -> AsyncIterator[tuple[Network, Send]]:
+    async with Network.open(folder) as net, requests_of(url_of(net.token), "north") as send:
+        await enrollment.add_site(net.admin, "south", runs=("cams", "hub"), submits=("hub",))
+        yield net, send
+
+
+def batch(queue: str, *messages) -> Forward:
+    return Forward(queue, [Item(encode(each), "application/json", 0, 0, False) for each in messages], 1, 0)
+
+
+def task(id: str = "a", **fields) -> TaskMessage:  # noqa: A002
+    return TaskMessage(id=id, name="echo", created=NOW, **fields)
+
+
+async def submit_centrally(net: Network, *args):
+    clients = net.center.clients
+    return await create_submitter(clients.settings, await clients.open_bus(), clients.store, "hub").submit(*args)
+
+
+async def test_broker_confines_a_site_to_its_own_queues(tmp_path):
+    async with stolen(tmp_path) as (net, _):
+        await check_confinement(url_of(net.token), "north", "south")
+
+
+async def test_token_gives_no_access_to_the_store(tmp_path):
+    async with Network.open(tmp_path) as net:
+        store = create_store(url_of(net.token), "thief")
+        with pytest.raises(StoreRejected):
+            await store.check()
+        await close_store(store)
+
+
+async def test_removal_disconnects_a_site_at_once(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        await enrollment.remove_site(net.admin, "north")
+        await eventually(lambda: net.report.error == Mentions("the site was removed"))
+        assert await net.admin.store.sites.read() == {}
+
+
+async def test_gateway_restores_an_enrollment_that_the_store_has_lost(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        known = await net.admin.store.sites.read()
+        embedded_store(net.center.settings.store.url).execute("DEL", SITES)
+        await net.admin.store.notify(SITES, "{}")
+        await eventually(net.admin.store.sites.read)
+        assert await net.admin.store.sites.read() == known
+
+
+async def test_request_without_a_user_id_is_rejected(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        await send(batch("work.hub", task("anonymous")), has_user=False)
+        await send(batch("work.hub", task("named")))
+        assert [each.id for each in net.queued()] == ["named"]
+
+
+@pytest.mark.parametrize(
+    "queue", ["work.cams", "work.hubble", "work.cams.light@south", "work._actors.cams", "tasks.normal", "dlq"]
+)
+async def test_site_cannot_use_a_service_that_is_not_granted(tmp_path, queue):
+    async with stolen(tmp_path) as (_, send):
+        with raises(AccessRefused, "site north may not use service"):
+            await send(batch(queue, task()))
+
+
+async def test_site_cannot_command_another_site_through_a_granted_service(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        await submit_centrally(net, net.echo.options(on="south"), "center")
+        nodes = outline_nodes(Plan(chain(net.echo.options(on="south").call("flow"))))
+        flow = task("a.flow", args=Raw(json.encode({"nodes": list(map(Raw, nodes))})))
+        for request in (batch("work.hub.light@south", task()), batch("work.hub", flow)):
+            assert (await send(request, Forwarded)).errors[0][1] == Mentions("may not send a task to site south")
+        assert len(net.queued("work.hub.light@south")) == 1
+
+
+async def test_site_cannot_publish_other_events_or_call_other_services(tmp_path):
+    async with stolen(tmp_path) as (_, send):
+        event = EventMessage(event_id="1", event_type="billing.invoice.paid", timestamp=NOW, source="billing")
+        assert (await send(batch(EVENT_QUEUE, event), Forwarded)).errors[0][0] == "AccessRefused"
+        message = ActorMessage(id="1", address="billing/Account/a", method="pay")
+        tells = ActorBatch(sender="a", number=1, messages=Raw(json.encode([message])))
+        assert (await send(batch("work._actors.hub", tells), Forwarded)).errors[0][0] == "WireError"
+        call = RpcRequest(id="1", service="billing.pay", created=NOW, timeout_s=1, reply_to="")
+        for kind, body in (("rpc", call), ("ask", message)):
+            with pytest.raises(AccessRefused):
+                await send(protocol.Call(kind, encode(body), 1))
+
+
+async def test_forged_fields_are_replaced(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        forged = task("a@south", site="south", reply_to="reply.admin.1", origin="work.cams", revocations=("b",))
+        await send(batch("work.hub", forged))
+        [(_, _, message)] = [each for each in net.broker.undelivered() if each[0] == "work.hub"]
+        found = decode(message.body, TaskMessage)
+        assert (found.id, found.site, found.reply_to) == ("a@south@north", "north", None)
+        assert (found.origin, found.revocations) == ("work.hub", ("b@north",))
+
+
+async def test_site_cannot_read_or_cancel_a_task_whose_id_it_knows(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        store, waiting = net.center.clients.store, await submit_centrally(net, net.echo, 1)
+        secret = TaskResult(task_id="x@south", name="echo", state="succeeded", value=Raw(b'"secret"'), finished=NOW)
+        await store.record(secret)
+        await store.record(replace(secret, task_id="own@north", value=Raw(b"1")))
+        assert list((await send(Poll(0, ["x@south", "x", "own"], [], [], [], []), Mail)).results) == ["own"]
+        assert json.decode(await send(protocol.Where("x@south")))["state"] == "queued or unknown"
+        await send(protocol.Cancel(waiting.id))
+        assert await store.result(waiting.id) is None
+
+
+async def test_site_receives_and_completes_only_the_tasks_that_were_sent_to_it(tmp_path):
+    async with stolen(tmp_path) as (net, send), net.cams:
+        ungranted = await submit_centrally(net, net.echo.options(on="north"), 1)
+        theirs, ours = [await net.look.options(on=name).submit(name) for name in ("south", "north")]
+        [command] = (await send(Poll(0, [], [], ["cams", "hub"], [], []), Mail)).commands
+        forged = TaskResult(task_id=theirs.id, name="look", state="succeeded", code="duplicate", see="x", finished=NOW)
+        for task_id in (theirs.id, ungranted.id, ours.id):
+            await send(Outcome(replace(command.ticket, task_id=task_id), encode(forged)))
+        [result] = await net.center.clients.store.results([theirs.id, ungranted.id, ours.id])
+        assert (result.task_id, result.see) == (ours.id, None)
+
+
+async def test_site_cannot_read_use_or_replace_a_payload_whose_id_it_knows(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+
+        @net.hub.task(name="read")
+        async def read(source: File) -> None: ...
+
+        await submit_centrally(net, read, File.from_bytes(b"secret", "a"))
+        [reference] = find_references(args := net.queued()[0].args)
+        blob = Blob(reference.id, reference.size)
+        for request in (protocol.Download(blob, 0, 6), Upload(blob, 0, b"forged")):
+            with pytest.raises(PayloadLost):
+                await send(request)
+        assert (await send(batch("work.hub", task(args=args)), Forwarded)).errors[0][1] == Mentions("does not have")
+
+
+async def test_flow_with_a_cycle_of_error_handlers_is_rejected(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        [node] = (decode(each, FlowNode) for each in outline_nodes(Plan(chain(net.echo.call(1)))))
+        flow = task("a.flow", args=Raw(json.encode({"nodes": [replace(node, handler=node.number)]})))
+        assert (await send(batch("work.hub", flow), Forwarded)).errors[0][1] == Mentions("inconsistent")
+
+
+async def test_heartbeat_cannot_describe_another_node(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        forged = Heartbeat(node="south", role="dlq-reaper", at=NOW, services=("cams", "hub"), labels=("gpu",))
+        await send(Beat(encode(forged), 1, 30))
+        [beat] = await net.center.clients.store.heartbeats()
+        assert (beat.node, beat.role, beat.services, beat.labels) == ("north", "site", ("cams",), ())
+
+
+async def test_older_machine_with_the_same_token_is_rejected(tmp_path):
+    async with Network.open(tmp_path) as net, net.running_site():
+        async with requests_of(url_of(net.token), "north") as send:
+            older = Beat(encode(Heartbeat(node="north", role="site", at=NOW)), 3600, 30)
+            for request in (older, batch("work.hub", task())):
+                with raises(AccessRefused, "another machine"):
+                    await send(request)
+        assert net.queued() == []
