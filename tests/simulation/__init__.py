@@ -11,7 +11,7 @@ faults and the order of all events, so every run can be reproduced exactly.
 | `history` | The record of a run, and its timeline |
 | `plan` | The choices that a seed makes |
 | `app` | The application that the workers run |
-| `system` | The servers, the workers and the reaper |
+| `system` | The servers, the workers, the reapers and the edge site |
 | `up` | The machine that runs the servers if a seed restarts `fogactors up` or steps its clock |
 | `faults` | The faults |
 | `workload` | The operations of the clients, each with its invariants |

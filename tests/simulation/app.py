@@ -5,6 +5,7 @@ a task and to an actor's method, and changes the type of an event.
 """
 
 import asyncio
+import zlib
 from collections.abc import Collection
 from types import SimpleNamespace
 
@@ -17,6 +18,9 @@ AT_ONCE = 2
 RATE_PER_S = 4
 TICK_S = 2
 TIMER_S = 3
+
+
+SITE = "north"
 
 
 class PlannedFailure(Exception):
@@ -36,7 +40,56 @@ def build(history: History, features: Collection[str], version: int, **urls: str
         _add_calls(app, history)
     if {"actors", "timers", "outcomes"} & set(features):
         _add_actors(app, history, version)
+    if "sites" in features:
+        _add_site(app, history, urls)
     return app
+
+
+def _add_site(app: SimpleNamespace, history: History, urls: dict[str, str]) -> None:
+    """Define the service of the edge site, whose task uses the center, and the central code that it reaches."""
+    app.cams = Service("cams", **urls)
+
+    def arrived(job: str, origin: str | None) -> int:
+        with history.running("arrived", job) as run:
+            run.notes["origin"] = origin
+            return run.number
+
+    @app.service.task(name="report")
+    async def report(job: str, content: bytes, ctx: Context = Context()) -> int:
+        return arrived(job, ctx.origin) + 1000 * zlib.crc32(content)
+
+    @app.service.on("site.reported")
+    async def on_reported(event: Event[str]) -> None:
+        arrived(event.data, event.origin)
+
+    @app.service.actor(name="Tally")
+    class Tally(Durable):
+        jobs: list[str] = []  # noqa: RUF012
+
+        async def add(self, job: str) -> None:
+            self.jobs.append(job)
+
+        async def read(self) -> list[str]:
+            return self.jobs
+
+    @app.cams.task(name="command", on=SITE, time_limit=900)
+    async def command(job: str, kind: str, content: bytes, seconds: float) -> int:
+        with history.running("command", job) as run:
+            await asyncio.sleep(seconds)
+            if kind == "event":
+                await app.service.publish("site.reported", job)
+            elif kind == "tell":
+                await Tally.ref(SITE).tell(Tally.add, job)
+            else:
+                call = report.call(job, content)
+                handle = await (chain(call).submit() if kind == "flow" else app.service.submit(call))
+                run.notes["id"] = handle.id
+            run.notes["confirmed"] = history.world.elapsed_s
+            if kind in ("flow", "result"):
+                run.notes["result"] = await handle.outcome(800)
+            return run.number
+
+    app.command, app.Tally = command, Tally
 
 
 def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:

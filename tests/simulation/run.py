@@ -128,6 +128,9 @@ class _Run:
                 settings = self.system.settings(process)
                 app = self.system.application(2, url=settings.bus.url, store=settings.store.url)
                 await _call(process, app.service.__aenter__())
+                if self.system.has_site:
+                    await _call(process, self.system.enroll_site())
+                    await _call(process, app.cams.__aenter__())
                 self._clients[process] = Client(self.system, app)
 
     async def _apply_load(self, client: Client) -> None:
@@ -175,7 +178,7 @@ class _Run:
             for name, depth in depths.items()
             if name.startswith(WORK_QUEUES) or name == "dlq"
         }
-        counts |= self.system.actor_backlog()
+        counts |= self.system.actor_backlog() | {"site": self.system.site_backlog()}
         return {name: count for name, count in counts.items() if count}
 
     def _is_active(self, quiet_at: float) -> bool:

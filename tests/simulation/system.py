@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,30 +17,39 @@ from fogactors.bus.connect import sharing_connections
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.server.connection import ServerConnection
 from fogactors.config.settings import Settings, load
+from fogactors.config.token import encode_token
 from fogactors.config.topology import topology_of
 from fogactors.core import ActorExited, ChildStuck, Events, RestartFailed, SubscriberFailed
+from fogactors.core.scopes import background
+from fogactors.edge.gateway import start_gateway
+from fogactors.edge.site import Site
 from fogactors.errors import FogError, StartFailed, leaves
 from fogactors.logs.events import Log
 from fogactors.payloads.backends import FOLDER
 from fogactors.payloads.cache import Cache
 from fogactors.payloads.index import STATE
 from fogactors.runtime.boot import retry_start
+from fogactors.runtime.connect import connect
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.server import StoreServerProtocol
-from tests.simulation.app import build
+from fogactors.store.sites import Enrollment
+from fogactors.wire.sites import site_login, site_topology
+from tests.simulation.app import SITE, build
 from tests.simulation.history import History
 from tests.simulation.invariants import Guarantee
 from tests.simulation.network import Network
 from tests.simulation.plan import Plan
-from tests.simulation.up import Up
+from tests.simulation.up import Up, open_journal
 from tests.simulation.world import Process, World
 
 PASSWORD = "simulated"  # noqa: S105
 CLIENTS = ("client1", "client2")
 REAPER = "reaper"
+REAPERS = (REAPER, "reaper2")
+"""The nodes that run a reaper. The second one runs only if there is a site, as a standby gateway."""
 STOP_S = 60.0
 """The time limit for a process to exit after SIGTERM: the sum of the drain timeouts for tasks, events and actors."""
 
@@ -50,9 +59,10 @@ class System:
 
     Attributes:
         version: The version of the application that a new worker runs.
-        roles: The current process on each node that runs a worker or the reaper.
+        roles: The current process on each node that runs a worker, a reaper or the edge site.
         up: The machine that runs the servers, if the plan uses `fogactors up`.
-        worker_exits: The times at which a worker has exited.
+        worker_exits, site_exits: The times at which a worker, or the edge site, has exited.
+        site_backlog: A function that counts the messages at the site that the center has not confirmed.
     """
 
     broker: MemoryBroker
@@ -64,7 +74,11 @@ class System:
         self.history = History(self.world)
         self.network = Network(self.world, plan.latency_s)
         self.workers = tuple(f"worker{number}" for number in range(1, plan.workers + 1))
-        self.nodes = (*self.workers, REAPER, *CLIENTS)
+        self.has_site = "sites" in plan.features
+        self.supervised = (*self.workers, *((*REAPERS, SITE) if self.has_site else (REAPER,)))
+        self.nodes = (*self.supervised, *CLIENTS)
+        self.site_exits: list[float] = []
+        self.site_backlog = lambda: 0
         self.version = 1
         self.roles: dict[str, Role] = {}
         self.worker_exits: list[float] = []
@@ -93,7 +107,18 @@ class System:
             "FOGACTORS_EXECUTOR__CONCURRENCY": str(self.plan.concurrency),
             "FOGACTORS_PROBE__PORT": "0",
         }
+        if process.node == SITE:
+            env |= dict.fromkeys(("FOGACTORS_BUS__URL", "FOGACTORS_STORE__URL"), f"memory://{SITE}-{process.pid}")
+            env["FOGACTORS_UPLINK__TOKEN"] = encode_token(f"amqp://{site_login(SITE)}:{PASSWORD}@broker/%2F")
+            env |= {"FOGACTORS_UPLINK__EVENTS": "site.#", "FOGACTORS_EXECUTOR__CONCURRENCY": "16"}
         return load(None, env, default_ok=True)
+
+    async def enroll_site(self) -> None:
+        """Enroll the edge site. Run this in a client's process."""
+        async with connect(self.settings(self.world.current), "enroll") as clients:
+            await (await clients.open_bus()).declare(site_topology(SITE))
+            grants = {"runs": ("cams",), "submits": ("shop",), "publishes": ("site.#",)}
+            await clients.store.sites.write(Enrollment(name=SITE, key="simulated", **grants))
 
     def local_cache(self, *_: object) -> Cache:
         """Return the payload cache of the current process. Each node has a separate directory."""
@@ -127,15 +152,15 @@ class System:
             (process := self.spawn("broker")).start(self._run_broker(process))
             self._serve(self.spawn("store"), keyspace=Keyspace())
         async with asyncio.TaskGroup() as tasks:
-            for node in (*self.workers, REAPER):
+            for node in self.supervised:
                 tasks.create_task(self._keep_running(node))
 
     async def _keep_running(self, node: str) -> None:
         while True:
             role = self.roles[node] = Role(self, node)
             await role.wait()
-            if node != REAPER:
-                self.worker_exits.append(self.world.elapsed_s)
+            if node not in REAPERS:
+                (self.site_exits if node == SITE else self.worker_exits).append(self.world.elapsed_s)
             await asyncio.sleep(self._rng.uniform(0.1, 6))
 
     async def _run_broker(self, process: Process) -> None:
@@ -156,7 +181,7 @@ class System:
 
 
 class Role:
-    """A process that runs `fogactors worker` or `fogactors run dlq-reaper`, without heartbeats and probes."""
+    """A process that runs `fogactors worker`, `run dlq-reaper` or `up --join`, without heartbeats and probes."""
 
     def __init__(self, system: System, node: str) -> None:
         self.process, self.version = system.spawn(node), system.version
@@ -184,7 +209,7 @@ class Role:
 
     async def _main(self) -> None:
         history = self._system.history
-        history.add("process", "", "started" if self.process.node == REAPER else f"started version {self.version}")
+        history.add("process", "", "started" if self.process.node in REAPERS else f"started version {self.version}")
         try:
             await self._serve()
         except BaseException as error:
@@ -198,9 +223,11 @@ class Role:
     async def _serve(self) -> None:
         system, node = self._system, self.process.node
         settings, events = system.settings(self.process), Events()
-        service = None if node == REAPER else system.application(self.version).service
+        service = None if node in REAPERS else system.application(self.version).service
         Log().attach(events)
         events.subscribe(self._check, lambda kind: kind in (ActorExited, RestartFailed, ChildStuck, SubscriberFailed))
+        if node == SITE:
+            return await self._serve_site(settings, events)
 
         @asynccontextmanager
         async def start() -> AsyncGenerator[None]:
@@ -210,14 +237,31 @@ class Role:
                 options = {"registry": service.registry, "service": service.name, "needs": needs}
             async with (
                 Program.start(settings, roles, events=events, stop=self._stop, **options) as program,
-                serve(service, program, settings.store.url) if service else nullcontext(),
+                serve(service, program, settings.store.url) if service else self._gateway(program),
             ):
                 yield
 
         with sharing_connections(settings.bus.url, node, settings.timings):
             async with hosting(settings, [service], None), retry_start(start, settings.bus.boot_wait_s):
                 self.is_ready = True
-                await self._stop.wait()
+                return await self._stop.wait()
+
+    def _gateway(self, program: Program) -> AbstractAsyncContextManager[None]:
+        return background(partial(start_gateway, program)) if self._system.has_site else nullcontext()
+
+    async def _serve_site(self, settings: Settings, events: Events) -> None:
+        system, cams = self._system, self._system.application(self.version).cams
+        (directory := Path(system.caches.name, "site-data")).mkdir(exist_ok=True)
+        journal = open_journal(str(directory))
+        async with (
+            Program.start(settings, ("dlq-reaper",), events=events, journal=journal, is_shared=True) as program,
+            Site.start(program, journal, ["cams"]) as site,
+            hosting(settings, [cams], None),
+            serve(cams, program, None),
+        ):
+            self.is_ready, system.site_backlog = True, lambda: site.backlog.size
+            await self._stop.wait()
+        await journal.saved()
 
     def _check(self, event: ActorExited | RestartFailed | ChildStuck | SubscriberFailed) -> None:
         """Report the failure of an actor, unless a fault explains it."""

@@ -53,6 +53,15 @@ class _Journal(Journal):
             os.truncate(self._redo.path, self._redo.synced)
 
 
+def open_journal(directory: str) -> _Journal:
+    connection = open_database(path := Path(directory, NAME))
+    connection.execute("PRAGMA synchronous = OFF")
+    journal = _Journal(connection, path, can_sync=False)
+    journal.load()
+    journal.save_time()
+    return journal
+
+
 class Up:
     """The machine, on which one process serves the broker and the store.
 
@@ -88,12 +97,7 @@ class Up:
 
     async def _main(self) -> None:
         try:
-            path = Path(self.directory.name, NAME)
-            connection = open_database(path)
-            connection.execute("PRAGMA synchronous = OFF")
-            journal = self._journal = _Journal(connection, path, can_sync=False)
-            journal.load()
-            journal.save_time()
+            journal = self._journal = open_journal(self.directory.name)
             async with embedded_servers(load(None, {}, default_ok=True), journal) as (broker, keyspace):
                 self._serve(self.process, broker=broker, keyspace=keyspace)
                 await anyio.sleep_forever()

@@ -6,6 +6,7 @@ To add a feature, define its tasks in `app`, write an `Operation`, and list it i
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -19,8 +20,9 @@ from msgspec import json
 
 from fogactors import File, Handle, chain, gather
 from fogactors.errors import FlowNotResumable, FogError
+from fogactors.wire.ids import scoped
 from fogactors.wire.messages import DeadLetter, TaskResult
-from tests.simulation.app import ATTEMPTS, TIMER_S
+from tests.simulation.app import ATTEMPTS, SITE, TIMER_S
 from tests.simulation.history import Run
 from tests.simulation.invariants import RECOVERY_S, Guarantee, could_use
 from tests.simulation.system import System
@@ -728,6 +730,48 @@ class FlowWithFile(TaskWithFile):
         pass
 
 
+# -- edge sites
+
+
+class SiteCommand(Operation):
+    """A task that the center sends to the site, and that sends a task, a flow, an event or a `tell` back."""
+
+    liveness = Guarantee.SITE_COMMAND
+
+    async def run(self) -> None:
+        self.kind = self.rng.choice(("task", "result", "result", "flow", "event", "tell"))
+        self.content = self.rng.randbytes(self.rng.choices((10, 40_000, 1_100_000), (40, 4, 1))[0])
+        handle = await self.app.command.submit(self.job, self.kind, self.content, self.seconds)
+        self.history.ids[self.job].add(handle.id)
+        outcome, runs = await retry(lambda: handle.outcome(60)), self.runs("command")
+        has_restarted = any(each > self.started for each in self.system.site_exits)
+        if outcome.state == "succeeded":
+            self.require(json.decode(outcome.value) == runs[-1].number, Guarantee.FINISHES, f"wrong result: {outcome}")
+        else:
+            self.require(outcome.state == "worker_lost" and has_restarted, Guarantee.FINISHES, f"it failed: {outcome}")
+
+    async def verify(self, state: FinalState) -> None:
+        runs, arrivals = self.runs("command"), self.runs("arrived")
+        self.require(len(runs) <= 1, Guarantee.SITE_COMMAND, f"it started {len(runs)} times without any retries")
+        origins = {each.notes["origin"] for each in arrivals}
+        self.require(origins <= {SITE}, Guarantee.SITE_ORIGIN, f"the origins are {origins}")
+        notes, is_lost = runs[0].notes if runs else {}, bool(state.take_dead_letters(self.job))
+        self.require(not is_lost or self.may_have_crashed(), Guarantee.SITE_FORWARDS, "it has a dead letter")
+        if "confirmed" not in notes or is_lost:
+            return
+        if self.kind == "tell":
+            told = await retry(lambda: self.app.Tally.ref(SITE).ask(self.app.Tally.read))
+            self.require(
+                told.count(self.job) == 1, Guarantee.MESSAGE_ONCE, f"it took effect {told.count(self.job)} times"
+            )
+        elif self.require(arrivals, Guarantee.SITE_FORWARDS, "it never arrived") and "id" in notes:
+            central = await retry(lambda: self.app.service.wait(scoped(notes["id"], SITE), 5))
+            values = [each.number + 1000 * zlib.crc32(self.content) for each in arrivals]
+            self.require(json.decode(central.value) in values, Guarantee.SITE_FORWARDS, f"wrong result: {central}")
+            is_same = bytes(notes.get("result", central).value) == bytes(central.value)
+            self.require(is_same, Guarantee.FIRST_RESULT, f"the site read {notes.get('result')}, not {central}")
+
+
 FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "tasks": (PlainTask, CollectedTask, DelayedTask, TaskWithDeadline),
     "retries": (RetriedTask,),
@@ -744,5 +788,6 @@ FEATURES: dict[str, tuple[type[Operation], ...]] = {
     "outcomes": (AwaitedOutcome,),
     "submissions": (Submissions,),
     "payloads": (TaskWithFile, FlowWithFile),
+    "sites": (SiteCommand,),
 }
 """The operations of each feature. An operation that is listed twice is chosen twice as often."""

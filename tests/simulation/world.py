@@ -206,7 +206,14 @@ def fix_set_order() -> None:
 
     This affects the whole OS process. It also imports the modules that fogactors would import on first use.
     """
-    for name in ("service.link", "service.rpc", "service.schedules", "store.embedded.remote"):
+    for name in (
+        "service.link",
+        "service.rpc",
+        "service.schedules",
+        "store.embedded.remote",
+        "edge.features",
+        "edge.gateway.actor",
+    ):
         import_module(f"fogactors.{name}")
 
     async def scope_class() -> type:
