@@ -99,9 +99,9 @@ async def flap(center: Session, proxy: TcpProxy, args: argparse.Namespace) -> No
 async def idle(center: Session, proxy: TcpProxy, args: argparse.Namespace) -> None:
     proxy.refusing = False
     await anyio.sleep(20)
-    before = proxy.link.wire_bytes()
+    before = proxy.link.wire_bytes
     await anyio.sleep(args.idle_s)
-    print(f"idle: {(proxy.link.wire_bytes() - before) / args.idle_s:.0f} bytes per second")
+    print(f"idle: {(proxy.link.wire_bytes - before) / args.idle_s:.0f} bytes per second")
 
 
 @asynccontextmanager

@@ -2,18 +2,18 @@
 
 import asyncio
 import math
-import os
+import random
 import statistics
+import zlib
 from collections import Counter
 
-from center import save_alarm, save_finding, save_reading
+from center import save_alarm, save_image, save_reading
 
-from fogactors import Durable, Service
+from fogactors import Durable, File, Service
 
 site = Service("site")
 
-NAME = os.environ.get("FOGACTORS_NODE__NAME", "site")
-WIDTH, HEIGHT = 80, 60
+WIDTH, HEIGHT = 320, 240
 SENSORS = ("thermometer", "camera")
 SILENCE_S = 3
 
@@ -32,7 +32,7 @@ class Sensor(Durable):
 
     async def raise_alarm(self) -> None:
         self.alarms += 1
-        await save_alarm.submit(NAME, self.key, self.alarms)  # The task and the new count are committed together.
+        await save_alarm.submit(self.key, self.alarms)  # The task and the new count are committed together.
 
     async def count_alarms(self) -> int:
         return self.alarms
@@ -48,7 +48,7 @@ async def thermometer() -> None:
     while not stopped.is_set():
         async with measuring:
             # The task belongs to the center's service, so the site saves it on disk and forwards it.
-            await save_reading.submit(NAME, sent["readings"], 20 + math.sin(sent["readings"] / 50))
+            await save_reading.submit(sent["readings"], 20 + math.sin(sent["readings"] / 50))
             await Sensor.ref("thermometer").tell(Sensor.seen)
             sent["readings"] += 1
         await asyncio.sleep(0.02)
@@ -56,25 +56,34 @@ async def thermometer() -> None:
 
 @site.background
 async def camera() -> None:
+    frame = 0
     while not stopped.is_set() and not camera_unplugged.is_set():
         async with measuring:
-            await analyze.submit(sent["images"], capture(sent["images"]))
+            pixels = await asyncio.to_thread(capture, frame)
+            if max(pixels) > statistics.median(pixels[:WIDTH]) + 100:  # Only images with a hot spot cross the uplink.
+                await save_image.submit(frame, File.from_bytes(to_png(pixels), f"{frame}.png"))
+                sent["images"] += 1
             await Sensor.ref("camera").tell(Sensor.seen)
-            sent["images"] += 1
+        frame += 1
         await asyncio.sleep(0.25)
 
 
-def capture(number: int) -> bytes:
-    """Return a grayscale image with one byte per pixel. Every fifth image has a hot spot."""
-    spot = (number * 7 % WIDTH, HEIGHT / 2) if number % 5 == 0 else (math.inf, math.inf)
-    return bytes(220 if math.dist((x, y), spot) < 4 else 40 + (x + y) % 20 for y in range(HEIGHT) for x in range(WIDTH))
+def capture(frame: int) -> bytes:
+    """Return a noisy grayscale image with one byte per pixel. Every fifth image has a hot spot."""
+    pixels = bytearray(random.Random(frame).randbytes(WIDTH * HEIGHT).translate(bytes(40 + n % 32 for n in range(256))))
+    for row in range(100, 140) if frame % 5 == 0 else ():
+        start = row * WIDTH + frame * 7 % (WIDTH - 40)
+        pixels[start : start + 40] = bytes([220]) * 40
+    return bytes(pixels)
 
 
-@site.task
-async def analyze(number: int, image: bytes) -> None:
-    """Analyze an image at the site, so that only the finding has to cross the uplink."""
-    threshold = statistics.median(image) + 100
-    await save_finding.submit(NAME, number, sum(pixel > threshold for pixel in image))
+def to_png(pixels: bytes) -> bytes:
+    def chunk(kind: bytes, data: bytes) -> bytes:
+        return len(data).to_bytes(4) + kind + data + zlib.crc32(kind + data).to_bytes(4)
+
+    header = WIDTH.to_bytes(4) + HEIGHT.to_bytes(4) + bytes([8, 0, 0, 0, 0])
+    rows = b"".join(b"\0" + pixels[start : start + WIDTH] for start in range(0, len(pixels), WIDTH))
+    return b"\x89PNG\r\n\x1a\n" + chunk(b"IHDR", header) + chunk(b"IDAT", zlib.compress(rows)) + chunk(b"IEND", b"")
 
 
 @site.task

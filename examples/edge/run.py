@@ -1,15 +1,16 @@
-"""Run a center and two sites on this machine, disconnect an uplink and a camera, and check that nothing was lost."""
+"""Run a center and two sites on this machine, cause an outage, check that nothing was lost, and revoke a site."""
 
 import asyncio
 import json
 import os
+import socket
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from subprocess import PIPE
+from subprocess import DEVNULL, PIPE
 from tempfile import TemporaryDirectory
-from urllib.parse import urlsplit
+from typing import Any
 
 from center import hub, received
 from edge import Sensor, site, stop_measuring, unplug_camera
@@ -22,7 +23,7 @@ TIMEOUT_S = 400
 class Cable:
     """A TCP proxy that represents an uplink."""
 
-    def __init__(self, port: int | None) -> None:
+    def __init__(self, port: int) -> None:
         self.port = port
         self.is_cut = False
         self.writers: list[asyncio.StreamWriter] = []
@@ -48,13 +49,16 @@ class Cable:
 
 
 @asynccontextmanager
-async def up(data: Path, service: str, uplink: str = "") -> AsyncGenerator[str]:
-    """Run `fogactors up` as the node `data.name`, and yield its URL."""
-    settings = {"NODE__NAME": data.name, "UPLINK__URL": uplink, "CONSOLE__PORT": "0", "RUNTIME_DIR": str(data)}
+async def up(data: Path, service: str, *options: str) -> AsyncGenerator[str]:
+    """Run `fogactors up` with separate data and cache directories, and yield its URL."""
+    settings = {"CONSOLE__PORT": "0", "RUNTIME_DIR": str(data), "CACHE_DIR": str(data.with_suffix(".cache"))}
     settings["EXECUTOR__PROCESSES"] = "1"  # The center keeps its data in global variables.
-    env = os.environ | {f"FOGACTORS_{key}": value for key, value in settings.items()}
+    env = {key: value for key, value in os.environ.items() if key != "FOGACTORS_URL"}
+    env |= {f"FOGACTORS_{key}": value for key, value in settings.items()}
     with (log := data.with_suffix(".log")).open("w") as file:
-        process = await asyncio.create_subprocess_exec(*FOGACTORS, "up", service, "--data", data, env=env, stderr=file)
+        process = await asyncio.create_subprocess_exec(
+            *FOGACTORS, "up", service, "--data", data, *options, env=env, stderr=file
+        )
     try:
         while f"worker-{service.partition(':')[2]} is up" not in log.read_text():
             if process.returncode is not None:
@@ -67,12 +71,22 @@ async def up(data: Path, service: str, uplink: str = "") -> AsyncGenerator[str]:
         await process.wait()
 
 
-async def show(url: str) -> int:
-    """Print what has reached the center, and return the size of the backlog that the site at `url` reports."""
+async def run(url: str, *words: str) -> str:
+    """Run a command against the system at `url`, and return its output."""
     env = os.environ | {"FOGACTORS_URL": url}
-    process = await asyncio.create_subprocess_exec(*FOGACTORS, "nodes", "--json", env=env, stdout=PIPE)
-    (output, _), _ = await asyncio.gather(process.communicate(), asyncio.sleep(1))
-    backlog = sum((node.get("uplink") or {}).get("messages", 0) for node in json.loads(output))
+    process = await asyncio.create_subprocess_exec(*FOGACTORS, *words, env=env, stdout=PIPE, stderr=DEVNULL)
+    return (await process.communicate())[0].decode().strip()
+
+
+async def read_uplink(url: str) -> dict[str, Any]:
+    """Return the state of the uplink that the site at `url` reports."""
+    return next((node["uplink"] for node in json.loads(await run(url, "nodes", "--json")) if node.get("uplink")), {})
+
+
+async def show(url: str) -> int:
+    """Print what has reached the center, and return the size of the backlog of the site at `url`."""
+    uplink, _ = await asyncio.gather(read_uplink(url), asyncio.sleep(1))
+    backlog = uplink.get("messages", 0)
     counts = [f"{name} {(await received.call(name))[0]:4}" for name in SITES]
     print(f"  readings at the center: {', '.join(counts)}   backlog at north: {backlog:4} {'#' * (backlog // 15)}")
     return backlog
@@ -95,26 +109,42 @@ async def tally(name: str) -> bool:
     """Stop a site's sensors, and print whether all of their data reaches the center."""
     sent = await (await stop_measuring.options(on=name).submit()).result(timeout=TIMEOUT_S)
     for _ in range(300):
-        readings, images, alarms, hot = await received.call(name)
+        readings, images, alarms, size = await received.call(name)
         if (readings, images, alarms) == sent:
             break
         await asyncio.sleep(0.1)
     print(
-        f"{name}: {readings} of {sent[0]} readings, {images} of {sent[1]} image findings ({hot} hot spots) "
+        f"{name}: {readings} of {sent[0]} readings, {images} of {sent[1]} images ({size // 1000} kB) "
         f"and {alarms} of {sent[2]} alarms arrived"
     )
     return (readings, images, alarms) == sent
 
 
+async def revoke(name: str, center: str, url: str) -> None:
+    print(f"Revoking {name}, as if it had been stolen")
+    await run(center, "site", "remove", name)
+    while "removed" not in (error := (await read_uplink(url)).get("error", "")):
+        pass
+    print(f"  {name} reports: {error.partition(':')[0]}")
+    print(await run(center, "site", "list"))
+
+
 async def main(folder: Path) -> bool:
     async with AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
-        print("Starting a center and two sites")
-        center = await stack.enter_async_context(up(folder / "center", "center:hub"))
-        cable = Cable(urlsplit(center).port)
+        print("Starting a center, and enrolling two sites")
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            cable = Cable(probe.getsockname()[1])
+        center = await stack.enter_async_context(
+            up(folder / "center", "center:hub", "--listen", f"127.0.0.1:{cable.port}")
+        )
         proxy = await stack.enter_async_context(await asyncio.start_server(cable.serve, "127.0.0.1"))
-        through_cable = f"{center.rpartition(':')[0]}:{proxy.sockets[0].getsockname()[1]}"
-        north = await stack.enter_async_context(up(folder / "north", "edge:site", through_cable))
-        await stack.enter_async_context(up(folder / "south", "edge:site", center))
+
+        async def enroll(name: str, port: int) -> str:
+            options = "--runs", "site", "--submits", "hub", "--address", f"127.0.0.1:{port}"
+            (token := folder / f"{name}.token").write_text(await run(center, "site", "add", name, *options))
+            return await stack.enter_async_context(up(folder / name, "edge:site", "--join", str(token)))
+
+        north, south = await enroll("north", proxy.sockets[0].getsockname()[1]), await enroll("south", cable.port)
         os.environ["FOGACTORS_URL"] = center
         async with hub:
             await show(north)
@@ -128,7 +158,9 @@ async def main(folder: Path) -> bool:
             while await show(north) > peak / 4:
                 pass
             async with site:
-                return all([await tally(name) for name in SITES])
+                is_complete = all([await tally(name) for name in SITES])
+        await revoke("south", center, south)
+        return is_complete
 
 
 if __name__ == "__main__":
