@@ -20,3 +20,4 @@ def test_example_drains_its_backlog_and_loses_nothing():
     [(raised, arrived_offline)] = re.findall(r"camera alarms at north: (\d+) +alarms at the center: (\d+)", done.stdout)
     [(arrived, sent)] = re.findall(r"north: .* (\d+) of (\d+) alarms arrived", done.stdout)
     assert int(arrived_offline) < int(arrived) == int(sent) >= int(raised) > 0
+    assert "south reports: cannot connect to the center (the site was removed" in done.stdout
