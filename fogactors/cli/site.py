@@ -79,7 +79,7 @@ async def update(
     labels: Labels = None,
     json: Json = False,
 ) -> None:
-    """Change what a site may do. Its token stays valid.
+    """Change a site's grants and labels. Its token stays valid.
 
     Each option replaces its previous values. To remove all of them, pass an empty string."""
     grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
@@ -92,7 +92,7 @@ async def update(
 @site.command()
 @in_loop
 async def rotate(name: Name, addresses: Addresses = None, json: Json = False) -> None:
-    """Print a new token for a site. The old token stops working at once."""
+    """Print a new token for a site. The old token is revoked immediately."""
     async with _connected() as clients:
         found = await enrollment.find_site(clients, name)
         _print_token(name, await enrollment.issue_token(clients, found, addresses or ()), json)
@@ -101,9 +101,9 @@ async def rotate(name: Name, addresses: Addresses = None, json: Json = False) ->
 @site.command()
 @in_loop
 async def remove(name: Name, json: Json = False) -> None:
-    """Disconnect a site at once, and revoke its token."""
+    """Disconnect a site immediately, and revoke its token."""
     async with _connected() as clients:
-        with suppress(StoreUnavailable):  # A stolen site must be revocable during an outage of the store.
+        with suppress(StoreUnavailable):  # A stolen site must be revocable during a store outage.
             await enrollment.find_site(clients, name)
         await enrollment.remove_site(clients, name)
     print_result(json, {"removed": name}, f"removed site {name}")

@@ -7,8 +7,8 @@ A site is untrusted. It has one connection to the central broker, over which it 
 |---|---|
 | `site` | The supervision tree |
 | `uplink` | The connection, and the transfer of large values in parts |
-| `backlog` | The messages that wait for the center |
-| `forwarder`, `sender` | The choice of the next batch of those messages, and its delivery |
+| `backlog` | The messages that are waiting to be forwarded |
+| `forwarder`, `sender` | The selection and delivery of the next batch of those messages |
 | `inbox` | The center's tasks for the site, and the results of the site's tasks |
 | `client`, `relay` | The clients of central services, and their server in `fogactors up` |
 """

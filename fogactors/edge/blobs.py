@@ -1,4 +1,4 @@
-"""The receiving end of a transfer in parts, which is the same at a site and at a gateway.
+"""The receiving end of a multipart transfer, used by both sites and gateways.
 
 Parts are appended to a file in the payload cache, so a transfer resumes at that file's size. Each peer has a separate
 file, which becomes the cached copy only after its hash has been checked. A site can therefore neither replace a

@@ -43,7 +43,7 @@ class Await(Struct, array_like=True, tag=True):
 
 
 class Relayed(Struct, array_like=True):
-    """The argument of the store command `UPLINK`. Without a `request`, it asks again for an earlier reply."""
+    """The argument of the store command `UPLINK`. Without a `request`, it polls for a pending reply."""
 
     id: str
     request: IsForwarded | Await | Operation | None

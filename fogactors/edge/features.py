@@ -28,7 +28,7 @@ from fogactors.wire.work import actor_queue, work_topology
 
 
 def site_flows(service: str, submitter: Submitter) -> RelayedFlows:
-    """Return the client for flows. A flow crosses the link as a task whose ID is the flow's, and that has its nodes."""
+    """Return the client for flows. A flow is forwarded as a task that contains the flow's ID and nodes."""
     store = submitter.direct.store
 
     async def perform(operation: FlowOperation, returns: Any) -> Any:

@@ -38,7 +38,7 @@ class _QueueState:
         batches: The number of unconfirmed batches.
         is_blocked: Whether the next batch must wait, because it could overtake the previous batch.
         failures: The number of consecutive failures.
-        unconfirmed: The number of the batch that was sent last, or 0 if no batch is in transit.
+        unconfirmed: The number of the most recently sent batch, or 0 if no batch is in transit.
     """
 
     shovel: Shovel

@@ -1,7 +1,7 @@
 """Receive the center's tasks for this site, report their outcomes, and fetch the results that local programs await.
 
 A task from the center is called a *command*. It is saved in the site's own queue, and runs like a local task. The
-journal lists each command until the center has confirmed its outcome, and its result is held for as long.
+journal lists each command until the center has confirmed its outcome, and its result is held until then.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import Topology
 
 CHECK_S: Final = 0.1
-"""The interval at which the site looks for finished commands while it has any, in seconds."""
+"""The interval at which the site checks for finished commands while it has any, in seconds."""
 RETRY_S: Final = 2.0
 AWAITED_S: Final = 600.0
-"""The time in seconds after a client's last lookup for which the site keeps waiting for a result."""
+"""How long the site continues to wait for a result after a client's last lookup, in seconds."""
 HOLD_S: Final = 400 * 86_400
 TRANSFERS: Final = 8
 """The maximum number of concurrent transfers of results, for each priority."""
@@ -100,7 +100,7 @@ class Inbox:
         self._transfers = defaultdict[int, asyncio.Semaphore](partial(asyncio.Semaphore, TRANSFERS))
 
     async def count_restart(self) -> None:
-        """Use up an attempt of each started command, so that a command that restarts the site cannot loop.
+        """Count one attempt for each started command, so that a command that restarts the site cannot loop.
 
         Call this before the workers start.
         """

@@ -24,7 +24,7 @@ VERSION: Final = "site/1"
 EVENT_QUEUE: Final = "uplink.events"
 """The name of the site's queue for the events that it forwards."""
 TIMEOUT_S: Final = 25.0
-"""The time that a gateway may take for a request, in seconds, in addition to any wait that the request specifies."""
+"""The gateway's timeout for a request, in seconds, in addition to any wait that the request specifies."""
 POLL_S: Final = 300.0
 """The time in seconds after which a `Poll` returns even if there is nothing to deliver."""
 STORE_BYTES_PER_S: Final = 1 << 20
@@ -38,7 +38,7 @@ Id = Annotated[str, Meta(min_length=1, max_length=900)]
 
 
 class Blob(Struct, frozen=True, array_like=True):
-    """A large message or a payload, which crosses the link in parts. Its ID is a `content_id`."""
+    """A large message or a payload, which is transferred in parts. Its ID is a `content_id`."""
 
     id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
     size: Count
@@ -101,7 +101,7 @@ class Item(Struct, frozen=True, array_like=True):
     """A task, a flow, an event or an `ActorBatch` from the backlog.
 
     Attributes:
-        shift_s: The seconds to add to the message's times in order to convert them to the center's clock.
+        shift_s: The offset in seconds that converts the message's times to the center's clock.
         age_s: The time that the message has spent in the backlog.
         is_resent: Whether the message may have reached the center before.
     """
@@ -161,13 +161,13 @@ class Outcome(Request, frozen=True):
 
 
 class Poll(Request, frozen=True):
-    """A long poll for central tasks and for results. It ends the previous poll. The reply is a `Mail`.
+    """A long poll for central tasks and for results. It stops the previous poll. The reply is a `Mail`.
 
     Attributes:
         number: 0 if `results` and `tickets` are complete. Otherwise, they add to those of the poll with the previous
             number.
         results: The IDs of the site's tasks and flows whose results it is waiting for.
-        tickets: The central tasks whose cancellation the site needs to know about.
+        tickets: The central tasks whose cancellation must be reported to the site.
         services: The services whose tasks the site accepts.
         receiving: The keys of the commands that the site has received but not yet saved.
         saved: The keys of the commands that it has saved, and that the gateway can therefore acknowledge.
@@ -257,7 +257,7 @@ def rank_of(queue: str) -> int:
 
 
 def timeout_of(request: Request) -> float:
-    """Return the time that a gateway may take for a request, in seconds."""
+    """Return the gateway's timeout for a request, in seconds."""
     match request:
         case Poll():
             return TIMEOUT_S + POLL_S

@@ -27,13 +27,13 @@ from fogactors.wire.messages import ActorMessage
 from fogactors.wire.work import actor_queue
 
 WAIT_S: Final = 3.0
-"""The time in seconds after which a client is told to ask again. It is shorter than the store client's timeout."""
+"""The time in seconds after which a client must poll again. It is shorter than the store client's timeout."""
 KEEP_S: Final = 60.0
-"""How long a reply is kept for a client that has been told to ask again, in seconds."""
+"""How long a reply is kept for a client that must poll again, in seconds."""
 CANCEL_S: Final = 4.0
-"""How long a cancellation waits for the center before it is left to be forwarded later, in seconds."""
+"""How long a cancellation waits for the center before it is deferred for later forwarding, in seconds."""
 CONCURRENCY: Final = 24
-"""The maximum number of operations in transit. The gateway must have capacity left for the backlog."""
+"""The maximum number of operations in transit. The gateway must have spare capacity for the backlog."""
 SAVED: Final = "the uplink is down; it is cancelled if it is still at the site, and otherwise when the uplink recovers"
 
 

@@ -1,4 +1,4 @@
-"""Results that cross the link, which cannot refer to other records in their store."""
+"""Results that are sent over the uplink. They cannot refer to other records in their store."""
 
 from __future__ import annotations
 

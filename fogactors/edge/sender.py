@@ -106,7 +106,7 @@ class UplinkSender:
         self._save_cancellation(task_id, is_sent=True)
 
     async def send_cancellations(self) -> None:
-        """Send the saved cancellations until cancelled. Forget them once the backlog cannot contain their tasks."""
+        """Send the saved cancellations until cancelled. Delete them once the backlog cannot contain their tasks."""
         while True:
             for task_id, is_sent in tuple(self._cancelled.items()):
                 if not is_sent:

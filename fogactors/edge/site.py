@@ -173,7 +173,7 @@ class ConnectionActor(Actor[Any]):
             sent, due = None, 0.0
             while True:
                 await anyio.sleep(min(1.0, config.interval_s))
-                # Send a heartbeat early if it has news. On a metered link, the progress of a task is not urgent.
+                # Send a heartbeat early if it has new information. On a metered link, task progress is not urgent.
                 beat = decode((request := await self._heartbeat()).heartbeat, Heartbeat)
                 statuses = len(request.statuses) if self._uplink.settings.timings.is_metered else request.statuses
                 news = beat.cpu, beat.stuck, beat.failing_jobs, beat.uplink and beat.uplink.error, statuses

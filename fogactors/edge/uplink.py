@@ -51,7 +51,7 @@ MIN_PART_BYTES: Final = 8 * 1024
 TARGET_DELAY_S: Final = 0.3
 """The delay that bulk traffic may add to the other traffic on the uplink, in seconds."""
 TRANSIT_S: Final = 15.0
-"""The time that a request and its reply may spend on the link, in seconds."""
+"""The maximum transit time of a request and its reply, in seconds."""
 PREFETCH: Final = 1000
 NO_GATEWAY: Final = "no gateway replied; the center must run `fogactors up` or `fogactors run dlq-reaper`"
 _CENTER: Final = "the.center"
@@ -257,7 +257,7 @@ class Uplink:
 async def _transfer(
     window: Window, rank: float, offset: int, end: int, move: Callable[[int, int], Awaitable[int]]
 ) -> None:
-    """Move a blob's remaining parts in order. `move` takes a part's offset and size, and returns the peer's total."""
+    """Transfer a blob's remaining parts in order. `move` takes an offset and a size, and returns the peer's total."""
     errors, rank = list[FogError](), rank + 0.5  # Messages overtake the parts that have the same priority.
 
     async def move_part(offset: int, size: int) -> None:

@@ -90,7 +90,7 @@ async def issue_token(clients: Clients, site: Enrollment, addresses: Sequence[st
 
 
 async def remove_site(clients: Clients, name: str) -> None:
-    """Disconnect a site, and delete its user, its queues and its enrollment. Repeating this is safe."""
+    """Disconnect a site, and delete its user, its queues and its enrollment. This is idempotent."""
     if not clients.settings.uses_up:  # Revoke the credential first, because this works without the store.
         async with require_management(clients.settings) as management:
             await management.delete_site(name)

@@ -1,4 +1,4 @@
-"""The site gateway, which performs the requests of edge sites at the center. It runs in the process of a reaper.
+"""The site gateway, which handles the requests of edge sites at the center. It runs in a reaper's process.
 
 | Module | Content |
 |---|---|
@@ -8,8 +8,8 @@
 | `submissions` | The messages from its backlog |
 | `deliveries` | The tasks and results for the site |
 
-Several gateways can run side by side. The broker gives all of a site's requests to one of them, and redelivers the
-unanswered ones to another gateway if that one fails.
+Several gateways can run concurrently. The broker delivers all of a site's requests to one of them, and redelivers the
+pending ones to another gateway if that one fails.
 """
 
 from __future__ import annotations

@@ -39,9 +39,9 @@ MAIL_ITEMS: Final = 16
 """The maximum number of commands, and of results, in one reply. This bounds the delay of urgent traffic."""
 MIN_CHECK_S: Final = 0.01
 MAX_CHECK_S: Final = 1.0
-"""The range of the intervals at which a poll looks for results, in seconds. It grows while nothing happens."""
+"""The range of intervals at which a poll checks for results, in seconds. The interval grows while idle."""
 QUEUES_S: Final = 30.0
-"""The interval at which a poll looks for new queues, in case it has missed their announcement, in seconds."""
+"""The interval at which a poll checks for new queues, in case it has missed their announcement, in seconds."""
 
 
 class _Held(NamedTuple):
@@ -76,7 +76,7 @@ class Deliveries:
         self._invalid: list[Delivery] = []
 
     def search_queues(self) -> None:
-        """Make the current poll look for new queues."""
+        """Trigger a check for new queues in the current poll."""
         self._searched_at = -math.inf
         self._changed.set()
 
@@ -108,7 +108,7 @@ class Deliveries:
         return mail
 
     async def stop(self) -> None:
-        """End the current poll, and return the unsaved tasks to their queues."""
+        """Stop the current poll, and requeue the unsaved tasks."""
         self._latest = None
         self._changed.set()
         async with self._lock:
@@ -189,9 +189,9 @@ class Deliveries:
     # -- commands
 
     async def _consume(self, services: list[str]) -> None:
-        """Consume the queues of the tasks that name this site."""
+        """Consume the queues of the tasks that are addressed to this site."""
         settings, now = self._center.settings, loop_time()
-        # A download can take longer than the broker lets a consumer hold a message. It continues after the requeue.
+        # A download can take longer than the broker's consumer timeout. It continues after the requeue.
         if services != self._services or (
             self._held and now > self._held[0].since + settings.bus.consumer_timeout_s / 2
         ):
@@ -260,7 +260,7 @@ class Deliveries:
         return list(commands.values())
 
     async def _prepare(self, held: _Held) -> TaskMessage | None:
-        """Return a task as the site must run it, or `None` if it has finished or was cancelled."""
+        """Return a task prepared for the site to run, or `None` if it has finished or was cancelled."""
         task, store, flows = replace(held.task), self._store, FlowStore(self._store)
         if (result := await store.result(task.id)) is not None and result.generation >= task.generation:
             return None

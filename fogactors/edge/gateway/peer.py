@@ -95,7 +95,7 @@ class Center:
 
 
 class Peer:
-    """One site, as its gateway sees it. Nothing that the site sends is trusted.
+    """The gateway's view of one site. Nothing that the site sends is trusted.
 
     Attributes:
         ttl_s: The time without a heartbeat after which the site counts as offline, in seconds.

@@ -51,9 +51,9 @@ from fogactors.wire.topology import REPLIES, RPC
 
 PREFETCH: Final = 64
 MAX_REQUEST_S: Final = 900.0
-"""The upper limit of a request's timeout, in seconds. The broker limits how long a consumer may hold a message."""
+"""The maximum timeout of a request, in seconds. The limit is needed because the broker has a consumer timeout."""
 HOLD_S: Final = 7 * 86_400
-"""How long results wait for an offline site, in seconds."""
+"""How long results are kept for an offline site, in seconds."""
 CONFLICT_TTL_S: Final = 150.0
 """The TTL of a rejected machine's heartbeat, in seconds. It exceeds the interval at which that machine retries."""
 CHECK_S: Final = 1.0
@@ -71,7 +71,7 @@ class Session:
         self._submissions = Submissions(peer)
         self._center, self._store = peer.center, peer.center.store
         self._owner, self._started_at = "", -math.inf
-        """The instance of the site's process, and its start time. If two machines share a token, the newer one wins."""
+        """The instance of the site's process, and its start time. If two machines share a token, the newer is used."""
         self._online_until = math.inf
         self._is_holding: bool | None = None
         """Whether results are being held for the site, or `None` if another gateway may have held them."""

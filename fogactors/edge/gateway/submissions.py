@@ -87,7 +87,7 @@ class Submissions:
             if all(map(is_permanent, errors.values())) and len(self._confirmed) < MAX_QUEUES:
                 self._confirmed[queue] = request.number
         failures = {index: (type(error).__name__, str(error)) for index, error in errors.items()}
-        # One explanation is enough for the messages that will be sent again.
+        # One error message is enough for all the messages that will be retried.
         first = min((index for index, error in errors.items() if not is_permanent(error)), default=0)
         brief = {index: ("", "") for index, error in errors.items() if index > first and not is_permanent(error)}
         return Forwarded(failures | brief, displaced)
@@ -338,5 +338,5 @@ def _level(task: TaskMessage) -> int | None:
 
 
 def _has_cycle(handlers: dict[int, int], number: int) -> bool:
-    """Return whether a chain of error handlers never ends, which would hang the script that follows it."""
+    """Return whether a chain of error handlers is cyclic, which would hang the script that follows it."""
     return all(number := handlers.get(number, 0) for _ in range(1000))
