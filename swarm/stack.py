@@ -18,7 +18,11 @@ import yaml
 
 from fogactors.errors import ConfigError
 
-OVERRIDES: Final[Mapping[str, str]] = {"FOG_TLS": "tls.yml", "FOG_NETWORK_ENCRYPTED": "encrypted.yml"}
+OVERRIDES: Final[Mapping[str, str]] = {
+    "FOG_TLS": "tls.yml",
+    "FOG_NETWORK_ENCRYPTED": "encrypted.yml",
+    "FOG_SITES": "sites.yml",
+}
 """The override file that each variable enables."""
 PAYLOADS_URL: Final = "FOG_PAYLOADS_URL"
 """The variable that holds the URL of an object store. It enables `payloads.yml`."""
@@ -73,11 +77,12 @@ class Stack:
     @property
     def ports(self) -> dict[str, list[int]]:
         """Return for each service the ports that must be free on its host."""
-        return {
-            name: found
-            for name, service in self.services.items()
-            if (found := [int(port["published"]) for port in service.get("ports") or ()])
-        }
+        ports = dict[str, list[int]]()
+        for document in self.documents:
+            for name, service in _table(document, "services").items():
+                for port in service.get("ports") or ():
+                    ports.setdefault(name, []).append(int(port["published"]))
+        return ports
 
     def hostname(self, service: str) -> str:
         return str(self.services[service].get("hostname", service))
@@ -157,6 +162,8 @@ def switched_on(values: Mapping[str, str], name: str) -> bool:
 
 def read_stack(file: Path, values: Mapping[str, str]) -> Stack:
     """Read `file` and the override files in its directory that `values` enables. Raises `ConfigError`."""
+    if switched_on(values, "FOG_SITES") and not switched_on(values, "FOG_TLS"):
+        raise ConfigError("FOG_SITES=on requires FOG_TLS=on, because sites send their passwords over the Internet")
     files = (file, *(file.parent / name for variable, name in OVERRIDES.items() if switched_on(values, variable)))
     files += (file.parent / "payloads.yml",) if values.get(PAYLOADS_URL) else ()
     documents = [_read(path) for path in files]

@@ -1,9 +1,9 @@
 # The fogactors stack: a self-healing cluster of three brokers, Redis, three executor tiers, the dead-letter reaper, the
 # metrics sink and the console. Deploy it with `make up`. See docs/swarm.md for the host requirements and the variables.
 #
-# `make up` adds the override files tls.yml if FOG_TLS=on, and encrypted.yml if FOG_NETWORK_ENCRYPTED=on. If
-# FOG_REDIS_REPLICATED=on, it replaces the service `redis` with those in replicated.yml, and sets FOG_STORE_URL. If
-# FOG_PAYLOADS_URL is set, it adds payloads.yml.
+# `make up` adds the override files tls.yml if FOG_TLS=on, encrypted.yml if FOG_NETWORK_ENCRYPTED=on, and sites.yml if
+# FOG_SITES=on. If FOG_REDIS_REPLICATED=on, it replaces the service `redis` with those in replicated.yml, and sets
+# FOG_STORE_URL. If FOG_PAYLOADS_URL is set, it adds payloads.yml.
 version: "3.9"
 
 x-roles: &roles

@@ -33,8 +33,18 @@ def test_stack_requirements_are_read_from_file():
 def test_every_referenced_secret_is_generated(switch):
     passwords = dict.fromkeys(PASSWORDS, "one")
     made = {secret.key for secret in of_values("fog", passwords) + of_hashes("fog", passwords)}
-    keys = set(read_stack(FILE, {switch: "on"} if switch else {}).secrets)
+    keys = set(read_stack(FILE, {switch: "on", "FOG_TLS": "on"} if switch else {}).secrets)
     assert keys <= made | {*CERTIFICATES}
+
+
+def test_sites_get_one_port_on_each_broker_host():
+    ports = read_stack(FILE, {"FOG_SITES": "on", "FOG_TLS": "on"}).ports
+    assert [ports[f"rabbitmq{number}"] for number in (1, 2, 3)] == [[15672, 5671], [15673, 5672], [15674, 5673]]
+
+
+def test_sites_require_tls():
+    with raises(ConfigError, "FOG_SITES=on requires FOG_TLS=on"):
+        read_stack(FILE, {"FOG_SITES": "on"})
 
 
 def test_feature_flags_add_override_files():
@@ -95,7 +105,7 @@ def test_config_change_affects_only_services_that_use_it(switch, tmp_path):
     shutil.copytree(root / "swarm", tmp_path / "swarm")
     shutil.copytree(root / "images", tmp_path / "images")
     shutil.copy(root / "actors.toml", tmp_path)
-    values = {switch: "on"} if switch else {}
+    values = {switch: "on", **({"FOG_TLS": "on"} if switch == "FOG_SITES" else {})} if switch else {}
 
     def names() -> dict[str, set[str]]:
         stack = read_stack(tmp_path / "swarm" / "stack.yml", values)

@@ -10,7 +10,7 @@ from swarm.stack import SENTINEL_URL
 from tests.swarm.hosts import REGISTRY
 from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES
 from tests.swarm.shell import DOCKER, SwarmFailed, run, wait_for
-from tests.swarm.stack import Stack
+from tests.swarm.stack import BROKERS, Stack
 
 
 def client_options(stack: Stack, user: str = "submitter") -> list[str]:
@@ -57,6 +57,24 @@ def service_worker(stack: Stack, host: str) -> Iterator[None]:
         yield
     finally:
         engine.docker("stop", container)
+
+
+@contextmanager
+def edge_site(stack: Stack, name: str) -> Iterator[None]:
+    """Enroll a site for the service in work.py, and run it outside the stack's network during the block."""
+    engine, image = stack.bed.hosts["worker2"], f"{REGISTRY}/{LOAD_IMAGE}:{stack.tag}"
+    addresses = [
+        f"--address={stack.bed.hosts[host].address}:{port}" for port, host in enumerate(BROKERS.values(), 5671)
+    ]
+    token = run_client(stack, "site", "add", name, "--runs", "mixed", *addresses, user="admin", timeout=120).strip()
+    command = ("up", f"{LOAD_MODULES}:mixed", "--data", "/var/tmp/site", "--join", token)
+    options = ("--detach", "--init", "--no-healthcheck", "--network", "host")
+    container = engine.docker("run", *options, image, *command, timeout=120).strip()
+    try:
+        yield
+    finally:
+        engine.docker("stop", container)
+        run_client(stack, "site", "remove", name, user="admin", timeout=120)
 
 
 class LoadRun:

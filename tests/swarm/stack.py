@@ -85,6 +85,7 @@ class Stack:
             "FOG_TASKS_IMAGE": LOAD_IMAGE,
             "FOG_TASKS_MODULES": _TASKS,
             "FOG_TLS": "on" if self.tls else "off",
+            "FOG_SITES": "on" if self.tls else "off",
             "FOG_REDIS_REPLICATED": "on" if self.replicated else "off",
         }
         words = ("env", "-C", str(self._clone), sys.executable, "-m", "swarm", target, *options)

@@ -18,7 +18,7 @@ import pytest
 
 from fogactors.config.settings import Settings
 from tests.swarm import failover
-from tests.swarm.client import run_client, run_module
+from tests.swarm.client import edge_site, run_client, run_module
 from tests.swarm.failover import FIRST_CONFIRM, MASTER
 from tests.swarm.faults import kill_container, link_down, overlay_cut, powered_off
 from tests.swarm.images import LOAD_MODULES, above_base_mb, retag
@@ -29,6 +29,7 @@ from tests.swarm.scenario import (
     SEED,
     SERVERS,
     TAKEN_BACK,
+    TLS,
     from_redis,
     kept_down,
     kill,
@@ -98,6 +99,20 @@ def test_durable_actor_replies_fires_timer_and_submits_task(stack: Stack) -> Non
     stack.wait_whole(60)
     assert order == {"host": "fog-node-3-1", "history": ["placed", "confirmed", "shipped"]}
     assert [event for event in events if event["level"] == "error" or event["event"] == "ActorBlocked"] == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not TLS, reason="sites require FOG_SWARM_TLS=on")
+def test_edge_site_reconnects_after_all_brokers_restart(stack: Stack) -> None:
+    """Each restarted sentinel removes the users that are not in `[users]`, but must keep those of the sites."""
+    submit = ("submit", "increment", "number=1", "--service", f"{LOAD_MODULES}:mixed", "--on", "north")
+    with edge_site(stack, "north"):
+        assert run_client(stack, *submit, "--timeout", "120", timeout=150).strip() == "2"
+        for broker in BROKERS:
+            kill(stack, broker)
+        stack.wait_settled(120)
+        stack.wait_whole(240)
+        assert run_client(stack, *submit, "--timeout", "120", timeout=150).strip() == "2"
 
 
 @pytest.mark.slow
