@@ -13,7 +13,9 @@ from pathlib import Path
 import anyio
 import pytest
 
+from fogactors.bus.embedded.broker import MemoryBroker
 from fogactors.journal import NAME, Journal, SavedMessage, redo
+from fogactors.wire.topology import Queue, Topology
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -230,3 +232,14 @@ async def test_repeated_crashes_keep_every_commit(tmp_path, monkeypatch, seed):
                     assert {key: journal.read_string(key) for key in values} == values
             await journal.saved()
             folder = crash(journal, tmp_path / str(life))
+
+
+async def test_temporary_queue_writes_nothing(tmp_path, syncs):
+    async with Journal.open(tmp_path) as journal:
+        (broker := MemoryBroker()).keep(journal)
+        await journal.saved()
+        syncs.clear()
+        broker.declare(Topology(queues=(Queue("replies"),)), auto_delete=True)
+        broker.delete_queue("replies")
+        await journal.saved()
+        assert syncs == []

@@ -41,6 +41,7 @@ class QueueLog:
     def __init__(self, journal: Journal) -> None:
         self.journal = journal
         self._epochs = journal.timeline.epochs
+        self._saved = {(kind, key) for kind in _KINDS.values() for key in journal.entries.get(kind, ())}
 
     # -- called by the queues
 
@@ -74,10 +75,13 @@ class QueueLog:
     # -- called by the broker
 
     def declared(self, part: Part) -> None:
-        self.journal.put(_KINDS[type(part)], _key(part), msgspec.json.encode(part))
+        self._saved.add(name := (_KINDS[type(part)], _key(part)))
+        self.journal.put(*name, msgspec.json.encode(part))
 
     def deleted(self, part: Part) -> None:
-        self.journal.drop(_KINDS[type(part)], _key(part))
+        if (name := (_KINDS[type(part)], _key(part))) in self._saved:  # Temporary queues must not wear out the disk.
+            self._saved.remove(name)
+            self.journal.drop(*name)
 
     def add_downtime(self, in_memory: Iterable[StoredMessage]) -> None:
         """Age messages by the downtime that has become known since the last call. The others age when they are read."""
