@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from fogactors.core import ActorSystem, Backoff, ChildSpec, scopes
+from fogactors.core import ActorSystem, Backoff, ChildSpec
 from fogactors.errors import StoreError
 from fogactors.messaging import EventBus, RPCServer, Session
 from fogactors.messaging.event import group_queue
@@ -56,7 +56,9 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             )
             await stack.enter_async_context(actors)
             await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
-            await stack.enter_async_context(scopes.background(partial(_list_subscriptions, service, program)))
+        if any(each.group for each in service.event_handlers):
+            factory = partial(background.CoroutineActor, partial(_list_subscriptions, service, program))
+            await program.system.start(ChildSpec(id=f"subscriptions-{service.name}", factory=factory))
         if service.registry.names():
             await program.serve(service.name, service.registry, service.schedules.declared(settings.schedules))
         if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
@@ -68,7 +70,8 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
 async def _list_subscriptions(service: Service, program: Program) -> None:
     """Record the service's event queues in the store, so that site gateways can avoid overflowing them."""
     store, timings = program.clients.store, program.settings.timings
-    while members := {f"{it.pattern} {group_queue(it.group, it.pattern)}" for it in service.event_handlers if it.group}:
+    members = {f"{it.pattern} {group_queue(it.group, it.pattern)}" for it in service.event_handlers if it.group}
+    while True:
         with suppress(StoreError):
             for member in sorted(members - await store.members(SUBSCRIPTIONS)):
                 await store.join(SUBSCRIPTIONS, member)
