@@ -364,13 +364,17 @@ class ActorStore(FeatureStore):
         )
         return Posted(status.decode(), frozenset(each.decode() for each in full))
 
-    async def post_queued(self, service: str, batch: Batch) -> None:
-        """Append a batch that the broker has confirmed, even to full mailboxes, or keep it if it is early."""
+    async def post_queued(self, service: str, batch: Batch, *, is_ordered: bool = False) -> None:
+        """Append a batch that the broker has confirmed, even to full mailboxes, or keep it if it is early.
+
+        If `is_ordered` is true, the sender has no early batches, so the caller needs no permission to read them.
+        """
         await _POST_QUEUED.run(
             self.transport,
             "send queued messages to actors",
             service=service,
             batch=json.encode(batch),
+            is_ordered=is_ordered,
             idempotency_ms=self._idempotency_ms,
         )
 

@@ -7,7 +7,6 @@ payload, nor use one that it has not sent.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,7 +14,7 @@ from fogactors.edge.protocol import Blob
 from fogactors.errors import PayloadLost
 from fogactors.payloads.backends import run_local
 from fogactors.payloads.cache import SEALED_AT, content_id, local_cache, seal, writing
-from fogactors.payloads.references import Reference, find_references
+from fogactors.payloads.references import Reference
 from fogactors.util.files import link_or_copy
 
 
@@ -30,6 +29,8 @@ def received(blob: Blob, peer: str) -> Path | None:
 async def append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
     """Add a part if it is the next one, and return the number of bytes received. Raises `StoreFull`, `PayloadLost`."""
     cache = local_cache()
+    if blob.size and not data and not (cache.root / blob.id).exists():
+        return 0
     with writing(cache.root):
         path = cache.entry(blob.id) / _name(blob, peer)
         if received(blob, peer) is None:
@@ -59,15 +60,6 @@ def read_part(source: Path | bytes, offset: int, size: int) -> bytes:
             return file.read(size)
     except OSError as error:
         raise PayloadLost(f"cannot read {source}: {error.strerror}") from error
-
-
-async def for_payloads(body: bytes, obtain: Callable[[Blob], Awaitable[Path]]) -> None:
-    """Call `obtain` once for each payload that a message refers to, including through other payloads."""
-    references = find_references(body)
-    for each in references:  # The loop also visits the references that it appends.
-        path = await obtain(Blob(each.id, each.size))
-        if each.kind == "json":
-            references += set(find_references(read_part(path, 0, each.size))).difference(references)
 
 
 def _name(blob: Blob, peer: str) -> str:

@@ -41,7 +41,7 @@ from fogactors.errors import BusUnavailable, FogError, PayloadLost, QueueFull
 from fogactors.journal import Journal
 from fogactors.payloads.cache import content_id, local_cache
 from fogactors.payloads.client import Payloads
-from fogactors.payloads.references import has_references
+from fogactors.payloads.references import find_references, has_references
 from fogactors.store.clock import Clock
 from fogactors.wire.sites import ingress, reply_queue
 
@@ -217,7 +217,11 @@ class Uplink:
         """Return the body of a message from the center, after downloading its payloads to the cache."""
         download = partial(self._download, rank)
         body = parcel if isinstance(parcel, bytes) else blobs.read_part(await download(parcel), 0, parcel.size)
-        await blobs.for_payloads(body, download)
+        references = find_references(body)
+        for each in references:  # The loop also visits the references that it appends.
+            path = await download(Blob(each.id, each.size))
+            if each.kind == "json":
+                references += set(find_references(blobs.read_part(path, 0, each.size))).difference(references)
         return body
 
     async def _upload(self, blob: Blob, source: Path | bytes, rank: float) -> None:

@@ -131,7 +131,7 @@ FLOW_GRANTS: Final[RedisGrants] = {
         "~fog:flow:*:* +zcard +zcount +zrange +unlink +zpopmin +zremrangebyscore",
         "~fog:window:* +hmget +zcard +zrank +zscore +hset +pexpire +unlink +zadd +zrem",
     ),
-    EXECUTORS: ("~fog:window:* +zpopmin +zremrangebyscore",),
+    (*EXECUTORS, "site-gateway"): ("~fog:window:* +zpopmin +zremrangebyscore",),
     ("dlq-reaper",): ("~fog:flow:due +zrange +zscan", "~fog:flow:resumed +zrange", "~fog:loss:survivors +sadd"),
     ("dlq-reaper", "operator"): ("~fog:flow:* +pttl",),
 }

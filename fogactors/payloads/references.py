@@ -8,7 +8,7 @@ because decoding and encoding them again would remove the escape.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, Literal, cast
 from urllib.parse import quote, unquote
 
@@ -68,6 +68,15 @@ def may_need_payloads(raw: Raw, limit: int) -> bool:
 def find_references(raw: Raw | bytes) -> list[Reference]:
     """Return the distinct references in `raw`, in order."""
     return list(dict.fromkeys(map(_parsed, _ENCODED.finditer(cast("bytes", raw)))))
+
+
+def iter_untrusted(raw: bytes) -> Iterator[Reference]:
+    """Yield each occurrence of a reference. Raises `ValueError` if inlining them could create other references."""
+    json.decode(raw, type=Raw)
+    for found in _ENCODED.finditer(raw):
+        if raw.endswith(b"\\", 0, found.start()):
+            raise ValueError("a payload reference is a part of another string")
+        yield _parsed(found)
 
 
 def substitute(raw: Raw | bytes, replacement: Callable[[Reference], bytes]) -> bytes:

@@ -49,11 +49,13 @@ class _Pinned(bytes):
 
 def all_references(raw: Raw | bytes) -> list[Reference]:
     """Return the references in `raw`, including those inside the cached values that it refers to."""
-    found = dict.fromkeys(find_references(raw))
-    for each in list(found):
+    found = find_references(raw)
+    seen = set(found)
+    for each in found:  # The loop also visits the references that it appends.
         if each.kind == "json" and (path := local_cache().find(each)) is not None:
-            found |= dict.fromkeys(all_references(path.read_bytes()))
-    return list(found)
+            found += (inner := [it for it in find_references(path.read_bytes()) if it not in seen])
+            seen.update(inner)
+    return found
 
 
 def shrink(raw: bytes, limit: int) -> bytes:

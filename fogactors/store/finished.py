@@ -41,7 +41,8 @@ def chunks_of(tasks: Iterable[tuple[str, int]]) -> list[str | bytes]:
     chunks: dict[tuple[str, int], int] = {}
     for task_id, generation in tasks:
         # Ignore the random part of a generated ID, because the rest is already unique.
-        counted = task_id[:17] if len(task_id) == UUID_LENGTH and is_generated(task_id) else _counted(task_id)
+        is_uuid = len(task_id) == UUID_LENGTH and "@" not in task_id  # An edge site can choose any prefix.
+        counted = task_id[:17] if is_uuid and is_generated(task_id) else _counted(task_id)
         bit = _BITS.get(counted[-2:])
         chunk = counted[:-2] if bit else counted, generation
         chunks[chunk] = chunks.get(chunk, 0) | (bit or 1)

@@ -295,6 +295,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "&fog:sites +publish +subscribe",
             "~fog:sites:subscriptions +smembers",
             "~fog:status:* +get +del +set",
+            "~fog:limit:statuses +pexpire +zadd +zcard +zrem +zremrangebyscore +zscore",
         ),
     ),
     "operator": Grant(

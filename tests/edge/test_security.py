@@ -10,15 +10,17 @@ import pytest
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from fogactors import File, chain
+from fogactors import File, chain, gather
 from fogactors.edge import protocol
+from fogactors.edge.gateway import submissions
 from fogactors.edge.protocol import EVENT_QUEUE, Beat, Blob, Forward, Forwarded, Item, Mail, Outcome, Poll, Upload
-from fogactors.errors import AccessRefused, PayloadLost, StoreRejected
+from fogactors.errors import AccessRefused, MessageTooLarge, PayloadLost, StoreRejected
 from fogactors.flows.define import Plan
 from fogactors.flows.model import FlowNode
 from fogactors.flows.returned import outline_nodes
 from fogactors.ops import enrollment
-from fogactors.payloads.references import find_references
+from fogactors.payloads.cache import content_id
+from fogactors.payloads.references import Reference, find_references
 from fogactors.runtime.connect import create_submitter
 from fogactors.store.connect import close_store, create_store
 from fogactors.store.embedded.registry import embedded_store
@@ -56,6 +58,16 @@ def batch(queue: str, *messages) -> Forward:
 
 def task(id: str = "a", **fields) -> TaskMessage:  # noqa: A002
     return TaskMessage(id=id, name="echo", created=NOW, **fields)
+
+
+def step(number: int, **fields) -> FlowNode:
+    return FlowNode(number=number, name="echo", task=Raw(encode(task(""))), **fields)
+
+
+async def upload(send: Send, data: bytes) -> bytes:
+    """Upload a JSON payload, and return its reference."""
+    await send(Upload(blob := Blob(content_id(data), len(data)), 0, data))
+    return Reference("json", blob.id, blob.size).encode()
 
 
 async def submit_centrally(net: Network, *args):
@@ -180,11 +192,78 @@ async def test_site_cannot_read_use_or_replace_a_payload_whose_id_it_knows(tmp_p
         assert (await send(batch("work.hub", task(args=args)), Forwarded)).errors[0][1] == Mentions("does not have")
 
 
-async def test_flow_with_a_cycle_of_error_handlers_is_rejected(tmp_path):
-    async with stolen(tmp_path) as (net, send):
-        [node] = (decode(each, FlowNode) for each in outline_nodes(Plan(chain(net.echo.call(1)))))
-        flow = task("a.flow", args=Raw(json.encode({"nodes": [replace(node, handler=node.number)]})))
+@pytest.mark.parametrize(
+    "nodes",
+    [
+        [step(1, handler=-1), step(-1, handler=-1, handles="part")],
+        [step(1, handler=-7)],
+        [step(1, error_slot="zz")],
+        [step(1), step(300_000)],
+        [step(1, after=-1, slot="-1:0"), FlowNode(number=-1, members=1)],
+    ],
+    ids=["cyclic handlers", "unknown handler", "unknown slot", "sparse numbers", "cyclic gather"],
+)
+async def test_inconsistent_flow_is_rejected(tmp_path, nodes):
+    async with stolen(tmp_path) as (_, send):
+        flow = task("a.flow", args=Raw(json.encode({"nodes": nodes})))
         assert (await send(batch("work.hub", flow), Forwarded)).errors[0][1] == Mentions("inconsistent")
+
+
+async def test_nested_flow_is_accepted(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        echo, inner = net.echo, gather([chain(net.echo.call(1)).on_error(net.echo), gather([])], errors="return")
+        nodes = outline_nodes(Plan(chain(echo.call(1), gather([inner, echo], into=echo).on_error(echo)).on_error(echo)))
+        flow = task("a.flow", args=Raw(json.encode({"nodes": list(map(Raw, nodes))})))
+        assert (await send(batch("work.hub", flow), Forwarded)).errors == {}
+
+
+async def test_site_cannot_mark_a_central_task_as_finished(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        waiting = await submit_centrally(net, net.echo.options(on="south"), 1)
+        await send(batch("work.hub", task(waiting.id[:30], args=Raw(b'{"value":0}'))))
+        async with net.worker():
+            await eventually(lambda: net.center.clients.store.result(f"{waiting.id[:30]}@north"))
+        assert await net.center.clients.store.expired([waiting.id]) == []
+
+
+@pytest.mark.parametrize(("payload", "prefix"), [(b'u0024payload:"', b""), (b"1", b'"\\')], ids=["fragment", "escape"])
+async def test_payload_cannot_splice_a_reference_into_a_message(tmp_path, payload, prefix):
+    async with stolen(tmp_path) as (_, send):
+        args = Raw(b'{"value":%b}' % (prefix + await upload(send, payload)))
+        assert (await send(batch("work.hub", task(args=args)), Forwarded)).errors[0][1] == Mentions("invalid")
+
+
+async def test_payloads_that_expand_exponentially_are_rejected(tmp_path):
+    async with stolen(tmp_path) as (_, send):
+        value = await upload(send, b"1")
+        for _ in range(8):
+            value = await upload(send, b"[%b]" % b",".join([value] * 10))
+        reply = await send(batch("work.hub", task(args=Raw(b'{"value":%b}' % value))), Forwarded)
+        assert reply.errors[0][0] == "MessageTooLarge"
+
+
+async def test_batch_cannot_repeat_a_large_message(tmp_path):
+    async with stolen(tmp_path) as (_, send):
+        item = Item(Blob("0" * 32, 2_000_000), "application/json", 0, 0, False)
+        with raises(MessageTooLarge, "only one large message"):
+            await send(Forward("work.hub", [item] * 150, 1, 0))
+
+
+async def test_site_cannot_leave_a_task_for_a_site_that_is_enrolled_later(tmp_path):
+    async with stolen(tmp_path) as (net, send):
+        await send(batch("work.hub.light@west", task()))
+        await submit_centrally(net, net.echo.options(on="west"), "center")
+        token = await enrollment.add_site(net.admin, "west", [f"127.0.0.1:{net.proxy.port}"], runs=("hub",))
+        async with requests_of(url_of(token), "west") as west:
+            [command] = (await west(Poll(0, [], [], ["hub"], [], []), Mail)).commands
+        assert command.ticket.task_id != "a@north"
+
+
+async def test_site_cannot_create_queues_for_unlimited_labels(tmp_path, monkeypatch):
+    monkeypatch.setattr(submissions, "MAX_LABELS", 2)
+    async with stolen(tmp_path) as (_, send):
+        replies = [await send(batch(f"work.hub.light@{label}", task(label)), Forwarded) for label in "abca"]
+        assert [bool(each.errors) for each in replies] == [False, False, True, False]
 
 
 async def test_heartbeat_cannot_describe_another_node(tmp_path):

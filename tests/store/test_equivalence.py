@@ -40,10 +40,11 @@ from fogactors.store.embedded import keyspace
 from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.loss import marked_flow_id
 from fogactors.store.scripts import LuaScript
+from fogactors.store.sites import Enrollment
 from fogactors.store.statuses import StatusUpdate
 from fogactors.store.transport import Operations
 from fogactors.wire.codec import encode
-from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskMessage, TaskResult
+from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, SiteReport, TaskMessage, TaskResult
 from tests.schedules.test_store import stored
 from tests.store.mirror import Mirror
 
@@ -292,6 +293,15 @@ FEATURES = [
         call("nodes.forget", st.lists(name, max_size=2)),
     ],
     [
+        call("sites.write", st.builds(Enrollment, name=name, key=name), if_absent=st.booleans()),
+        call("sites.remove", name),
+        call("sites.read"),
+        call("write_heartbeat", heartbeat, seconds | one(0)),
+        call("heartbeats"),
+        call("nodes.write_report", name, st.builds(SiteReport, version=name)),
+        call("nodes.reports", st.lists(name, max_size=2)),
+    ],
+    [
         call("quarantine.vouch", name, st.lists(st.tuples(one("queue"), name), max_size=2), seconds),
         call("quarantine.withdraw_and_read", name, one("queue"), st.lists(name, max_size=2)),
     ],
@@ -311,7 +321,7 @@ FEATURES = [
     ],
     [
         call("actors.post", batch, one((), ("w.1",))),
-        call("actors.post_queued", one("s"), batch),
+        call("actors.post_queued", one("s"), batch, is_ordered=st.booleans()),
         call("actors.step", actor_step, one((), (Replies(reply_channel("x"), "w.1", 5000, "[]"),))),
         call("actors.replies", one("x"), one((), ("w.1",))),
         call("actors.kept_replies", one(["once"])),

@@ -75,14 +75,14 @@ MAY = {
     "event-subscriber": {"claim_event"},
     "rpc-caller": set(),
     "rpc-server": set(),
-    "site": BEATS | RUNS | SUBMITS,
+    "site-gateway": BEATS | SUBMITS | {"write_status"},
     "operator": BEATS | OPERATES,
     "admin": BEATS | OPERATES | RUNS | REAPS | CLUSTER,
     "redis-admin": BEATS | OPERATES | RUNS | REAPS | CLUSTER,
 }
-WORKERS, READERS = ("tier-executor", "task-worker", "site"), ("operator", "admin", "redis-admin")
+WORKERS, READERS = ("tier-executor", "task-worker"), ("operator", "admin", "redis-admin")
 for operation, roles in {
-    "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter"),
+    "history_append": (*WORKERS, *READERS, "dlq-reaper", "submitter", "task-submitter", "site-gateway"),
     "history_limit": ("dlq-reaper", "admin", "redis-admin"),
     "history_read": READERS,
     "transfer_payload": set(ACCESS_ROLES) - {"metrics-sink", "node-sentinel", "heartbeat"},

@@ -15,18 +15,19 @@ from tests.store.restricted import connection_from
 
 pytestmark = pytest.mark.services
 
-EXECUTORS = "tier-executor task-worker site"
-SUBMITTERS = "submitter task-submitter operator site"
+EXECUTORS = "tier-executor task-worker"
+SUBMITTERS = "submitter task-submitter operator site-gateway"
 RECORDERS = f"{EXECUTORS} {SUBMITTERS} dlq-reaper"
 TRANSFERRERS = f"{RECORDERS} event-publisher event-subscriber rpc-caller rpc-server"
 TRANSFER = "exists get hget hincrby hmget hset sadd set zadd zrem"
-EVICTORS = f"{EXECUTORS} dlq-reaper"
+EVICTORS = f"{EXECUTORS} dlq-reaper site-gateway"
+HOLDERS = f"{EXECUTORS} site-gateway"
 PURGERS = "operator dlq-reaper"
 RELEASE = "exists lpop smembers srem unlink"
-PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator"
+PROCESSES = f"{EXECUTORS} dlq-reaper metrics-sink node-sentinel heartbeat operator site-gateway"
 FLOW = "exists hdel hexists hget hincrby hmget hset hsetnx persist pexpire zadd zrem zscore"
 LOSS = "del get pexpire sismember type zadd zcard zcount zrange zremrangebyrank zscore"
-SENDERS = "task-submitter operator site"
+SENDERS = "task-submitter operator site-gateway"
 READERS = "task-submitter task-worker operator"
 COUNTERS = "operator dlq-reaper"
 RUN_ACTORS = {
@@ -39,11 +40,11 @@ ALLOWED = {
     "fog:result:a": {
         RECORDERS: "get pexpire pttl set",
         EVICTORS: "unlink",
-        EXECUTORS: "type",
+        HOLDERS: "type",
         f"{SUBMITTERS} task-worker": "mget",
     },
     "fog:finished:0": {RECORDERS: "hget hmget hset pexpire unlink"},
-    "fog:status:a": {EXECUTORS: "del get set", SUBMITTERS: "get"},
+    "fog:status:a": {HOLDERS: "del get set", SUBMITTERS: "get"},
     "fog:attempt:0:a": {
         RECORDERS: "pexpire pttl unlink",
         EXECUTORS: "del get sadd scard set sismember srem type",
@@ -64,8 +65,8 @@ ALLOWED = {
     "fog:budget:recent": {RECORDERS: "rpush", EVICTORS: "lindex lpop", "dlq-reaper": "pexpire pttl"},
     "fog:budget:lead": {EVICTORS: "get set", "dlq-reaper": "pexpire pttl"},
     "fog:budget:evictable": {EVICTORS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
-    "fog:hold:on:a": {RECORDERS: "pttl sadd smembers", EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
-    "fog:hold:by:a": {EXECUTORS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
+    "fog:hold:on:a": {RECORDERS: "pttl sadd smembers", HOLDERS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
+    "fog:hold:by:a": {HOLDERS: f"{RELEASE} pexpire rpush", PURGERS: RELEASE},
     "fog:once:a": {SUBMITTERS: "get set type"},
     "fog:once:@event:a": {f"{SUBMITTERS} event-subscriber": "get set type"},
     "fog:once:a args:b": {
@@ -83,7 +84,7 @@ ALLOWED = {
     "fog:flow:due": {RECORDERS: FLOW, EVICTORS: "pttl unlink zcard", PURGERS: "pttl", "dlq-reaper": "zrange zscan"},
     "fog:window:waiting:a": {
         RECORDERS: "hmget hset pexpire unlink zadd zcard zrank zrem zscore",
-        EXECUTORS: "zpopmin zremrangebyscore",
+        HOLDERS: "zpopmin zremrangebyscore",
     },
     "fog:steps:a": {
         EXECUTORS: "exists hdel hget hset hsetnx pexpire",
@@ -146,7 +147,9 @@ ALLOWED = {
     "fog:history:index:state": {RECORDERS: "hdel hget hincrby hset lindex lpop rpush", TRANSFERRERS: "hget"},
     "fog:history:limits": {RECORDERS: "hmget", "dlq-reaper": "hset"},
     "fog:paused": {EXECUTORS: "smembers", "operator": "sadd smembers srem"},
-    "fog:placements:a": {"task-worker task-submitter operator site": "sadd smembers"},
+    "fog:placements:a": {"task-worker task-submitter operator site-gateway": "sadd smembers"},
+    "fog:sites": {f"{READERS} site-gateway": "hgetall", "site-gateway": "hsetnx publish subscribe"},
+    "fog:sites:subscriptions": {"event-subscriber": "sadd smembers", "site-gateway": "smembers"},
     "fog:beat:a:b": {PROCESSES: "del get mget set", "task-submitter": "mget"},
     "fog:beats": {PROCESSES: "sadd smembers srem", "task-submitter": "smembers"},
     "fog:nodes": {PROCESSES: "hdel hget hset", "operator dlq-reaper": "hgetall"},

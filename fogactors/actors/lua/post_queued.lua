@@ -1,7 +1,7 @@
 -- Appends an encoded `Batch` that the broker has confirmed, even to full mailboxes, or keeps it if it is early.
 
 --- @include actors/_batches
---- @args service, batch
+--- @args service, batch, is_ordered:boolean
 
 local rejected = rejection('actor_messages')
 if rejected then return rejected end
@@ -11,6 +11,6 @@ if after <= last_of(sender) then
 elseif call('ZADD', P .. 'early:' .. sender, number, batch) == 1 then
   added = added + #batch
 end
-append_early(service, sender)
+if not is_ordered then append_early(service, sender) end
 charge_keys()
 finish()

@@ -18,7 +18,16 @@ from fogactors.clock import loop_time
 from fogactors.edge.gateway.peer import Peer
 from fogactors.edge.protocol import MAX_WATCHED, POLL_S, Command, Mail, Outcome, Parcel, Poll, Ticket
 from fogactors.edge.results import final_result, store_value
-from fogactors.errors import BusError, FogError, PayloadLost, QueueMissing, ResultExpired, TaskResultError, WireError
+from fogactors.errors import (
+    AccessRefused,
+    BusError,
+    FogError,
+    PayloadLost,
+    QueueMissing,
+    ResultExpired,
+    TaskResultError,
+    WireError,
+)
 from fogactors.flows.advance import Advancer
 from fogactors.flows.hooks import TURNS
 from fogactors.flows.results import read_value
@@ -118,7 +127,7 @@ class Deliveries:
         """Record the outcome of a task, if it was sent to this site."""
         if not self._peer.is_signed(ticket := request.ticket):
             return  # The site may have been removed and added again, so an error would make it retry forever.
-        reported, now = decode(await self._peer.unpack(request.result), TaskResult), self._store.clock.now()
+        reported, now = decode(self._peer.unpack(request.result), TaskResult), self._store.clock.now()
         run = reported.finished - reported.started if reported.started else None
         result = TaskResult(
             task_id=ticket.task_id,
@@ -135,7 +144,7 @@ class Deliveries:
             finished=now,
             result_ttl=ticket.result_ttl,
         )
-        await self._peer.require_payloads(bytes(result.value or b""))
+        self._peer.require_payloads(bytes(result.value or b""))
         await store_value(self._center.payloads, result, self._center.settings.bus.max_body_bytes)
         self._tickets.pop(ticket.task_id, None)
         await self._record(result)
@@ -266,6 +275,9 @@ class Deliveries:
             return None
         if held.delivery.redelivered and await store.expired([task.id], task.generation):
             return None
+        if task.site:  # The task was queued before this site was enrolled.
+            error = error_info(AccessRefused(f"site {task.site} may not send a task to site {self._peer.name}"))
+            return await self._record(replace(self._result_of(task), state="failed", error=error))
         if await store.has_cancelled([(task.id, task.generation)]):
             return await self._record(self._result_of(task))
         if (flow_id := flow_of(task)) is not None:

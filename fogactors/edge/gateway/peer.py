@@ -22,16 +22,17 @@ from fogactors.config.settings import Settings
 from fogactors.core.timers import resolve
 from fogactors.edge import blobs
 from fogactors.edge.protocol import Blob, Download, Parcel, Ticket, Upload
-from fogactors.errors import AccessRefused, FogError, MessageTooLarge, PayloadLost
+from fogactors.errors import AccessRefused, FogError, MessageTooLarge, PayloadLost, WireError
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.payloads.cache import local_cache
 from fogactors.payloads.client import Payloads
-from fogactors.payloads.references import Reference, has_references
+from fogactors.payloads.references import Reference, has_references, iter_untrusted
 from fogactors.runtime.connect import create_submitter
 from fogactors.store import Store
 from fogactors.store.sites import Enrollment
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.wire.binary import format_size
+from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import TaskMessage
 
 T = TypeVar("T")
@@ -40,6 +41,9 @@ INLINE_BYTES: Final = 16 * 1024
 """The size above which a message for a site is sent in parts."""
 MAX_BODY_BYTES: Final = 64 << 20
 """The size of the largest message that a gateway reads into memory."""
+REFERENCE_BYTES: Final = 16 * 1024
+"""The minimum amount that a payload counts toward `MAX_BODY_BYTES`, which limits the number of files to read."""
+MAX_DEPTH: Final = 16
 MAX_OFFERED: Final = 10_000
 MAX_RECENT: Final = 1000
 CONCURRENCY: Final = 16
@@ -146,19 +150,36 @@ class Peer:
         await payloads.trim(len(request.data) + INLINE_BYTES * (not request.offset))
         return size
 
-    async def unpack(self, parcel: Parcel) -> bytes:
+    def unpack(self, parcel: Parcel) -> bytes:
         """Return the body of a message. Call `require_payloads` before using anything that it refers to."""
         if isinstance(parcel, bytes):
             return parcel
         if parcel.size > MAX_BODY_BYTES:
             raise MessageTooLarge(f"a message of {format_size(parcel.size)} is too large for the site's gateway")
-        return blobs.read_part(await self._uploaded(parcel), 0, parcel.size)
+        return blobs.read_part(self._uploaded(parcel), 0, parcel.size)
 
-    async def require_payloads(self, body: bytes) -> None:
-        """Check that the site has uploaded the payloads that a message refers to, so that it cannot use any others."""
-        await blobs.for_payloads(body, self._uploaded)
+    def require_payloads(self, body: bytes) -> None:
+        """Check that the site has uploaded the payloads that a message refers to, so that it cannot use any others.
 
-    async def _uploaded(self, blob: Blob) -> Path:
+        Raises:
+            MessageTooLarge: The message would be too large with its values inlined. Files do not count.
+            WireError: A payload is invalid.
+        """
+        remaining, pending = MAX_BODY_BYTES, [(body, 0)] if has_references(body) else []
+        try:
+            for data, depth in pending:  # The loop also visits the payloads that it appends.
+                for each in iter_untrusted(data):
+                    path = self._uploaded(Blob(each.id, each.size))
+                    remaining -= 0 if each.kind == "file" else max(each.size, REFERENCE_BYTES)
+                    if remaining < 0 or depth > MAX_DEPTH:
+                        limit = format_size(MAX_BODY_BYTES)
+                        raise MessageTooLarge(f"the values in a site's message exceed {limit}; send a `File` instead")
+                    if each.kind == "json":
+                        pending.append((blobs.read_part(path, 0, each.size), depth + 1))
+        except BAD_VALUE as error:
+            raise WireError(f"a payload is invalid: {error}") from None
+
+    def _uploaded(self, blob: Blob) -> Path:
         if (path := blobs.received(blob, self.name)) is None:
             raise FogError("the gateway does not have a large value, so the site will upload it again")
         return path

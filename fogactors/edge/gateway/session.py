@@ -158,9 +158,11 @@ class Session:
                 query = QueryFlow(request.service, request.method, scoped(request.flow_id, name), args)
                 return await self._json(await perform(query, FlowSubmitter(center.submitter(request.service))))
             case Call():
-                body = await self.peer.unpack(request.message)
+                body = self.peer.unpack(request.message)
                 return await self.peer.pack(
-                    await (self._ask if request.kind == "ask" else self._call)(body, request.timeout_s)
+                    await (self._ask if request.kind == "ask" else self._call)(
+                        body, min(request.timeout_s, MAX_REQUEST_S)
+                    )
                 )
             case _:
                 raise WireError(f"unexpected request {type(request).__name__}")
@@ -241,7 +243,7 @@ class Session:
         await replies.open()
         request = replace(request, id=random_hex(16), reply_to=replies.key, created=self._store.clock.now())
         request.timeout_s = timeout_s
-        await self.peer.require_payloads(bytes(request.args))
+        self.peer.require_payloads(bytes(request.args))
         await center.payloads.store_references(request.args, Holder(f"call {request.id}", ttl_s=timeout_s))
         message = Message(
             encode(request), "rpc_request", correlation_id=request.id, reply_to=replies.key, expiration=timeout_s

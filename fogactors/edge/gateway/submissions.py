@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
+from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final
 
 import anyio
@@ -23,12 +24,12 @@ from fogactors.bus.base import Message, fits_property
 from fogactors.bus.embedded.routing import topic_matches
 from fogactors.bus.embedded.shovel import attempt_all
 from fogactors.clock import loop_time
-from fogactors.edge.gateway.peer import Peer
-from fogactors.edge.protocol import EVENT_QUEUE, Forward, Forwarded, Item, is_permanent, rank_of
-from fogactors.errors import AccessRefused, FogError, QueueFull, QueueMissing, StoreError, WireError
+from fogactors.edge.gateway.peer import CONCURRENCY, Peer
+from fogactors.edge.protocol import EVENT_QUEUE, MAX_PART_BYTES, Blob, Forward, Forwarded, Item, is_permanent, rank_of
+from fogactors.errors import AccessRefused, FogError, MessageTooLarge, QueueFull, QueueMissing, StoreError, WireError
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.flows.define import Outlined
-from fogactors.flows.model import FlowNode
+from fogactors.flows.model import END, START, FlowNode
 from fogactors.flows.submit import FlowSubmitter
 from fogactors.payloads.index import Holder
 from fogactors.payloads.references import has_references
@@ -53,6 +54,7 @@ ROOM_POLL_S: Final = 0.1
 """How long a request waits for space in such a queue before it fails, and how often it checks, in seconds."""
 MAX_ID: Final = 900
 MAX_QUEUES: Final = 1000
+MAX_LABELS: Final = 100
 
 Step = tuple[Callable[[], Awaitable[object]], bool]
 """A function that submits a checked message, and whether it may run concurrently with its neighbors."""
@@ -69,10 +71,14 @@ class Submissions:
         """The number of the last batch that was accepted completely, by queue."""
         self._subscriptions: list[list[str]] = []
         self._paused_at = math.inf
+        self._share = asyncio.Semaphore(CONCURRENCY // 4)
+        self._labels = {""}
 
     async def forward(self, request: Forward) -> Forwarded:
         """Submit a batch in order. After an error that is not permanent, reject the remaining messages too."""
         queue, errors, displaced = request.queue, dict[int, FogError](), 0
+        if sum(each.body.size for each in request.items[1:] if isinstance(each.body, Blob)) > MAX_PART_BYTES * 8:
+            raise MessageTooLarge("a batch may contain only one large message")
         async with self._in_order(queue):
             if request.after not in (0, self._confirmed.pop(queue, 0)):
                 raise FogError("an earlier batch was not accepted")
@@ -115,13 +121,13 @@ class Submissions:
             errors.update((index, error) for index, error in zip(steps, results, strict=True) if error)
             steps.clear()
 
-        async with self._center.batches:
+        async with self._share, self._center.batches:
             blocker = None
             for index, item in enumerate(items):
                 try:
                     if blocker is not None:
                         raise blocker
-                    step, is_concurrent = await read(item, await self._peer.unpack(item.body))
+                    step, is_concurrent = await read(item, self._peer.unpack(item.body))
                 except FogError as error:
                     errors[index], blocker = error, None if is_permanent(error) else error
                     continue
@@ -141,7 +147,11 @@ class Submissions:
     async def _prepare_queue(self, queue: str) -> None:
         self._peer.require(queue.removeprefix(WORK_PREFIX) if queue.startswith(WORK_PREFIX) else "")
         found = placement_of(queue, tiers_of(self._center.settings).names)
-        if found is not None and found[1].label not in self._center.sites:
+        if found is not None:
+            try:
+                self._check_label(found[1].label)
+            except WireError:
+                return  # Each task is rejected separately, so that it becomes a dead letter at the site.
             await self._center.submitter(found[0]).direct.prepare(str(found[1]))
 
     async def _read_task(self, queue: str, item: Item, body: bytes) -> Step:
@@ -165,7 +175,7 @@ class Submissions:
         if is_reused:
             await self._store.reuse_id(task.id)
         if has_references(task.args):
-            await self._peer.require_payloads(bytes(task.args))
+            self._peer.require_payloads(bytes(task.args))
         if task.id.endswith(FLOW):
             return partial(self._submit_flow, queue.removeprefix(WORK_PREFIX), task, self._read_flow(task)), False
         if has_references(task.args):
@@ -190,6 +200,9 @@ class Submissions:
     def _check_label(self, label: str) -> None:
         if label in self._center.sites:
             raise WireError(f"site {self._peer.name} may not send a task to site {label}; submit it at the center")
+        if label not in self._labels and len(self._labels) > MAX_LABELS:
+            raise WireError(f"a site may use at most {MAX_LABELS} labels, because each one needs queues at the center")
+        self._labels.add(label)
 
     async def _publish_task(self, task: TaskMessage) -> None:
         # If the task is not due yet, the executor that receives it delays it.
@@ -211,10 +224,9 @@ class Submissions:
             decode(bytes(each), FlowNode)
             for each in json.decode(inflate(task.args), type=dict[str, list[Raw]])["nodes"]
         ]
-        handlers = {node.number: node.handler for node in nodes}
+        if not _is_consistent(nodes):
+            raise WireError("the nodes of the flow are inconsistent")
         for index, node in enumerate(nodes):
-            if not 0 <= node.members <= len(nodes) or len(handlers) < len(nodes) or _has_cycle(handlers, node.handler):
-                raise WireError("the nodes of the flow are inconsistent")
             if node.name:
                 step = decode(bytes(node.task), TaskMessage)
                 self._check_label(Placement.parse(step.tier).label)
@@ -244,7 +256,8 @@ class Submissions:
         items = [batch_item(each, json.encode(each)) for each in messages]
         # The backlog is in order, so a batch never has to wait for an earlier one.
         posted = Batch(scoped(batch.sender, self._peer.name), batch.number, 0, items)
-        return partial(ActorStore(self._store, settings.store.idempotency_ttl_s).post_queued, service, posted), False
+        actors = ActorStore(self._store, settings.store.idempotency_ttl_s)
+        return partial(actors.post_queued, service, posted, is_ordered=True), False
 
     def restrict_message(self, service: str, message: ActorMessage, age_s: float = 0.0) -> ActorMessage:
         """Check a message for an actor. Return a copy with the site's name, and without the fields of other senders."""
@@ -297,7 +310,7 @@ class Submissions:
         event.event_id, event.site, event.attempt = scoped(event.event_id, peer.name), peer.name, 1
         _shift(event, item, "timestamp")
         if has_references(event.data):
-            await peer.require_payloads(bytes(event.data))
+            peer.require_payloads(bytes(event.data))
             await self._center.payloads.store_references(event.data, Holder(f"event {event.event_id}", "event"))
         return event
 
@@ -337,6 +350,22 @@ def _level(task: TaskMessage) -> int | None:
     return None if task.level is None else min(task.level, 31)
 
 
-def _has_cycle(handlers: dict[int, int], number: int) -> bool:
-    """Return whether a chain of error handlers is cyclic, which would hang the script that follows it."""
-    return all(number := handlers.get(number, 0) for _ in range(1000))
+def _is_consistent(nodes: list[FlowNode]) -> bool:
+    """Return whether the nodes are numbered consecutively and form an acyclic graph, as the store's scripts assume."""
+    steps, graph = sum(node.number > START for node in nodes), TopologicalSorter[int]()
+    numbers = set(range(steps - len(nodes), steps + 1))
+    if {node.number for node in nodes} != numbers - {START} or sum(abs(node.members) for node in nodes) > len(nodes):
+        return False
+    gathers = {f"{node.number}:{position}": node.number for node in nodes for position in range(node.members)}
+    handlers = {node.number for node in nodes if node.handles} | {0}
+    for node in nodes:
+        slots = {node.slot, node.error_slot, node.skip_slot} - {"", END}
+        if node.after not in numbers or node.handler not in handlers or not slots <= gathers.keys():
+            return False
+        graph.add(node.number, node.after)
+        for successor in {node.handler, *map(gathers.__getitem__, slots)} - {0}:
+            graph.add(successor, node.number)
+    with suppress(CycleError):
+        graph.prepare()
+        return True
+    return False
