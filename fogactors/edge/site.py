@@ -105,6 +105,11 @@ class Site:
         """
         settings, root = program.settings, program.system.ref(ROOT)
         site = cls(program, journal, await program.clients.open_bus(), {*services, *settings.uplink.local})
+        former = journal.entries.get(NAME, {}).get("name", (0, b""))[1].decode()
+        if former not in ("", name := site.uplink.name) and (count := site.backlog.report().messages):
+            text = f"the backlog was written by site {former}, but the center will attribute it to site {name}"
+            program.system.events.emit(UplinkProblem(text, count))
+        journal.put(NAME, "name", name.encode())
         await site.inbox.count_restart()
         relay = Relay(site.uplink, site.backlog, site.sender, site.inbox)
         children = (

@@ -26,6 +26,7 @@ from fogactors.ops.topology import require_management
 from fogactors.runtime.connect import Clients
 from fogactors.store.sites import CERTIFICATE, Enrollment
 from fogactors.tasks.placement import LABEL
+from fogactors.wire.messages import SiteReport
 from fogactors.wire.sites import site_login, site_topology
 from fogactors.wire.topology import SITE_PREFIX, Topology
 from fogactors.wire.url import join_address
@@ -103,6 +104,7 @@ async def remove_site(clients: Clients, name: str) -> None:
     for beat in await store.heartbeats():
         if beat.node == name and beat.uplink:
             await store.write_heartbeat(replace(beat, process=1), 0)
+    await store.nodes.write_report(name, SiteReport())  # A new site with this name must not inherit the problems.
     await store.nodes.forget([name])
 
 

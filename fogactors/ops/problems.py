@@ -30,7 +30,7 @@ from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
 from fogactors.wire.access import control_queue
 from fogactors.wire.messages import Heartbeat, LiveKind, SiteProblem, SiteReport, StoreMemory, UplinkReport
-from fogactors.wire.topology import DLQ, RESULTS_PENDING, WORK_PREFIX
+from fogactors.wire.topology import DLQ, RESULTS_PENDING, SITE_INGRESS_PREFIX, SITE_REPLIES_PREFIX, WORK_PREFIX
 from fogactors.wire.work import actor_service
 
 NEAR: Final = 0.8
@@ -363,7 +363,7 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
                 "uplink_paused" if uplink.is_connected else "uplink_offline",
                 f"the uplink of {node.name} is {condition}{f': {uplink.error}' if uplink.error else ''}",
                 f"The affected messages stay queued (backlog: {backlog_text(uplink)}).",
-                f"if this persists, check the log on {node.name}; forwarding resumes automatically",
+                f"if this persists, check the log on {node.name}, and see Troubleshooting in docs/edge.md",
             )
         fix = f"submit fewer messages while offline, or raise [uplink] budget_mb on {node.name}"
         if uplink.limit and uplink.size >= NEAR * uplink.limit:
@@ -468,13 +468,16 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
     for queue in _unserved_queues(snapshot):
         if (placed := placement_of(queue.name, snapshot.tiers)) and _lacks_eligible_worker(queue, snapshot):
             waiting[placed] += queue.ready
-    sites = {node.name for node in snapshot.nodes or () if node.uplink and condition_of(node) != "up"}
+    # An enrolled site that has stopped, or has never connected, is known only by its queue.
+    names = (queue.name for queue in snapshot.queues.queues) if snapshot.queues else ()
+    sites = {name.removeprefix(SITE_REPLIES_PREFIX) for name in names if name.startswith(SITE_REPLIES_PREFIX)}
+    sites |= {node.name for node in snapshot.nodes or () if node.uplink and condition_of(node) != "up"}
     for (service, placement), count in waiting.items():
         if placement.label in sites:  # Starting a worker with this label would run the tasks on the wrong machine.
             yield Problem(
                 "no_eligible_worker",
                 f"{count_of(count, 'task')} of {service} {_are(count)} waiting for the site {placement.label}",
-                "The tasks stay queued until the site reconnects.",
+                "The tasks stay queued until the site connects. It needs the grant `--runs` for this service.",
                 f"run `fogactors status` on {placement.label}",
             )
             continue
@@ -698,11 +701,11 @@ def _queue(snapshot: SystemStatus, name: str) -> QueueState | None:
 def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
     """Return the queues that need a consumer, excluding the reaper's queues and per-process control queues."""
     queues = snapshot.queues.queues if snapshot.queues else ()
-    others = (DLQ, RESULTS_PENDING)
+    others, private = (DLQ, RESULTS_PENDING), (control_queue(""), SITE_REPLIES_PREFIX)
     return [
         queue
         for queue in queues
-        if not queue.is_feed and queue.name not in others and not queue.name.startswith(control_queue(""))
+        if not queue.is_feed and queue.name not in others and not queue.name.startswith(private)
     ]
 
 
@@ -748,6 +751,8 @@ def _service_command(service: str) -> str:
 
 
 def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
+    if queue.name.startswith(SITE_INGRESS_PREFIX):
+        return "fogactors run dlq-reaper"
     if owner := actor_service(queue.name):
         return _service_command(owner)
     if placed := placement_of(queue.name, tiers):

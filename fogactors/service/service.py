@@ -805,6 +805,7 @@ class Service:
         """List the nodes that are running a worker for this service's tasks.
 
         The list is based on heartbeats, so a node that has crashed stays in it for up to `[heartbeat] ttl_s`.
+        It includes every edge site that is enrolled to run the service, even if the site is offline.
 
         Args:
             label: If given, only the nodes with this label or name are listed.

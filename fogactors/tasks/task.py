@@ -505,7 +505,7 @@ class TaskDef(Generic[P, R]):
 
     @step_decoder(lambda self, stored, _: self.restore_handles(stored, self.service))
     async def submit_each(self, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
-        """Submit the task once for each node that is running a worker of its service.
+        """Submit the task once for each node that is running a worker of its service, and each site that may run it.
 
         If the task has a label, only the nodes with that label receive it::
 

@@ -16,6 +16,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
+from fogactors.config.token import encode_token
 from fogactors.errors import ConfigError
 from fogactors.journal import NAME, VERSION
 from fogactors.runtime.discovery import data_directory
@@ -289,12 +290,21 @@ def test_results_survive_a_restart(data: Path):
 
 def test_site_that_restarts_without_uplink_warns_about_backlog(here: Path, data: Path):
     (here / "shop.py").write_text(SHOP)
-    with running("up", "--uplink", "amqp://up:secret@127.0.0.1:1", until="up is up"):
+    with running("up", "--join", encode_token("amqp://site.north:secret@127.0.0.1:1"), until="up is up"):
         submit = "from shop import *\nasync def go():\n async with shop: await process.submit()\nasyncio.run(go())"
         run("-c", submit)
     with running("up", until=str(data)) as process:
         assert process.stderr is not None
-        assert process.stderr.readline() == Mentions("1 message", "--uplink")
+        assert process.stderr.readline() == Mentions("1 message", "--join")
+
+
+def test_site_warns_about_the_backlog_of_another_site(here: Path):
+    (here / "shop.py").write_text(SHOP)
+    north, south = (encode_token(f"amqp://site.{name}:secret@127.0.0.1:1") for name in ("north", "south"))
+    with running("up", "--join", north, until="up is up"):
+        run("-c", "from shop import *\nasync def go():\n async with shop: await process.submit()\nasyncio.run(go())")
+    with running("up", "--join", south, until="the backlog was written by site north"):
+        pass
 
 
 def test_second_instance_on_same_data_directory_exits_with_pid_of_first(data: Path):

@@ -125,7 +125,8 @@ async def test_center_sees_progress_and_cancels_after_an_outage(tmp_path):
 
             await eventually(has_progress)
             await net.disconnect()
-            await handle.cancel()
+            cancellation = await handle.cancel()
+            assert (cancellation.found, cancellation.worker) == ("running", "north/site")
             await net.connect()
             await eventually(lambda: net.ran == ["started", "stopped"])
 

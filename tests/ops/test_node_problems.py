@@ -4,8 +4,9 @@ from datetime import timedelta
 
 import pytest
 
+from fogactors.ops.queues import Queues, QueueState
 from fogactors.wire.messages import Heartbeat, NodeState, SiteProblem, SiteReport, UplinkReport
-from tests.ops.test_problems import NOW, told
+from tests.ops.test_problems import NOW, REAPED, told
 from tests.support.errors import Mentions
 
 
@@ -64,3 +65,11 @@ def test_two_sites_conflict_only_if_they_ran_at_the_same_time(last_beat_s, expec
         return Heartbeat(node="north", role="site", instance=instance, at=NOW - timedelta(seconds=at_s), uplink=uplink)
 
     assert told(processes=(beat("old", 600, last_beat_s), beat("new", 20, 1))) == expected
+
+
+def test_task_for_a_site_that_has_never_connected_is_not_reported_as_a_missing_worker():
+    queues = (
+        REAPED,
+        *(QueueState(name=it, ready=1, consumers=0) for it in ("work.cams.light@north", "site.down.north")),
+    )
+    assert told(queues=Queues(queues=queues)) == [Mentions("waiting for the site north")]

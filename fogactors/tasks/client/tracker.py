@@ -185,6 +185,9 @@ class Tracker:
         if is_flow:
             note = "its running steps are cancelled, and the others will not run"
             return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
+        if held is None and (held := await self._status_at_site(task_id)) is not None:
+            note = "an edge site has it, and stops it as soon as the site is connected"
+            return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)
         if held is None:
             note = (
                 "no executor has it: it is queued or delayed and will not run, "
@@ -193,6 +196,13 @@ class Tracker:
             return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
         note = THREAD if (held.state, held.mode) == ("running", "thread") else ""
         return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)
+
+    async def _status_at_site(self, task_id: str) -> HeldTaskStatus | None:
+        """Return a task's status if an edge site has reported it. Sites do not reply to commands."""
+        with suppress(StoreError, WireError, ConfigError):
+            held = decode(await self._store.statuses.get(task_id) or b"", HeldTaskStatus)
+            return held if held.worker.endswith("/site") else None
+        return None
 
     async def where(self, task_id: str, *, wait_s: float = COMMAND_WAIT_S) -> TaskStatus:
         """Return the status of a task.
