@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import os
 import resource
-import subprocess
 import sys
 import time
 from collections import Counter
@@ -60,14 +59,12 @@ async def start_site(stack: AsyncExitStack, folder: Path, token: str, tasks: int
     return site, [f"{task.id}@{folder.name}" for task in submitted]
 
 
-async def start_gateway(
-    stack: AsyncExitStack, center: Clients, env: dict[str, str], name: str, count: int
-) -> psutil.Process:
+async def start_gateway(stack: AsyncExitStack, center: Clients, env: dict[str, str], name: str) -> psutil.Process:
     async def is_consuming() -> bool:
-        return (await center.bus.inspect(ingress(name))).consumers >= count
+        return (await center.bus.inspect(ingress(name))).consumers > 0  # The count omits standby consumers.
 
     command = [sys.executable, "-m", "fogactors", "run", "dlq-reaper"]
-    process = await stack.enter_async_context(await anyio.open_process(command, env=env, stderr=subprocess.DEVNULL))
+    process = await stack.enter_async_context(await anyio.open_process(command, env=env, stderr=None))
     stack.callback(lambda: process.returncode is None and process.kill())
     await eventually(is_consuming, "the gateway", 120)
     return psutil.Process(process.pid)
@@ -102,7 +99,7 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
             site, ids = await start_site(stack, folder / name, token, args.tasks)
             sites.append(site)
             expected.update(ids)
-        gateways = [await start_gateway(stack, center, env, names[-1], count) for count in (1, 2)]
+        gateways = [await start_gateway(stack, center, env, names[-1]) for _ in range(2)]
         proxy.refusing, started = False, time.monotonic()
         while (left := sum(site.backlog.report().messages for site in sites)) and time.monotonic() < started + 900:
             if left < len(expected) / 2 and len(gateways) == 2:

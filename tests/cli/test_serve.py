@@ -19,8 +19,9 @@ pytestmark = pytest.mark.asyncio
 
 @pytest.fixture(autouse=True)
 def skip_store_check(monkeypatch):
-    """Skip the startup check, because the fake programs have no store."""
+    """Skip the startup check and the site gateway, because the fake programs have no store."""
     monkeypatch.setattr(serve, "check_store", AsyncMock())
+    monkeypatch.setattr(serve, "start_gateway", AsyncMock())
 
 
 @pytest.mark.parametrize(("roles", "ends"), [(("heartbeat", "dlq-reaper"), True), (("node-sentinel",), False)])

@@ -152,7 +152,7 @@ def test_node_name_defaults_to_short_hostname(monkeypatch):
 
 def test_representation_of_settings_omits_secrets():
     value = "must-not-be-shown"
-    urls = dict.fromkeys(("bus.url", "bus.management_url", "store.url", "uplink.url", "uplink.store_url"), value)
+    urls = dict.fromkeys(("bus.url", "bus.management_url", "store.url", "uplink.token"), value)
     settings = updated(Settings(), urls | {"console.token": value, "up.password": value})
     settings = replace(settings, users=(replace(settings.users[0], password=value, password_sha256=value),))
     assert "drain_s" in repr(settings)

@@ -186,9 +186,11 @@ async def test_doctor_detects_unsupported_priority_levels(fog: Fog):
 
 
 async def test_doctor_names_a_user_that_was_removed_from_the_settings(fog: Fog):
-    kept, removed = (User(f"{name}{token_hex(3)}", ("site",), password=token_hex(12)) for name in ("kept", "removed"))
+    kept, removed = (
+        User(f"{name}{token_hex(3)}", ("submitter",), password=token_hex(12)) for name in ("kept", "removed")
+    )
     fog.services.api("POST", "/definitions", user_definitions([kept, removed], ["light"], fog.services.vhost))
-    (fog.folder / "actors.toml").write_text(f'[users.{kept.name}]\nroles = ["site"]\n')
+    (fog.folder / "actors.toml").write_text(f'[users.{kept.name}]\nroles = ["submitter"]\n')
     try:
         fixes = [fix for what, fix in (await doctor(fog)).items() if what.startswith("obsolete_user")]
         assert fixes == [f"rabbitmqctl delete_user {removed.name}"]

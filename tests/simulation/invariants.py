@@ -62,7 +62,9 @@ class Guarantee(StrEnum):
     SUBMISSION = "Every confirmed publish runs or becomes a dead letter, even if its task ID is reused."
     AT_MOST_ONCE = "A task without `acks_late` starts at most once"
     SITE_FORWARDS = "A task that a site has confirmed gets one recorded outcome"
-    SITE_COMMAND = "A task for a site waits for that site, and each restart of the site uses up one of its attempts."
+    SITE_COMMAND = (
+        "A task for a site waits for that site, and a restart of the site during its run consumes one attempt."
+    )
     SITE_ORIGIN = "The center knows the verified origin of each message from a site"
     DRAINS = "On SIGTERM, a worker stops taking tasks, finishes as many as it can, and requeues the rest."
     NO_INTERNAL_ERROR = "No fault causes an internal error"

@@ -124,13 +124,13 @@ def test_event_queues_drop_their_oldest_messages():
 
 
 def test_call_queues_expire_without_servers_and_reject_messages_when_full():
-    *_, requests = fog_topology().families
+    *_, requests, _, _ = fog_topology().families
     policy = Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)
     assert (requests.prefix, requests.policy) == ("rpc.", policy)
 
 
 def test_task_queue_policies_reject_messages_when_full_and_lose_none():
-    _, queues, actors, rooms, _ = fog_topology().families
+    _, queues, actors, rooms, *_ = fog_topology().families
     policy = replace(TASK_POLICY, max_length=1_000_000, max_bytes=2**30)
     assert (queues.prefix, queues.policy) == ("work.", policy)
     assert (actors.prefix, actors.policy) == ("work._actors.", replace(policy, delivery_limit=-1))
