@@ -70,7 +70,7 @@ async def camera() -> None:
 
 def capture(frame: int) -> bytes:
     """Return a noisy grayscale image with one byte per pixel. Every fifth image has a hot spot."""
-    pixels = bytearray(random.Random(frame).randbytes(WIDTH * HEIGHT).translate(bytes(40 + n % 32 for n in range(256))))
+    pixels = bytearray(random.Random(frame).randbytes(WIDTH * HEIGHT).translate(bytes(40 + n % 32 for n in range(256))))  # noqa: S311
     for row in range(100, 140) if frame % 5 == 0 else ():
         start = row * WIDTH + frame * 7 % (WIDTH - 40)
         pixels[start : start + 40] = bytes([220]) * 40
