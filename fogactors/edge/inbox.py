@@ -61,12 +61,18 @@ _COMMANDS: Final = "commands"
 
 
 class _Saved(Struct, array_like=True):
-    """The journal's entry for a command. `restarts` counts the restarts of the site since the command first started."""
+    """The journal's entry for a command.
+
+    Attributes:
+        restarts: The number of times that the site has restarted since the command first started.
+        is_queued: Whether the site's broker has confirmed the command.
+    """
 
     ticket: Ticket
     rank: int
     max_attempts: int
     restarts: int = 0
+    is_queued: bool = False
 
 
 class Inbox:
@@ -111,7 +117,7 @@ class Inbox:
                 if await self._has_result(ticket) or not (await self._store.count_starts(start_of(task))).has_started:
                     continue
                 saved.restarts += 1
-                self._journal.put(_COMMANDS, task_id, msgpack.encode(saved))
+                self._save(saved)
                 if saved.restarts >= saved.max_attempts:
                     text = f"site {self._uplink.name} restarted while the task was running, and it has no retries left"
                     await self._store.record(replace(self._failure(ticket, WorkerLost(text)), state="worker_lost"))
@@ -230,12 +236,17 @@ class Inbox:
 
     async def _save_command(self, command: Command, shift: timedelta) -> None:
         ticket, rank, known = command.ticket, rank_of(command.queue), self._commands.get(command.ticket.task_id)
-        if known is None or known.ticket.generation < ticket.generation:
+        if known is None or (known.ticket.generation, known.is_queued) < (ticket.generation, True):
             task = decode(await self._uplink.unpack(command.task, rank), TaskMessage)
             for name in ("created", "not_before", "deadline"):
                 setattr(task, name, (at := getattr(task, name)) and at + shift)
             task.tier, task.clock_offset = Placement.parse(task.tier).size, self._store.clock.offset
             await self._store.holds.hold(_holder(task.id), [task.id], HOLD_S)
+            restarts = known.restarts if known and known.ticket.generation == ticket.generation else 0
+            # Save the entry first. The command could otherwise start, and restart the site, without being counted.
+            self._save(saved := _Saved(ticket, rank, task.max_attempts - task.attempt + 1, restarts))
+            self._new_tickets.append(ticket)
+            self._has_commands.set()
             try:
                 if not await self._has_result(ticket):
                     await self._submitter(command.service).resubmit(Message(encode(task)))
@@ -243,10 +254,13 @@ class Inbox:
                 if not is_permanent(error):
                     raise
                 await self._store.record(self._failure(ticket, error))
-            self._commands[task.id] = saved = _Saved(ticket, rank, task.max_attempts - task.attempt + 1)
-            self._journal.put(_COMMANDS, task.id, msgpack.encode(saved))
-            self._new_tickets.append(ticket)
-            self._has_commands.set()
+            saved.is_queued = True
+            if self._commands.get(task.id) is saved:  # Its outcome may already have been reported.
+                self._save(saved)
+
+    def _save(self, saved: _Saved) -> None:
+        self._commands[saved.ticket.task_id] = saved
+        self._journal.put(_COMMANDS, saved.ticket.task_id, msgpack.encode(saved))
 
     async def _report_outcomes(self) -> None:
         while True:
