@@ -241,6 +241,7 @@ class Inbox:
             for name in ("created", "not_before", "deadline"):
                 setattr(task, name, (at := getattr(task, name)) and at + shift)
             task.tier, task.clock_offset = Placement.parse(task.tier).size, self._store.clock.offset
+            task.must_register = True
             await self._store.holds.hold(_holder(task.id), [task.id], HOLD_S)
             restarts = known.restarts if known and known.ticket.generation == ticket.generation else 0
             # Save the entry first. The command could otherwise start, and restart the site, without being counted.

@@ -157,6 +157,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
             message is the replay of a dead letter.
         is_optional: Whether the step's flow continues if the step fails.
         site: The edge site that submitted the task, as verified by its gateway.
+        must_register: Whether the task waits until the store can record its start, because it may restart the machine.
     """
 
     schema: str = _schema("task/1")
@@ -201,6 +202,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     result_ttl: Seconds | None = None
     headers: Headers | None = None
     site: Text | None = None
+    must_register: bool = False
 
 
 class TaskResult(Struct, kw_only=True, omit_defaults=True):

@@ -72,6 +72,8 @@ class Preparer:
     async def _register(self, held: HeldTask) -> Outcome | None:
         if not await self._crashes.register(held):
             return Duplicate()
+        if held.crashes is None and held.task.must_register:
+            return NotRun("the store could not record its start", may_have_run=False)
         if held.crashes is not None and (crashes := possible_crashes(held)) > CRASHES_ALLOWED:
             held.crashes = crashes
             return FailedPermanently("worker_lost", error_info(WorkerLost(DIED)))
