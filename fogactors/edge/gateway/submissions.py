@@ -7,7 +7,7 @@ import math
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, Final
@@ -55,6 +55,7 @@ ROOM_POLL_S: Final = 0.1
 MAX_ID: Final = 900
 MAX_QUEUES: Final = 1000
 MAX_LABELS: Final = 100
+MAX_HOLDERS: Final = 1000
 
 Step = tuple[Callable[[], Awaitable[object]], bool]
 """A function that submits a checked message, and whether it may run concurrently with its neighbors."""
@@ -73,6 +74,8 @@ class Submissions:
         self._paused_at = math.inf
         self._share = asyncio.Semaphore(CONCURRENCY // 4)
         self._labels = {""}
+        self._holders: dict[object, tuple[str, datetime]] = {}
+        """For the latest unique keys, the task that holds the key, and the time at which it left the site."""
 
     async def forward(self, request: Forward) -> Forwarded:
         """Submit a batch in order. After an error that is not permanent, reject the remaining messages too."""
@@ -183,7 +186,7 @@ class Submissions:
             await self._center.payloads.store_references(task.args, holder)
         if task.unique_until is None:
             return partial(self._publish_task, task), True
-        return partial(self._publish_unique, task), False
+        return partial(self._publish_unique, task, item), False
 
     def _restrict(self, task: TaskMessage) -> None:
         """Clear the fields with which a task could affect other tasks, and add the site's name."""
@@ -209,14 +212,22 @@ class Submissions:
         message = Message(encode(task), type="task", correlation_id=task.correlation_id, priority=_level(task))
         await self._center.bus.publish(TASK_QUEUES, task.origin or "", message)
 
-    async def _publish_unique(self, task: TaskMessage) -> None:
+    async def _publish_unique(self, task: TaskMessage, item: Item) -> None:
+        """Publish a task unless its key is held, or was held by a task that was in the backlog together with it."""
         settings, queue = self._center.settings, (task.origin or "").removeprefix(WORK_PREFIX)
         scope, ttl_s = (
             queue.removesuffix(f".{task.priority}").removesuffix(f".{task.tier}"),
             settings.store.idempotency_ttl_s,
         )
         keys = CLIENT_HOOKS.keys(self._store, ttl_s, scope, settings.timings)
-        if (holder := await keys.publish(replace(task), self._publish_task)) != task.id:
+        holder, left_at = self._holders.get(key := (scope, task.name, task.idempotency_key), ("", None))
+        if left_at is None or task.created > left_at or holder == task.id:
+            holder = await keys.publish(replace(task), self._publish_task)
+            if holder == task.id and not item.is_resent:
+                self._holders[key] = holder, task.created + timedelta(seconds=item.age_s)
+            if len(self._holders) > MAX_HOLDERS:
+                del self._holders[next(iter(self._holders))]
+        if holder != task.id:
             await self._store.record(duplicate_result(task, holder, self._store.clock.now()), ttl_s=ttl_s)
 
     def _read_flow(self, task: TaskMessage) -> Outlined:
