@@ -22,7 +22,7 @@ import pytest
 
 from fogactors import File, Service
 from fogactors.core.scopes import background
-from fogactors.errors import AccessRefused, BusError
+from fogactors.errors import AccessRefused, BusError, StoreError
 from fogactors.wire.access import User, user_definitions
 from tests.edge.attacker import check_confinement, url_of
 from tests.integration import edge_app
@@ -151,7 +151,7 @@ async def survive_outage(edge: Edge, offline_s: float, flaps: int, flap_s: float
         while True:
             key = token_hex(8) if rng.random() < 0.1 else None
             task = record.options(priority=rng.choice(["high", "normal", "low"]), idempotency_key=key)
-            with suppress(BusError):
+            with suppress(BusError, StoreError):  # The site is killed, and it claims the keys.
                 confirmed.append(f"{(await task.submit('x' * 1000)).id}@{SITE}")
             await anyio.sleep(0.01)
 
