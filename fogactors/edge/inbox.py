@@ -52,7 +52,7 @@ CHECK_S: Final = 0.1
 """The interval at which the site checks for finished commands while it has any, in seconds."""
 RETRY_S: Final = 2.0
 AWAITED_S: Final = 600.0
-"""How long the site continues to wait for a result after a client's last lookup, in seconds."""
+"""The time in seconds that the site continues to wait for a result after a client's last lookup."""
 HOLD_S: Final = 400 * 86_400
 TRANSFERS: Final = 8
 """The maximum number of concurrent transfers of results, for each priority."""

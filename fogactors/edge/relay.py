@@ -29,9 +29,9 @@ from fogactors.wire.work import actor_queue
 WAIT_S: Final = 3.0
 """The time in seconds after which a client must poll again. It is shorter than the store client's timeout."""
 KEEP_S: Final = 60.0
-"""How long a reply is kept for a client that must poll again, in seconds."""
+"""The time in seconds for which a reply is kept for a client that must poll again."""
 CANCEL_S: Final = 4.0
-"""How long a cancellation waits for the center before it is deferred for later forwarding, in seconds."""
+"""The time in seconds that a cancellation waits for the center before it is deferred."""
 CONCURRENCY: Final = 24
 """The maximum number of operations in transit. The gateway must have spare capacity for the backlog."""
 SAVED: Final = "the uplink is down; it is cancelled if it is still at the site, and otherwise when the uplink recovers"

@@ -53,7 +53,7 @@ PREFETCH: Final = 64
 MAX_REQUEST_S: Final = 900.0
 """The maximum timeout of a request, in seconds. The limit is needed because the broker has a consumer timeout."""
 HOLD_S: Final = 7 * 86_400
-"""How long results are kept for an offline site, in seconds."""
+"""The time in seconds for which results are kept for an offline site."""
 CONFLICT_TTL_S: Final = 150.0
 """The TTL of a rejected machine's heartbeat, in seconds. It exceeds the interval at which that machine retries."""
 CHECK_S: Final = 1.0

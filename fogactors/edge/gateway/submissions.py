@@ -48,10 +48,10 @@ from fogactors.wire.topology import EVENTS, TASK_QUEUES, WORK_PREFIX
 from fogactors.wire.work import actor_service
 
 PAUSE_S: Final = 600.0
-"""How long a site's events wait for a full queue that has a consumer but makes no progress, in seconds."""
+"""The time in seconds that a site's events wait for a full queue that has a consumer but makes no progress."""
 ROOM_WAIT_S: Final = 3.0
 ROOM_POLL_S: Final = 0.1
-"""How long a request waits for space in such a queue before it fails, and how often it checks, in seconds."""
+"""The timeout and the polling interval of a request that waits for space in such a queue, in seconds."""
 MAX_ID: Final = 900
 MAX_QUEUES: Final = 1000
 MAX_LABELS: Final = 100
@@ -75,7 +75,7 @@ class Submissions:
         self._share = asyncio.Semaphore(CONCURRENCY // 4)
         self._labels = {""}
         self._holders: dict[object, tuple[str, datetime]] = {}
-        """For the latest unique keys, the task that holds the key, and the time at which it left the site."""
+        """The task that holds each recent unique key, and the time at which that task left the site."""
 
     async def forward(self, request: Forward) -> Forwarded:
         """Submit a batch in order. After an error that is not permanent, reject the remaining messages too."""
