@@ -125,7 +125,7 @@ test-lowest: $(DEV) ## Run the tests with the oldest dependencies that pyproject
 	@$(PY) -m tests.pythons lowest $(BY_FILE) --ignore tests/images -m "not slow and not swarm and not alone" \
 		--tx '$(WORKERS)*popen//python=$(PY) -m tests.services run -- .venv/python-lowest/bin/python' $(ARGS)
 
-test-compatibility: $(DEV) ## Test the servers in docs/compatibility.md, e.g. make test-compatibility STORES=valkey-9.1
+test-compatibility: $(DEV) ## Test the servers in docs/reference/servers.md, e.g. make test-compatibility STORES=valkey-9.1
 	@$(call on-stores,$(STORES),$(PY) -m tests.services run -- $(PY) -m pytest $(STORE_TESTS) $(STORE_SYSTEM_TESTS) \
 		-m "services and not slow" -k "not TestBroker")
 	@$(call on-stores,$(filter $(MATRIX_STORES),$(STORES)),$(PY) -m tests.services run --redis -- $(PY) -m pytest \
@@ -146,18 +146,18 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
 	@$(STAGE) "Swarm scenarios" $(SUBMAKE) failover
 
-failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/failover.md (requires root on Linux)
-	@export FOG_FAILOVER=docs/failover.json FOG_SWARM_RATE=$${FOG_SWARM_RATE:-100}; failed=0; \
+failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/reference/failover.md (requires root on Linux)
+	@export FOG_FAILOVER=docs/reference/failover.json FOG_SWARM_RATE=$${FOG_SWARM_RATE:-100}; failed=0; \
 	$(SCENARIOS) $(ARGS) || failed=1; \
 	FOG_SWARM_RATE=500 $(SCENARIOS) -m overload $(ARGS) || failed=1; \
 	FOG_SWARM_RABBITMQ=4.0 $(SCENARIOS) -m versions $(ARGS) || failed=1; \
 	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor" $(ARGS) || failed=1; \
 	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
-	$(PY) -m tests.swarm.failover docs/failover.json; exit $$failed
+	$(PY) -m tests.swarm.failover docs/reference/failover.json; exit $$failed
 
-screenshots: $(DEV) ## Regenerate the console screenshots in docs/console
+screenshots: $(DEV) ## Regenerate the console screenshots in docs/images/console
 	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/web/test_story.py
-	@for name in overview tasks task flow queues workers trees actors letter; do cp "build/screenshots/$$name.png" docs/console; done
+	@for name in overview tasks task flow queues workers trees actors letter; do cp "build/screenshots/$$name.png" docs/images/console; done
 
 fmt: $(DEV) ## Format the code and apply automatic lint fixes
 	@$(PY) -m ruff check --fix --quiet --exit-zero .
@@ -196,7 +196,7 @@ services-stop: $(DEV) ## Stop the servers that `make services` started
 images: $(DEV) ## Build the three container images (see images/build for the options)
 	@sh images/build
 
-# These targets manage the Docker Swarm stack (see docs/swarm.md). Pass options in ARGS,
+# These targets manage the Docker Swarm stack (see docs/reference/swarm.md). Pass options in ARGS,
 # e.g. make label ARGS="--worker1 host4".
 secrets: $(RUNTIME) ## Generate any passwords that are missing from .env
 	@$(PY) -m swarm secrets $(ARGS)

@@ -3,7 +3,8 @@
     make bench-actors [ARGS="--idle 1000000 --json"]
 
 The benchmark sets `appendfsync always` and `maxmemory 512mb` on the test Redis, and deletes its data. Rates are per
-second, and CPU times are in microseconds per message. See "Durable actors" in docs/performance.md for the method.
+second, and CPU times are in microseconds per message.
+See "Durable actors" in docs/reference/performance.md for the method.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The tables and charts that the benchmarks write to docs/performance.md."""
+"""The tables and charts that the benchmarks write to docs/reference/performance.md."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from pathlib import Path
 
 DOCS = Path(__file__).parent.parent / "docs"
-PAGE = DOCS / "performance.md"
+PAGE = DOCS / "reference/performance.md"
 ROW_HEIGHT = 28
 
 
 def write_table(script: str, table: str) -> None:
-    """Replace a script's table in docs/performance.md."""
+    """Replace a script's table in docs/reference/performance.md."""
     start, end = f"<!-- bench/{script} writes this -->\n", "<!-- until here -->\n"
     before, rest = PAGE.read_text().split(start)
     PAGE.write_text(before + start + table + "\n" + end + rest.split(end, 1)[1])
@@ -34,4 +34,4 @@ def write_chart(name: str, panels: Mapping[str, Mapping[str, float]], number_for
         y += ROW_HEIGHT + 8
     head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 600 {y}" role="img" aria-label="{"; ".join(panels)}">'
     style = "<style>text{font:13px system-ui,sans-serif;fill:#6b7480}</style>"
-    (DOCS / name).write_text("\n".join([head, style, *shapes, "</svg>", ""]))
+    (DOCS / "images" / name).write_text("\n".join([head, style, *shapes, "</svg>", ""]))

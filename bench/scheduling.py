@@ -3,7 +3,8 @@
     make bench-scheduling [ARGS="steady mixed trace.csv --rounds 3"]
     python bench/scheduling.py --simulate --nodes 1000 --tasks 1000000
 
-The tasks only sleep, so a small machine can represent a larger fleet. docs/performance.md defines the metrics.
+The tasks only sleep, so a small machine can represent a larger fleet.
+docs/reference/performance.md defines the metrics.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ def create_parser() -> argparse.ArgumentParser:
     add("--only", action="append", choices=live.SYSTEMS, help="a system to measure (default: all)")
     add("--rounds", type=int, default=1, help="report the medians of this many runs (default: 1)")
     add("--json", action="store_true", help="print the metrics of every round as JSON")
-    add("--write", action="store_true", help="update the table and the chart in docs/performance.md")
+    add("--write", action="store_true", help="update the table and the chart in docs/reference/performance.md")
     add("--nodes", type=int, default=4, help="the number of workers (default: 4)")
     add("--load", type=float, default=0.75, help="the fraction of the fleet that the tasks need (default: 0.75)")
     add("--span", type=float, help="the time during which tasks arrive, in seconds (default for traces: 20)")

@@ -1,4 +1,4 @@
-"""Draw docs/states.svg from the executor's transition table.
+"""Draw docs/images/states.svg from the executor's transition table.
 
 Run `python -m docs.state_diagram` after changing `TRANSITIONS`. A new state also needs an entry in `CENTERS`.
 """
@@ -11,7 +11,7 @@ from fogactors.tasks.executor.state import TRANSITIONS
 
 Point = tuple[float, float]
 
-PICTURE = Path(__file__).with_name("states.svg")
+PICTURE = Path(__file__).parent / "images/states.svg"
 CENTERS: dict[str, Point] = {
     "received": (80, 55),
     "queued": (250, 55),

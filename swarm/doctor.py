@@ -20,7 +20,7 @@ ENGINE: Final = (20, 10)
 DISK_MB: Final = 10 * 1024
 RETRIES: Final = 8
 """The largest `net.ipv4.tcp_retries2` that does not cause a warning. Linux drops a connection to a dead host after
-100 s with a value of 8, after 13 s with 5 (recommended in docs/swarm.md), and after 15 minutes with the default, 15."""
+100 s with a value of 8, after 13 s with 5 (the recommended value), and after 15 minutes with the default, 15."""
 _SPARE: Final = 0.9
 """The fraction of the required memory that a host must report. The kernel and firmware reserve some of the rest."""
 _LABEL: Final = re.compile(r"\s*node\.labels\.([\w.-]+)\s*==\s*(\S+)\s*")

@@ -193,7 +193,7 @@ def add_values(path: Path, values: Mapping[str, str]) -> Path | None:
         return None
     target = path.resolve()  # Preserve a symlink, and write the backup next to its target.
     old = _text(target)
-    text = old or "# Usernames and passwords for the stack. Keep this file secret. See docs/swarm.md for details.\n"
+    text = old or "# Usernames and passwords for the stack. Keep this file secret. See docs/reference/swarm.md.\n"
     present = [each for each in _assignments(path, old) if each.name in values]
     for each in reversed(present):
         text = f"{text[: each.start]}{each.name}={values[each.name]}{text[each.end :]}"

@@ -1,5 +1,5 @@
 # The fogactors stack: a self-healing cluster of three brokers, Redis, three executor tiers, the dead-letter reaper, the
-# metrics sink and the console. Deploy it with `make up`. See docs/swarm.md for the host requirements and the variables.
+# metrics sink and the console. Deploy it with `make up`. See docs/reference/swarm.md for the host requirements and the variables.
 #
 # `make up` adds the override files tls.yml if FOG_TLS=on, encrypted.yml if FOG_NETWORK_ENCRYPTED=on, and sites.yml if
 # FOG_SITES=on. If FOG_REDIS_REPLICATED=on, it replaces the service `redis` with those in replicated.yml, and sets

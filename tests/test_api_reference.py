@@ -1,4 +1,4 @@
-"""Check that the API reference in docs/api covers every public name. These tests do not need Sphinx."""
+"""Check that the API reference in docs/reference/api covers every public name. These tests do not need Sphinx."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pkgutil import resolve_name
 import pytest
 
 ROOT = Path(__file__).parent.parent
-REFERENCE = "".join(page.read_text() for page in (ROOT / "docs/api").glob("*.rst"))
+REFERENCE = "".join(page.read_text() for page in (ROOT / "docs/reference/api").glob("*.rst"))
 # Django is not installed in this environment, so the tests read this package without importing it.
 DJANGO = "fogactors.contrib.django"
 CONTRIB = [f"fogactors.contrib.{path.stem}" for path in sorted(ROOT.glob("fogactors/contrib/[!_]*.py"))]

@@ -32,7 +32,7 @@ from tests.integration import test_django, test_foreign, test_mqtt
 
 ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")]
-PAGES += sorted((ROOT / "docs").glob("*.md"))
+PAGES += sorted((ROOT / "docs").rglob("*.md"))
 BLOCK = re.compile(r"^```([\w-]*|\{\w+\})\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PYTEST = ["-m", "pytest", "-o", "asyncio_default_fixture_loop_scope=function", "-p", "no:cacheprovider"]
 # Load the plugins by name, because the entry points of an older installation may be out of date.
@@ -43,6 +43,7 @@ FILE = re.compile(r"# (\w+\.py)(, continued)?\n")
 def blocks(page: Path) -> Iterator[Any]:
     """Yield the language and text of each block, and the files that the page has defined so far."""
     source = page.read_text()
+    where = page.relative_to(ROOT)
     files: dict[str, str] = {}
     for at in BLOCK.finditer(source):
         kind, text = at.groups()
@@ -52,7 +53,7 @@ def blocks(page: Path) -> Iterator[Any]:
             files[name] = f"{files[name]}\n\n{text}" if file[2] else text
         line = source[: at.start()].count("\n") + 1
         marks = [pytest.mark.system] if kind in {"python", "console", "sh"} else []  # These blocks start processes.
-        yield pytest.param(kind, text, {"block.py": text, **files}, name, id=f"{page.name}:{line}", marks=marks)
+        yield pytest.param(kind, text, {"block.py": text, **files}, name, id=f"{where}:{line}", marks=marks)
 
 
 BLOCKS = [block for page in PAGES for block in blocks(page)]
@@ -132,7 +133,8 @@ def test_cited_source_files_exist(page: str):
 
 
 def test_every_guarantee_cites_existing_tests():
-    promises = [line for line in (ROOT / "docs/semantics.md").read_text().splitlines() if line.startswith("- ")]
+    contract = (ROOT / "docs/reference/semantics.md").read_text()
+    promises = [line for line in contract.splitlines() if line.startswith("- ")]
     assert promises
     for promise in promises:
         tests = re.findall(r"`(tests/[\w/.]+)::(\w+)`", promise)

@@ -1,4 +1,4 @@
-"""Every name that docs/reference-map.md lists as supported exists."""
+"""Every name that docs/reference/older-systems.md lists as supported exists."""
 
 import re
 from contextlib import suppress
@@ -22,7 +22,7 @@ ROOT = Path(__file__).parent.parent
 
 def table(heading: str) -> dict[str, list[str]]:
     """Map the first cell of each row under a heading to the code spans in its second cell."""
-    section = (ROOT / "docs/reference-map.md").read_text().split(f"### {heading}\n")[1].split("\n#")[0]
+    section = (ROOT / "docs/reference/older-systems.md").read_text().split(f"### {heading}\n")[1].split("\n#")[0]
     _, *rows = re.findall(r"^\| (.*) \| (.*) \|$", section, re.MULTILINE)
     assert rows
     return {first.strip("`"): re.findall(r"`(.*?)`", second) for first, second in rows}

@@ -1,4 +1,4 @@
-"""Append the output of Typer's documentation generator to docs/cli.md."""
+"""Append the output of Typer's documentation generator to docs/reference/cli.md."""
 
 import re
 import subprocess
@@ -20,7 +20,7 @@ def link_commands(section: str, reference: str) -> str:
 
 
 def add_commands(app: Sphinx, docname: str, source: list[str]) -> None:
-    if docname == "docs/cli":
+    if docname == "docs/reference/cli":
         reference = subprocess.check_output(GENERATE, text=True)  # noqa: S603
         reference = re.sub(r"^\* `--help`.*\n", "", reference, flags=re.MULTILINE)
         reference = re.sub(r"\*\*Options\*\*:\n\n(?!\* )", "", reference)

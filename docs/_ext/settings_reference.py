@@ -1,6 +1,7 @@
-"""Append every setting to docs/settings.md.
+"""Append every setting to docs/reference/settings.md.
 
-Keys, types and defaults come from the settings classes. Descriptions come from the comments in docs/settings.toml.
+Keys, types and defaults come from the settings classes. Descriptions come from the comments in
+docs/reference/settings.toml.
 """
 
 import json
@@ -108,9 +109,9 @@ def render_table(table: str, cls: type, comments: Comments, defaults: tuple[Any,
 
 
 def add_settings(app: Sphinx, docname: str, source: list[str]) -> None:
-    if docname != "docs/settings":
+    if docname != "docs/reference/settings":
         return
-    comments = read_comments(Path(app.srcdir, "docs/settings.toml").read_text())
+    comments = read_comments(Path(app.srcdir, "docs/reference/settings.toml").read_text())
     for name, hint in get_type_hints(Tables).items():
         if get_origin(hint) is tuple:
             blocks = render_table(f"{name}.<name>", get_args(hint)[0], comments, getattr(Tables(), name))

@@ -1,4 +1,4 @@
-# Prometheus alerts, based on the metrics from metrics-sink (see docs/metrics.md) and RabbitMQ's built-in exporter.
+# Prometheus alerts, based on the metrics from metrics-sink (see docs/reference/metrics.md) and RabbitMQ's built-in exporter.
 # Load this file with `rule_files` in prometheus.yml. tests/prometheus/alerts.yml shows when each alert fires.
 
 groups:

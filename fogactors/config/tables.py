@@ -1,7 +1,7 @@
 """The tables of `actors.toml`.
 
 Each class is a table, each field is a key, and the field's type specifies the valid range. Tables that are passed
-directly to a lower layer are defined in that layer. `docs/settings.toml` documents each key.
+directly to a lower layer are defined in that layer. `docs/reference/settings.toml` documents each key.
 """
 
 # This module does not postpone annotations, because the loader would have to compile each one.

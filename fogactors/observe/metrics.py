@@ -1,6 +1,6 @@
 """The `/metrics` endpoint, which exposes the reports of all processes as Prometheus time series.
 
-`docs/metrics.md` lists every series, and a test checks that the list matches this module.
+`docs/reference/metrics.md` lists every series, and a test checks that the list matches this module.
 """
 
 from __future__ import annotations

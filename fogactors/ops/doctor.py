@@ -78,7 +78,7 @@ async def read_installation(settings: Settings) -> Installation:
 async def _test_dead_lettering(setup: Installation) -> None:
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 
-    url, what = setup.settings.bus.url, "the broker's dead letter settings (see docs/compatibility.md)"
+    url, what = setup.settings.bus.url, "the broker's dead letter settings (see docs/reference/servers.md)"
     if any(node.alarms for node in setup.snapshot.broker.nodes):
         setup.unchecked.append(f"{what}: the broker blocks publishing")
         return

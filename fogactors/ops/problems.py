@@ -363,14 +363,14 @@ def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
                 "uplink_paused" if uplink.is_connected else "uplink_offline",
                 f"the uplink of {node.name} is {condition}{f': {uplink.error}' if uplink.error else ''}",
                 f"The affected messages stay queued (backlog: {backlog_text(uplink)}).",
-                f"if this persists, check the log on {node.name}, and see Troubleshooting in docs/edge.md",
+                f"if this persists, check the log on {node.name}, and see Troubleshooting in docs/reference/edge.md",
             )
         if uplink.offload_problem:
             yield Problem(
                 "uplink_offloading",
                 f"{node.name} has a problem with offloading: {uplink.offload_problem}",
                 "Tasks that cannot be offloaded stay at the site. A task that is at the center waits there.",
-                "run `fogactors status` at the center, and see docs/offloading.md",
+                "run `fogactors status` at the center, and see docs/reference/offloading.md",
             )
         fix = f"submit fewer messages while offline, or raise [uplink] budget_mb on {node.name}"
         if uplink.limit and uplink.size >= NEAR * uplink.limit:

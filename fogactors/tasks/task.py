@@ -312,7 +312,7 @@ class _CeleryMethod:
     def __get__(self, task: object, owner: type) -> NoReturn:
         equivalent = self._equivalent.format(task=getattr(task, "__name__", "task"))
         raise AttributeError(
-            f"a fogactors task has no method {self._name!r}; use {equivalent} (see docs/celery-native.md)"
+            f"a fogactors task has no method {self._name!r}; use {equivalent} (see docs/reference/celery-native.md)"
         )
 
 

@@ -1,4 +1,7 @@
-"""The guarantees of durable actors in docs/semantics.md. `tests/integration/test_actors.py` covers process failures."""
+"""The guarantees of durable actors in docs/reference/semantics.md.
+
+`tests/integration/test_actors.py` covers process failures.
+"""
 
 import asyncio
 import time

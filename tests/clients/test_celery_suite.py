@@ -1,4 +1,4 @@
-"""Celery's own integration tests, on a fogactors worker. docs/celery-reference.md lists those that fail, and why."""
+"""Celery's own integration tests, on a fogactors worker. docs/reference/celery.md lists those that fail, and why."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [
 ]
 
 FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
-PAGE = ROOT / "docs/celery-reference.md"
+PAGE = ROOT / "docs/reference/celery.md"
 WORKERS = {
     "fogactors": ("fogactors", "worker", "--celery", "celery_suite"),
     "celery": ("celery", "--app", "celery_suite", "worker"),

@@ -1,4 +1,7 @@
-"""The tests of other AMQP clients, against `fogactors up`. docs/foreign-clients.md lists those that fail, and why."""
+"""The tests of other AMQP clients, against `fogactors up`.
+
+docs/reference/foreign-clients.md lists those that fail, and why.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ import pytest
 
 from tests.support.cache import ROOT
 
-PAGE = (ROOT / "docs/foreign-clients.md").read_text()
+PAGE = (ROOT / "docs/reference/foreign-clients.md").read_text()
 EXCEPTIONS = re.findall(r"^\| `(\S+)` \| (fails|not run) \| .+ \|$", PAGE, re.MULTILINE)
 LONG = ["heartbeat", "_stuck", "stairway", "test_no_free_channels"]
 """ID substrings of slow tests that exercise only the client."""

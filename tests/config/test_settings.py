@@ -15,7 +15,7 @@ from fogactors.errors import ConfigError
 from fogactors.tasks.tiers import DEFAULT_TIERS
 from tests.support.errors import Mentions, raises
 
-SAMPLE = Path(__file__).parents[2] / "docs/settings.toml"
+SAMPLE = Path(__file__).parents[2] / "docs/reference/settings.toml"
 
 TIER = "cpu = 1\nmemory_mb = 512\nslots = 1\n"
 

@@ -18,7 +18,7 @@ from fogactors.wire.topology import QueueFamily
 from fogactors.wire.work import declared_work
 from tests.support.errors import Mentions
 
-SAMPLE = Path(__file__).parents[2] / "docs/settings.toml"
+SAMPLE = Path(__file__).parents[2] / "docs/reference/settings.toml"
 SHOP = (
     '[exchanges."shop.events"]\ntype = "topic"\n'
     '[exchanges."shop.tasks"]\ntype = "direct"\n'

@@ -67,7 +67,7 @@ SEVERAL = {
     "executors": ("tier-executor", *WORKS, *ASKS),
     "calls": ("heartbeat", "rpc-server"),
 }
-"""The users of a service, with the roles that docs/security.md and docs/swarm.md give them."""
+"""The users of a service, with the roles that docs/reference/security.md and docs/reference/swarm.md give them."""
 
 
 TABLES = {
@@ -513,7 +513,7 @@ async def test_call_only_service_needs_no_other_permissions(fog: Fog, walled: Wa
 
 # -- all other operations are denied
 
-PAGE = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/security.md").read_text()
 ROWS = re.findall(r"^\| `([a-z-]+)`(?: `(.*?)`)? \|(.*)\|(.*)\|(.*)\|(.*)\|$", PAGE, re.MULTILINE)
 """Rows of the permissions table: a role, its setting, and what it may read, bind, publish to and create."""
 KEYS = {

@@ -1,4 +1,4 @@
-"""Test the site from docs/django.md, and in particular the tasks backend, on Django 6."""
+"""Test the site from docs/reference/django.md, and in particular the tasks backend, on Django 6."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.integration.fog import Command, Services
 from tests.support.errors import Mentions
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/django.md").read_text()
+PAGE = (ROOT / "docs/reference/django.md").read_text()
 FILES = re.findall(r"^```python-django\n# (\S+)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 URLS = """
 from django.urls import path

@@ -1,4 +1,4 @@
-"""Run the MQTT recipe in docs/background.md against Mosquitto."""
+"""Run the MQTT recipe in docs/reference/background.md against Mosquitto."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.proxy import TcpProxy
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
-PAGE = (ROOT / "docs/background.md").read_text()
+PAGE = (ROOT / "docs/reference/background.md").read_text()
 [RECIPE] = re.findall(r"^```python-mqtt\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 [INSTALL] = re.findall(r"^\$ (pip install .*)$", PAGE, re.MULTILINE)
 WORKER = ("worker", "sensors:site", "--label", "mqtt")

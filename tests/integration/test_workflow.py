@@ -1,4 +1,4 @@
-"""Run the rollout from docs/workflows.md while its worker is killed at every commit."""
+"""Run the rollout from docs/howto/workflows.md while its worker is killed at every commit."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow, pytest.mark.timeout(900)]
 
-GUIDE = (Path(__file__).parents[2] / "docs/workflows.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/howto/workflows.md").read_text()
 DEVICES = ["a", "b", "c", "d", "e"]
 FAULTS = '''
 from pathlib import Path

@@ -30,7 +30,7 @@ from fogactors.wire.messages import (
 from tests.support.errors import raises
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
-PAGE = Path(__file__).parents[2] / "docs/metrics.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/metrics.md"
 
 FULL = NodeMetrics(
     node="edge-1",

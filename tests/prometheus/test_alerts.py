@@ -32,7 +32,7 @@ from tests.versions import EACH_VERSION
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/metrics.md"
+PAGE = ROOT / "docs/reference/metrics.md"
 RULES = ROOT / "docs/prometheus/alerts.yml"
 YAML = re.compile(r"^```yaml\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SITUATIONS = Path(__file__).parent / "alerts.yml"

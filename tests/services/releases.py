@@ -65,7 +65,7 @@ STORES = {
         Release("Valkey", "9.1", "valkey/valkey:9.1"),
     )
 }
-"""The stores in docs/compatibility.md."""
+"""The stores in docs/reference/servers.md."""
 OLD_REDIS = Release("Redis", "6.2", "redis:6.2")
 """The newest release that fogactors rejects."""
 

@@ -22,7 +22,7 @@ RECOVERY_S = 8.0
 
 
 class Guarantee(StrEnum):
-    """The guarantees, as quoted from docs/semantics.md."""
+    """The guarantees, as quoted from docs/reference/semantics.md."""
 
     FINISHES = "every confirmed task and flow finishes with the correct result"
     FIRST_RESULT = "The first result recorded for a task is kept."

@@ -1,4 +1,4 @@
-"""Record failover measurements in docs/failover.json, and generate docs/failover.md from them.
+"""Record failover measurements in docs/reference/failover.json, and generate docs/reference/failover.md from them.
 
 Measurements are saved only if FOG_FAILOVER is set to a file path, as it is by `make failover`.
 """
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs/failover.md"
+PAGE = ROOT / "docs/reference/failover.md"
 _HEAD = """# Failover measurements
 
 This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
@@ -220,7 +220,7 @@ def record(
 
 
 def page(rows: list[dict[str, Any]]) -> str:
-    """Return the text of docs/failover.md for the given runs."""
+    """Return the text of docs/reference/failover.md for the given runs."""
     sections: dict[tuple[str, str], list[dict[str, Any]]] = {section: [] for section in _SECTIONS.values()}
     for row in rows:
         name = row["scenario"]

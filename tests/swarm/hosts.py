@@ -236,7 +236,7 @@ class Hosts:
         remove_leg()
 
     def form_swarm(self) -> None:
-        """Form a Swarm of three managers and two workers, without the routing mesh (see docs/swarm.md)."""
+        """Form a Swarm of three managers and two workers, without the routing mesh (see docs/reference/swarm.md)."""
         first = self.engines[MANAGERS[0]]
         first.docker("swarm", "init", "--advertise-addr", first.address)
         first.docker("network", "rm", "ingress", stdin="y\n")
@@ -289,7 +289,7 @@ class Hosts:
         engine.inside("ip", "addr", "add", f"{engine.address}/24", "dev", "eth0")
         engine.inside("ip", "link", "set", "eth0", "up")
         engine.inside("ip", "route", "add", "default", "via", f"{NETWORK}.1")
-        engine.inside("sh", "-c", "echo 5 >/proc/sys/net/ipv4/tcp_retries2")  # As recommended in docs/swarm.md.
+        engine.inside("sh", "-c", "echo 5 >/proc/sys/net/ipv4/tcp_retries2")  # As the Swarm docs recommend.
         engine.begin()
 
     def _plug(self, card: str) -> None:

@@ -88,7 +88,7 @@ class RPCServer(ClientMixin[Session], RPCServerOptions):
 
     @also_accepts("fn", handler="fn")
     def register_handler(self, fn: F) -> F:
-        """Register the function that handles requests. See docs/messaging.md for the supported types.
+        """Register the function that handles requests. See docs/reference/messaging.md for the supported types.
 
         Args:
             fn: A synchronous function, which runs in a thread.
