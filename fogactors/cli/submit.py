@@ -44,10 +44,11 @@ from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.link import discover
+from fogactors.service.loading import services_in
 from fogactors.service.service import Service
 from fogactors.tasks.client.handle import TaskClient
 from fogactors.tasks.client.submitter import Handle, Submitter
-from fogactors.tasks.task import TaskCall, default_registry
+from fogactors.tasks.task import Registry, TaskCall, default_registry
 from fogactors.wire.messages import Priority
 
 EXIT_FAILED = 1
@@ -80,9 +81,9 @@ def submit(
     """Submit a task and print its result.
 
     Exits 1 if the task fails."""
-    if on is not None and not service:
+    found = find_service(service) if service else _imported_service(name, imports, is_raw=tier is not None)
+    if on is not None and found is None:
         raise ConfigError("--on requires --service, because only the tasks of a service can have a label")
-    found = find_service(service) if service else None
     settings = checked(load_settings(imports, {"bus.url": found.url, "store.url": found.store} if found else None))
     settings = anyio.run(discover, found, settings) if found else with_discovered(settings)
     if no_wait and settings.bus.is_embedded:
@@ -98,12 +99,14 @@ def submit(
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     definition = None
     if found is not None:
-        definition = found.registry.get(_full_name(found, name)).options(**options)
-    elif name in default_registry.names() or settings.bus.is_embedded:
-        definition = default_registry.get(name).options(**options)
+        definition = found.registry.get(_full_name(found.registry, name)).options(**options)
+    elif name in default_registry.names() or settings.bus.is_embedded or (tier is None and settings.tasks.modules):
+        definition = default_registry.get(_full_name(default_registry, name)).options(**options)
     elif tier is None:
         # The task's tier cannot be determined without importing its module.
-        raise ConfigError(f"task {name} is not imported; specify its module with --import, or its tier with --tier")
+        raise ConfigError(
+            f"task {name} is not imported; specify its service with --service MODULE:NAME, or its module with --import"
+        )
     output = _Output(None if no_wait else timeout, json, save, definition.returns if definition else Any)
     raw = Raw(msgspec.json.encode(values | file_arguments(files or (), definition)))
     if definition is None:
@@ -124,9 +127,29 @@ class _Output(NamedTuple):
     returns: Any
 
 
-def _full_name(service: Service, name: str) -> str:
+def _imported_service(name: str, imports: list[str] | None, *, is_raw: bool) -> Service | None:
+    """Return the service in the imported modules that the task belongs to, or `None` for a bare task.
+
+    For an unknown task, return a service if there are no bare tasks, so that the error can suggest its tasks. With
+    `is_raw`, an unknown task is submitted by name instead.
+    """
+    modules = load_settings(imports).tasks.modules
+    default_registry.import_modules(modules)
+    if name in default_registry.names():
+        return None
+    services = list(services_in(modules))
+    owners = [each for each in services if _full_name(each.registry, name) in each.registry.names()]
+    return next(iter(owners or ([] if is_raw or default_registry.names() else services)), None)
+
+
+def _full_name(registry: Registry, name: str) -> str:
     """Return a task's fully qualified name. The user may have omitted the module."""
-    return next((each for each in service.registry.names() if each.endswith(f".{name}")), name)
+    if name in (names := registry.names()):
+        return name
+    matches = [each for each in names if each.endswith(f".{name}")]
+    if len(matches) > 1:
+        raise ConfigError(f"several tasks are named {name}; specify one of {', '.join(matches)}")
+    return next(iter(matches), name)
 
 
 async def _submit_to(settings: Settings, service: Service, call: TaskCall[Any], output: _Output) -> int:

@@ -894,8 +894,14 @@ class Registry:
         short = {known: known.rpartition(".")[2] for known in self.names()}
         alike = get_close_matches(name.rpartition(".")[2], short.values(), n=3)
         near = [known for word in alike for known in short if short[known] == word] or get_close_matches(name, short)
-        hint = f" (did you mean {' or '.join(near[:3])}?)" if near else ""
-        return UnknownTask(f"no task is named {name!r}{hint}; specify its module with --import or in [tasks] modules")
+        if near:
+            hint = f"did you mean {' or '.join(near[:3])}?"
+        elif short:
+            more = f" and {len(short) - 5} more" if len(short) > 5 else ""
+            hint = f"the imported modules define {', '.join(sorted(short)[:5])}{more}"
+        else:
+            hint = "specify its module with --import or in [tasks] modules"
+        return UnknownTask(f"no task is named {name!r}; {hint}")
 
 
 default_registry = Registry()

@@ -97,6 +97,30 @@ def test_submit_can_print_the_result_as_json(fog, here):
     assert (code, result["state"], result["value"], result["attempts"]) == (0, "succeeded", 41, 1)
 
 
+SERVICE = """
+from fogactors import Service
+
+shop = Service("shop")
+
+
+@shop.task
+async def double(a: int) -> int:
+    return 2 * a
+"""
+
+
+def test_submit_finds_a_service_task_in_an_imported_module(fog, here, tmp_path):
+    (tmp_path / f"{here}_shop.py").write_text(SERVICE)
+    assert fog("submit", "double", "a=2", "-i", f"{here}_shop")[:2] == (0, "4\n")
+
+
+def test_unknown_task_error_lists_the_imported_tasks(fog, here, tmp_path):
+    (tmp_path / f"{here}_shop.py").write_text(SERVICE)
+    code, _, err = fog("submit", "xyz", "--service", f"{here}_shop:shop")
+    assert (code, err) == (2, Mentions(f"{here}_shop.double"))
+    assert "--import" not in err
+
+
 def test_failed_task_exits_1_with_error_type_and_message(fog, here):
     code, _, err = fog("submit", f"{here}.fails", "-i", here)
     assert code == 1
@@ -278,7 +302,7 @@ def test_up_exits_0_on_signal(here, number):
     process = start("up", "--memory")
     try:
         wait_line(process, "fogactors status --watch")
-        wait_line(process, "up is up")
+        wait_line(process, "the server is up")
         process.send_signal(number)
         assert process.wait(20) == 0
     finally:
