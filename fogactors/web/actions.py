@@ -43,11 +43,13 @@ class Subject:
         noun: The word used for an item in the preview.
         page: The path of the page that lists the items.
         matching: A function that returns the IDs of all items that match the page's filter.
+        states: The states that a selected task must be in, or empty if any task may be selected.
     """
 
     noun: str
     page: str
     matching: Callable[[Monitor, Query], Awaitable[list[str]]]
+    states: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,9 +99,17 @@ class BulkJob:
         self.ids = []
 
 
-async def preview(monitor: Monitor, action: Action, user: str, ids: list[str]) -> BulkJob:
-    """Return a job that is waiting for confirmation."""
-    return BulkJob(action, user, ids, len(ids), {id_: await monitor.index.task(id_) for id_ in ids[:SHOWN]})
+async def preview(monitor: Monitor, action: Action, user: str, ids: list[str], *, is_filtered: bool) -> BulkJob:
+    """Return a job that is waiting for confirmation. Unless `is_filtered`, leave out the tasks in other states."""
+    job = BulkJob(action, user, [], 0, {})
+    states = () if is_filtered else action.subject.states
+    for id_ in ids:
+        if states and (row := await monitor.index.task(id_)) and row["state"] not in states:
+            job.note(f"{id_} is left out, because its state is {row['state']}")
+        else:
+            job.ids.append(id_)
+    job.total, job.sample = len(job.ids), {id_: await monitor.index.task(id_) for id_ in job.ids[:SHOWN]}
+    return job
 
 
 # -- Bulk actions
@@ -219,7 +229,7 @@ _replay: Final = partial(_on_dead_letters, Operator.replay)
 _REPLAYED: Final = "Each message will be requeued with its attempt count reset. Replaying a step resumes its flow."
 
 _OPEN_TASKS: Final = Subject("task", "/tasks", partial(_tasks, _OPEN))
-_FAILED_TASKS: Final = Subject("failed task", "/tasks", partial(_tasks, FAILURES))
+_FAILED_TASKS: Final = Subject("failed task", "/tasks", partial(_tasks, FAILURES), FAILURES)
 _OPEN_FLOWS: Final = Subject("flow", "/tasks", partial(_flows, _OPEN))
 _FAILED_FLOWS: Final = Subject("flow", "/tasks", partial(_flows, FAILURES))
 _DEAD_LETTERS: Final = Subject("dead letter", "/letters", _dead_letters)

@@ -263,11 +263,12 @@ class ConsoleApp:
         action, user = actions.ACTIONS.get(form.get("action", "")), self._name(request)
         if action is None:
             raise HTTPException(400, "unknown action")
-        if form.get("scope") == "all":
+        if is_filtered := form.get("scope") == "all":
             ids = await action.subject.matching(self._monitor, QueryParams(form.get("filter", "")))
         else:
             ids = list(dict.fromkeys(unquote(each) for each in form.getlist("id") if each))
-        id_, job = secrets.token_urlsafe(16), await actions.preview(self._monitor, action, user, ids)
+        job = await actions.preview(self._monitor, action, user, ids, is_filtered=is_filtered)
+        id_ = secrets.token_urlsafe(16)
         # Keep only one preview per user, because each may hold 200,000 IDs.
         kept = [(key, each) for key, each in self._jobs.items() if (each.user, each.state) != (user, "preview")]
         self._jobs = {**dict(kept[-MAX_JOBS:]), id_: job}

@@ -197,6 +197,15 @@ async def test_failed_tasks_can_be_replayed_by_argument(up, operator):
     await operator.sees(f"/task?id={id_}", "Attempt 1 of replay 1")
 
 
+async def test_replay_preview_leaves_out_a_succeeded_task(up, operator):
+    [failed], [succeeded] = await up.submit(shop.refund, "mixed-1"), await up.submit(shop.invoice, "mixed-2")
+    await operator.sees(f"/task?id={failed}", "State failed")
+    await operator.sees(f"/task?id={succeeded}", "State succeeded")
+    preview = text_of(await operator.post("/preview", data={"action": "replay-tasks", "id": [failed, succeeded]}))
+    assert "Replay 1 failed task " in preview
+    assert f"{succeeded} is left out" in preview
+
+
 async def test_queues_page_shows_the_backlog_of_a_limit(up, operator):
     await up.submit(shop.remind, "late-1", "late-2", "late-3")
     await operator.sees("/queues", "shop.remind shop 1/h 2 2 h")
