@@ -201,19 +201,23 @@ async def where(
 ) -> None:
     """Show a task's status: finished, running, queued or unknown.
 
-    For a running task, the output includes the worker and the start time."""
+    For a running task, the output includes the worker and the start time. For a failed task, it includes the error."""
     async with _tracker() as tracker:
         found = await tracker.where(id)
     print_result(json, found, _found(found))
     if id.endswith(FLOW) and found.state in ("running", "failed") and not json:
         print_stderr(f"for its steps and their errors, run `fogactors flow show {id}`")
+    elif found.state in ("failed", "worker_lost") and not json:
+        print_stderr(f"for its traceback and arguments, run `fogactors dlq show {found.task_id}`")
 
 
 def _found(each: TaskStatus) -> str:
     name = f", {each.name}" if each.name else ""
     worker = f" on {each.worker}" if each.worker else ""
-    since = f" since {each.since.isoformat(timespec='seconds')}" if each.since else ""
+    word = "at" if each.is_finished else "since"
+    since = f" {word} {each.since.isoformat(timespec='seconds')}" if each.since else ""
     attempt = f", attempt {each.attempts}" if each.attempts else ""
     progress = "" if each.progress is None else f", {each.progress:.0%} done"
     note = f" ({' '.join(each.note.split())})" if each.note else ""
-    return f"{each.task_id}: {each.state}{worker}{since}{attempt}{name}{progress}{note}"
+    error = f": {' '.join(each.error.split())}" if each.error else ""
+    return f"{each.task_id}: {each.state}{worker}{since}{attempt}{name}{progress}{note}{error}"

@@ -31,7 +31,7 @@ from fogactors.tasks.history import records_of_task
 from fogactors.tasks.requests import CENTER, HeldTaskStatus
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW, REVOCATION
-from fogactors.wire.messages import UTC, Command, ControlReply, TaskResult, TaskState
+from fogactors.wire.messages import UTC, Command, ControlReply, ErrorInfo, TaskResult, TaskState
 
 REREAD_S: Final = 0.2
 """How often to read the store while waiting for a task's status to appear, in seconds."""
@@ -76,6 +76,7 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
         since: When the task entered this state, in UTC, or `None` if that is not known.
         progress: The most recent progress that the task reported, from 0 to 1, or `None`.
         note: The description that the task reported with its progress.
+        error: The type and message of the exception with which the task failed, or an empty string.
     """
 
     task_id: str
@@ -86,6 +87,7 @@ class TaskStatus(Struct, kw_only=True, frozen=True, omit_defaults=True):
     since: UTC | None = None
     progress: float | None = None
     note: str = ""
+    error: str = ""
 
     @property
     def is_finished(self) -> bool:
@@ -245,6 +247,7 @@ class Tracker:
                     worker=record.worker,
                     attempts=record.attempts,
                     since=record.finished,
+                    error=_summary(record.error),
                 )
             for hooks in self._hooks:
                 if (status := await hooks.status(task_id)) is not None:
@@ -265,6 +268,7 @@ class Tracker:
             for each in (await records_of_task(self._store, task_id))[::-1]:
                 if each.state in get_args(TaskState):
                     fields: dict[str, Any] = {"state": each.state, "name": each.name, "worker": each.worker or None}
+                    fields["error"] = _summary(each.error)
                     attempts = each.attempt - (each.started is None)
                     return TaskStatus(task_id=task_id, attempts=attempts, since=each.at, note=EXPIRED, **fields)
         return TaskStatus(task_id=task_id, state="result_expired")
@@ -321,6 +325,10 @@ async def has_expired(store: Store, hooks: Sequence[ResultHooks], task_id: str) 
 
 async def _latest_generation(hooks: Sequence[ResultHooks], task_id: str) -> int:
     return max([await each.generation(task_id) for each in hooks], default=0)
+
+
+def _summary(error: ErrorInfo | None) -> str:
+    return f"{error.type}: {error.message}".removesuffix(": ") if error else ""
 
 
 def _unfinished(task_id: str, held: HeldTaskStatus) -> TaskStatus:
