@@ -265,7 +265,7 @@ class EventBus(Connected, EventBusOptions):
             concurrency: The number of events to handle concurrently. With the default of 1, events are handled in
                 order, except for retries.
             prefetch: The maximum number of events that this process holds, including those being handled. Defaults to
-                `concurrency + 9`.
+                `concurrency + 9`, or less if `time_limit` is long.
             time_limit: The time limit for each handler call, in seconds. Defaults to 60.
 
         Returns:
@@ -282,8 +282,7 @@ class EventBus(Connected, EventBusOptions):
         check_pattern(pattern)
         if group is not None:
             check_group(group)
-        prefetch = concurrency + EXTRA_PREFETCH if prefetch is None else prefetch
-        _check_load(concurrency, prefetch, time_limit)
+        prefetch = checked_prefetch(concurrency, prefetch, time_limit)
         name = queue or (group_queue(group, pattern) if group is not None else "")
         id_ = name or f"{pattern} {next(self._numbers)}"
         until = self.handled.setdefault(name, OrderedDict()) if name and self.handled is not None else None
@@ -359,19 +358,26 @@ class EventBus(Connected, EventBusOptions):
             await self._close()
 
 
-def _check_load(concurrency: int, prefetch: int, time_limit: float) -> None:
-    """Raise `ConfigError` if the limits are invalid or could let a prefetched event exceed the consumer timeout."""
+def checked_prefetch(concurrency: int, prefetch: int | None, time_limit: float) -> int:
+    """Return `prefetch`, or its default. Raise `ConfigError` if an event could be held past the consumer timeout."""
+    if not 0 < time_limit <= MAX_HOLD_S:
+        raise ConfigError(
+            f"an event handler's time_limit must be above 0 and at most {MAX_HOLD_S:g} s, not {time_limit:g}"
+        )
+    if prefetch is None:
+        prefetch = min(concurrency + EXTRA_PREFETCH, concurrency * int(MAX_HOLD_S // time_limit))
     if not 1 <= concurrency <= prefetch <= 10_000:
         raise ConfigError(
             f"expected 1 <= concurrency <= prefetch <= 10,000, got concurrency {concurrency} and prefetch {prefetch}"
         )
     longest_s = time_limit * math.ceil(prefetch / concurrency)
-    if not 0 < longest_s <= MAX_HOLD_S:
+    if longest_s > MAX_HOLD_S:
         raise ConfigError(
             f"with prefetch {prefetch}, time_limit {time_limit:g} s and concurrency {concurrency}, an event could "
-            f"be held unacknowledged for {longest_s:g} s, but that time must be above 0 and at most {MAX_HOLD_S:g} s; "
-            "adjust prefetch or time_limit"
+            f"be held unacknowledged for {longest_s:g} s, but the limit is {MAX_HOLD_S:g} s; "
+            "lower prefetch or time_limit"
         )
+    return prefetch
 
 
 def create_event(

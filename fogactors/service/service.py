@@ -96,9 +96,11 @@ class ServiceSubscription(Struct, frozen=True):
     options: dict[str, Any]
 
     def ready(self) -> None:
-        """Resolve the handler's annotations without opening its resources. Raises `ConfigError` if they are invalid."""
+        """Check the handler's options and annotations without opening its resources. Raises `ConfigError`."""
         from fogactors.messaging.event import Event
+        from fogactors.messaging.events import checked_prefetch
 
+        checked_prefetch(self.options["concurrency"], None, to_seconds(self.options["time_limit"]))
         function = Function(self.handler)
         function.subject = f"handler {function.name} of {self.pattern}"
         function.pop_injected(Use)
@@ -347,9 +349,9 @@ class Service:
                 event. Two handlers for the same pattern must use different groups.
             retry: A retry policy, or the maximum number of retries. With a number, the delays are 1, 4 and 16 seconds,
                 and so on. Defaults to 3 retries.
-            concurrency: The number of events that each worker handles concurrently. With the default of 1, a worker
+            concurrency: The number of events that each worker process handles concurrently. With the default of 1, it
                 handles events in order, except for retries and events that are redelivered repeatedly.
-            time_limit: The time limit for each attempt, in seconds. Defaults to 60.
+            time_limit: The time limit for each attempt, in seconds. Defaults to 60, and can be at most 1,500.
 
         Returns:
             A decorator that registers the handler and returns it unchanged.
@@ -399,7 +401,7 @@ class Service:
             fn: The function. A synchronous function runs in a thread.
             name: The name to register. Defaults to the function's name. Clients in other languages call the function as
                 `<service>.<name>`.
-            concurrency: The number of calls that each worker handles concurrently. Defaults to 100.
+            concurrency: The number of calls that each worker process handles concurrently. Defaults to 100.
 
         Returns:
             A `RemoteFunction`, or a decorator that returns one if `fn` is omitted.

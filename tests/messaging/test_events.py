@@ -348,7 +348,7 @@ async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBack
         with pytest.raises(ConfigError, match="concurrency"):
             await bus.subscribe(f"{s}.#", got.hear, group="a", concurrency=0)
         with raises(ConfigError, 2000):
-            await bus.subscribe(f"{s}.#", got.hear, group="a", time_limit=200)
+            await bus.subscribe(f"{s}.#", got.hear, group="a", time_limit=200, prefetch=10)
         await bus.subscribe(f"{s}.#", got.hear, group="a")
         with raises(SpecError, code="duplicate"):
             await bus.subscribe(f"{s}.#", got.hear, group="a")

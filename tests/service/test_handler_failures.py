@@ -18,12 +18,13 @@ from fogactors import Context, RetryPolicy, Service, TaskQueue
 from fogactors.compat import blocking
 from fogactors.core import Events
 from fogactors.core.scopes import background
-from fogactors.errors import CallLost, CallTimeout, RemoteError
+from fogactors.errors import CallLost, CallTimeout, ConfigError, RemoteError
 from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, embedded_broker
 from fogactors.messaging.log_events import EventDeadLettered, RequestDropped, RequestFailed
 from fogactors.tasks.events import TaskDeadLettered
 from fogactors.testing import EventRecorder, eventually
 from fogactors.timings import Timings
+from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -336,3 +337,18 @@ async def test_unshielded_waits_in_cancelled_thread_raise_cancelled_error(run):
         resume.set()
         await eventually(lambda: len(outcomes) == 4, "the end of the handler")
     assert outcomes == ["cancelled", "cancelled", "finished", "cancelled"]
+
+
+async def test_event_handler_can_have_a_long_time_limit():
+    shop, seen = Service("shop"), []
+    shop.on("shop.paid", time_limit=1_200)(lambda event: seen.append(event.data))
+    async with shop.testing():
+        await shop.publish("shop.paid", 7)
+        await eventually(lambda: seen == [7], "the event")
+
+
+async def test_excessive_handler_time_limit_is_found_before_startup():
+    shop = Service("shop")
+    shop.on("shop.paid", time_limit=1_501)(lambda event: None)
+    with raises(ConfigError, 1_501, 1_500):
+        shop.event_handlers[0].ready()
