@@ -107,6 +107,11 @@ class Management:
         """Return the name and value of each global parameter. The user must have the `policymaker` tag."""
         return await self._call("GET", "/api/global-parameters", needs="the policymaker tag")
 
+    async def quorum_critical(self) -> list[dict[str, Any]]:
+        """Return the queues that would lose quorum if the node that serves the API stopped."""
+        reply = await self._call("GET", "/api/health/checks/node-is-quorum-critical", is_check=True)
+        return [] if reply["status"] == "ok" else reply["queues"]
+
     async def permissions(self) -> list[dict[str, Any]]:
         """Return each user's permissions in the virtual host. The caller must have the `administrator` tag.
 
@@ -201,7 +206,14 @@ class Management:
         return await self._call("GET", f"/api/{what}/{self._vhost}")
 
     async def _call(
-        self, method: str, path: str, *, json: Any = None, needs: str = "", may_be_missing: bool = False
+        self,
+        method: str,
+        path: str,
+        *,
+        json: Any = None,
+        needs: str = "",
+        may_be_missing: bool = False,
+        is_check: bool = False,
     ) -> Any:
         where = str(self)
         try:
@@ -225,7 +237,7 @@ class Management:
             raise AccessRefused(
                 f"{where} rejected {method} {path}: user {self._user!r} needs {needs} (response: {text})"
             )
-        if response.status_code >= 500:
+        if response.status_code >= 500 and not (is_check and response.status_code == 503):  # A failed check is a 503.
             raise BusUnavailable(f"{where} returned HTTP {response.status_code} for {method} {path}: {text}")
         return response.json() if response.content else None
 

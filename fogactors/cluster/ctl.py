@@ -13,7 +13,7 @@ import json
 import os
 import re
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -138,9 +138,7 @@ class Ctl:
         except CtlFailed as error:
             if error.kind != "failed":
                 raise
-            names = sorted(set(_QUEUE.findall(error.output)))
-            more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
-            return f"{', '.join(names[:NAMED])}{more}" or str(error)
+            return listed(_QUEUE.findall(error.output)) or str(error)
         return ""
 
     async def import_definitions(self, file: Path) -> None:
@@ -227,6 +225,12 @@ class Ctl:
                 os.killpg(process.pid, signal.SIGKILL)
             with anyio.move_on_after(KILLED_S, shield=True):
                 await process.aclose()
+
+
+def listed(queues: Iterable[str]) -> str:
+    """Return the first few queue names in sorted order, followed by the number of the others."""
+    names = sorted(set(queues))
+    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
 
 
 def _kind(output: str) -> Literal["refused", "unavailable", "failed"]:

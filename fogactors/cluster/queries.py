@@ -16,7 +16,7 @@ import anyio
 import msgspec
 
 from fogactors.cluster.config import ClusterConfig, host_of
-from fogactors.cluster.ctl import Ctl, Status
+from fogactors.cluster.ctl import Ctl, Status, listed
 from fogactors.errors import FogError
 
 if TYPE_CHECKING:
@@ -46,6 +46,10 @@ class _Parameter(msgspec.Struct):
     value: Any
 
 
+class _Queue(msgspec.Struct):
+    name: str
+
+
 class NodeQueries:
     """The read-only queries that a sentinel sends to the cluster's nodes.
 
@@ -62,7 +66,7 @@ class NodeQueries:
 
     async def status(self, node: str) -> Status:
         """Return the cluster status as reported by `node`. Alarms may be a few seconds old. Raises `CtlFailed`."""
-        members = await self._request(node, lambda api: api.nodes(), _Node)
+        members = await self._request(node, lambda api: api.nodes(), _Node) or []
         running = {each.name: each for each in members if each.running}
         # If the broker collects no statistics, the API does not report alarms.
         if node not in running or all(each.mem_alarm is None for each in running.values()):
@@ -76,19 +80,29 @@ class NodeQueries:
 
     async def parameter(self, node: str, name: str) -> str:
         """Query `node` for a global parameter. Return its JSON value, or "" if it is not set. Raises `CtlFailed`."""
-        for each in await self._request(node, lambda api: api.global_parameters(), _Parameter):
+        for each in await self._request(node, lambda api: api.global_parameters(), _Parameter) or ():
             if each.name == name:
                 return json.dumps(each.value)
         # Confirm that the parameter is missing, because an unrelated broker may be listening on the API's port.
         return (await self._ctl.parameters(node)).get(name, "")
 
-    async def _request(self, node: str, request: Callable[[Management], Awaitable[Any]], row: type[T]) -> list[T]:
-        """Request a list from a node's management API. Return an empty list if the request fails."""
+    async def critical(self, node: str) -> str:
+        """Return the queues that would lose quorum if the local `node` stopped, or "" if none would.
+
+        Raises `CtlFailed`.
+        """
+        queues = await self._request(node, lambda api: api.quorum_critical(), _Queue)
+        return await self._ctl.critical() if queues is None else listed(each.name for each in queues)
+
+    async def _request(
+        self, node: str, request: Callable[[Management], Awaitable[Any]], row: type[T]
+    ) -> list[T] | None:
+        """Request a list from a node's management API. Return `None` if the request fails."""
         if (url := self._urls.get(host_of(node))) is None:
-            return []
+            return None
         from fogactors.bus.management import Management  # Only the sentinel role needs the HTTP library.
 
-        with suppress(FogError, ValueError, msgspec.ValidationError), anyio.move_on_after(API_TIMEOUT_S):
+        with suppress(FogError, ValueError, LookupError, TypeError), anyio.move_on_after(API_TIMEOUT_S):
             async with Management.open(url) as api:
                 return [msgspec.convert(each, row) for each in msgspec.convert(await request(api), list[Any])]
-        return []
+        return None

@@ -28,6 +28,7 @@ NODES = [
 TOOL = """case "$*" in
 *cluster_status*) echo '{"disk_nodes": ["tool"], "running_nodes": []}' ;;
 *list_global_parameters*) echo '[{"name": "number", "value": "7"}]' ;;
+*quorum_critical*) echo "queue 'tool' in vhost"; exit 69 ;;
 esac"""
 FROM_TOOL = Status(members=frozenset({"tool"}), running=frozenset())
 
@@ -98,3 +99,19 @@ async def test_parameter_missing_from_api_is_confirmed_with_tool(tmp_path):
     async with queries_with_api(tmp_path, 200, '[{"name": "other", "value": 1}]') as nodes:
         value = await nodes.parameter(A, "number")
     assert value == "7"
+
+
+@pytest.mark.parametrize(
+    ("code", "body", "expected"),
+    [
+        (200, '{"status": "ok"}', ""),
+        (503, '{"status": "failed", "queues": [{"name": "b"}, {"name": "a"}]}', "a, b"),
+        (503, "<html>", "tool"),
+        (503, '{"status": "failed"}', "tool"),
+    ],
+)
+@pytest.mark.system
+async def test_quorum_check_prefers_the_api(tmp_path, monkeypatch, code, body, expected):
+    monkeypatch.setattr(queries, "API_TIMEOUT_S", 60.0)
+    async with queries_with_api(tmp_path, code, body) as nodes:
+        assert await nodes.critical(A) == expected

@@ -118,7 +118,7 @@ class Watcher(SentinelActor):
         if set(self._state.config.nodes) <= status.running or len(status.running) < majority(len(status.members)):
             return ""
         try:
-            return await self._state.ctl.critical()
+            return await self._state.queries.critical(self._state.node)
         except CtlFailed:
             return None
 
