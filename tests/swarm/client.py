@@ -141,10 +141,29 @@ class LoadRun:
 
         def reported() -> bool:
             self._check_alive()
+            if not network and stall.exists():  # Look at the host's side while the client is still stalled.
+                network.append(self._network())
             return (self.folder / "report.json").exists()
 
-        wait_for("the load's report", reported, timeout=timeout)
+        stall, network = self.folder / "stall.txt", list[str]()
+        try:
+            wait_for("the load's report", reported, timeout=timeout)
+        finally:
+            if stall.exists():
+                print(stall.read_text(encoding="utf-8"), *network, sep="\n")  # noqa: T201 - pytest reports it
         return json.loads((self.folder / "report.json").read_text(encoding="utf-8"))
+
+    def _network(self) -> str:
+        """Return the stack's tasks, and the peers and forwarding tables of the overlay network on the client's host."""
+        # The engine has a private /run, so its network namespaces are visible only through its root directory.
+        namespaces = Path(f"/proc/{self._engine.pid}/root/run/docker/netns").glob("1-*")
+        commands = [("nsenter", f"--net={each}", "sh", "-c", "ip neigh; bridge fdb show") for each in namespaces]
+        commands.append((DOCKER, "--host", self._engine.socket, "network", "inspect", "--verbose", "fog-network"))
+        parts = [self._stack.services()]
+        for command in commands:
+            with suppress(SwarmFailed):
+                parts.append(f"== {' '.join(command)}\n{run(command, timeout=30)}")
+        return "\n".join(parts)
 
     def _check_alive(self) -> None:
         done = (self.folder / "report.json").exists()

@@ -16,7 +16,13 @@ _BUILD_S = 1200
 _PUSH_S = 300
 # The test files that the load generator needs. The base image already contains fogactors.
 _LOAD_FILES = ("tests/__init__.py", "tests/swarm/__init__.py", "tests/swarm/ledger.py", "tests/swarm/orders.py")
-_LOAD_FILES = (*_LOAD_FILES, "tests/swarm/load.py", "tests/swarm/mixed.py", "tests/swarm/work.py")
+_LOAD_FILES = (
+    *_LOAD_FILES,
+    "tests/swarm/load.py",
+    "tests/swarm/mixed.py",
+    "tests/swarm/stall.py",
+    "tests/swarm/work.py",
+)
 
 
 def build(bed: Testbed, version: str) -> str:

@@ -3,7 +3,7 @@
 `python -m tests.swarm.load FOLDER --rate 500` runs in a dedicated container on the stack's network. It publishes until
 FOLDER/stop exists. It then waits until every confirmed task is accounted for, or until there has been no progress for
 `--settle` seconds, and writes FOLDER/report.json. FOLDER/ledger lists the confirmed tasks, and FOLDER/status.json is
-updated twice a second.
+updated twice a second. If no outcome can be read for a while, FOLDER/stall.txt describes the state of the process.
 """
 
 from __future__ import annotations
@@ -13,14 +13,18 @@ import json
 import os
 import time
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import asdict
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import anyio
 
 from fogactors.config.settings import Settings, load
+from fogactors.core.scopes import background
 from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import BusError, FogError, StoreError
 from fogactors.runtime.program import Program
@@ -30,6 +34,7 @@ from fogactors.tasks.task import TaskDef
 from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import task_queue
 from tests.swarm.ledger import Entry, Ledger, Refusals, balance, quantile, read
+from tests.swarm.stall import describe
 from tests.swarm.work import touch
 
 IN_FLIGHT = 300
@@ -38,6 +43,7 @@ TICK_S = 0.02
 LOOK_S = 1.0
 IN_A_ROW = 100
 """Stop checking a queue after this many consecutive missing results, because later tasks are unlikely to have one."""
+STALL_S = 20.0
 
 
 class Load:
@@ -148,8 +154,9 @@ class Check:
         while open_entries := [e for e in entries if e.id not in self.ends and e.id not in self.dead]:
             try:
                 await self._read_ends(open_entries, len(entries) if look_at_all else IN_A_ROW)
-                async for letters in DeadLetterIndex(self._store).scan():
-                    self.dead.update(letter.task_id for letter in letters if letter.task_id is not None)
+                if look_at_all:  # A submitter may read dead letters only by ID.
+                    index = DeadLetterIndex(self._store)
+                    self.dead.update([e.id for e in open_entries if e.id not in self.ends and await index.get(e.id)])
                 self.store_error = ""
             except* StoreError as errors:  # Retry on the next iteration.
                 self.store_error = repr(errors.exceptions[0])
@@ -160,6 +167,16 @@ class Check:
             elif anyio.current_time() - quiet_since > patience:
                 return
             await anyio.sleep(LOOK_S)
+
+    async def watch(self, path: Path, stall_s: float, servers: list[tuple[str, int]]) -> None:
+        """Append a description of the process to `path` after every `stall_s` seconds without a new outcome."""
+        while True:
+            known = len(self.ends) + len(self.dead)
+            await anyio.sleep(stall_s)
+            if known == len(self.ends) + len(self.dead):
+                text = f"{await describe(servers)}\n== last store error: {self.store_error or 'none'}\n\n"
+                async with await anyio.open_file(path, "a", encoding="utf-8") as file:
+                    await file.write(text)
 
     async def _read_ends(self, entries: list[Entry], in_a_row: int) -> None:
         """Read each queue's results in confirm order. Stop early, because polling a backlog slows the workers."""
@@ -195,15 +212,17 @@ async def run(
     settle: float,
     *,
     again: bool = False,
+    servers: Sequence[tuple[str, int]] = (),
 ) -> None:
-    """Generate the load, check the outcomes and write the report."""
+    """Generate the load, check the outcomes and write the report. `servers` are probed if the check stalls."""
     work = Load(folder, submitter, tiers, rate, again=again)
     began = time.time()
     await work.run()
     published_s = time.time() - began
     entries = read(folder / "ledger")
     check = Check(store)
-    await check.settle(entries, settle)
+    async with background(partial(check.watch, folder / "stall.txt", min(STALL_S, settle / 3), list(servers))):
+        await check.settle(entries, settle)
     account = balance(entries, check.ends, check.dead)
     waits: dict[str, list[float]] = {}
     for entry in entries:
@@ -234,7 +253,18 @@ def write_json(path: Path, value: object) -> None:
 async def _main(options: argparse.Namespace, settings: Settings) -> None:
     async with Program.start(settings, (), needs=("submitter",)) as program, program.submitter() as submitter:
         store, tiers = program.clients.store, program.context.tiers.names
-        await run(options.folder, submitter, store, tiers, options.rate, options.settle, again=options.again)
+        folder, servers = options.folder, _servers(settings)
+        await run(folder, submitter, store, tiers, options.rate, options.settle, again=options.again, servers=servers)
+
+
+def _servers(settings: Settings) -> list[tuple[str, int]]:
+    """Return the hosts and ports in the URLs of the store and the broker."""
+    found: list[tuple[str, int]] = []
+    for url in (settings.store.url, settings.bus.url):
+        for host in urlsplit(url).netloc.rpartition("@")[2].split(","):
+            name, _, port = host.partition(":")
+            found.append((name, int(port or (5671 if settings.tls.enabled else 5672))))
+    return found
 
 
 if __name__ == "__main__":

@@ -137,3 +137,10 @@ async def test_unprocessed_tasks_are_reported_as_lost(tmp_path: Path) -> None:
     heavy = {entry.id for entry in read(tmp_path / "ledger") if entry.lane.endswith(".heavy")}
     assert set(report["lost"]) >= heavy != set()  # On a busy machine, other tasks may not have run either.
     assert len(report["lost"]) + report["states"]["succeeded"] == report["confirmed"]
+
+
+@pytest.mark.asyncio
+async def test_stalled_check_records_its_stacks(tmp_path: Path) -> None:
+    async with fog(serve=("medium",)) as system:
+        await published(system, tmp_path, settle=1.0)
+    assert " in settle\n" in (tmp_path / "stall.txt").read_text()
