@@ -12,6 +12,7 @@ import re
 import subprocess
 import tempfile
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -59,13 +60,16 @@ def create_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_
     """Create the CA and the server certificate in `folder` if they are missing.
 
     The server certificate is also replaced if it expires within 30 days, if it lacks a name in `NAMES` or `hosts`, or
-    if `renew` is true. The private keys are readable only by their owner.
+    if `renew` is true. It keeps the names of the old one. The private keys are readable only by their owner.
 
     Raises:
         ConfigError: A name is invalid, the directory is not writable, or the CA's key or certificate is missing.
         FogError: An `openssl` command failed.
     """
-    names = tuple(dict.fromkeys((*NAMES, *hosts)))
+    earlier: tuple[str, ...] = ()
+    with suppress(FogError):  # The certificate may be missing or damaged.
+        earlier = _names(folder) if (folder / "server.crt").exists() else ()
+    names = tuple(dict.fromkeys((*NAMES, *earlier, *hosts)))
     kinds = [f"{'IP' if _is_address(name) else 'DNS'}:{_checked(name)}" for name in names]
     made: list[str] = []
     try:
@@ -102,9 +106,9 @@ def require_names(folder: Path, names: Iterable[str]) -> None:
     """Raise `ConfigError` unless the server certificate is valid for all of `names`."""
     valid = _names(folder)
     if lacking := [name for name in names if name not in valid]:
-        hosts = " ".join(f"--host {name}" for name in valid if name not in NAMES)
-        command = f"make certs ARGS='{hosts}'" if hosts else "make certs"
-        raise ConfigError(f"{folder / 'server.crt'} is not valid for {', '.join(lacking)}; run `{command}` to renew it")
+        raise ConfigError(
+            f"{folder / 'server.crt'} is not valid for {', '.join(lacking)}; run `make certs` to renew it"
+        )
 
 
 def _is_address(name: str) -> bool:

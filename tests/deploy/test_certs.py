@@ -123,3 +123,8 @@ def test_command_creates_certificates_once(fog):
     assert second == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", "localhost", "127.0.0.1")
     code, out, _ = fog("certs", "--json")
     assert json.loads(out)["made"] == []
+
+
+def test_renewal_keeps_the_added_host_names(tmp_path):
+    create_certs(tmp_path, ["fog.example", "10.0.0.11"])
+    assert {"fog.example", "10.0.0.11"} <= set(create_certs(tmp_path, renew=True).names)

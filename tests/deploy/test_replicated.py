@@ -102,7 +102,7 @@ def test_certificate_without_member_names_is_rejected(fog, client, monkeypatch):
         create_certs(Path("certs"), ["10.0.0.11"])
     monkeypatch.setenv("FOG_TLS", "on")
     code, _, err = fog("deploy", "--file", STACK, "--no-doctor")
-    assert (code, err) == (2, Mentions("redis1", "make certs", "--host 10.0.0.11"))
+    assert (code, err) == (2, Mentions("redis1", "make certs"))
 
 
 def test_update_cannot_enable_replication(fog, client):
