@@ -31,6 +31,7 @@ REDIS_GRANTS: Final = (
 """The Redis permissions that the features add to those in `fogactors.wire.access`."""
 _CONNECT: Final = "+ping +select +time +client|setname"
 _REPLICATE: Final = "&fog:replication +publish +wait"  # Durable requests use these commands to wait for a replica.
+_READ_FORMAT: Final = "~fog:format +get"  # Every process checks the format of the store at startup.
 
 
 def redis_selectors(role: AccessRole) -> list[str]:
@@ -42,7 +43,7 @@ def redis_selectors(role: AccessRole) -> list[str]:
 def redis_rules(user: User) -> str:
     """Return a user's Redis ACL rules, without the user name."""
     granted = (selector for role in user.roles for selector in redis_selectors(role))
-    selectors = dict.fromkeys(f"({selector})" for selector in (_REPLICATE, *granted))
+    selectors = dict.fromkeys(f"({selector})" for selector in (_REPLICATE, _READ_FORMAT, *granted))
     return " ".join((f"on #{user.sha256} clearselectors resetkeys resetchannels nocommands", _CONNECT, *selectors))
 
 

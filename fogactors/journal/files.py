@@ -62,10 +62,14 @@ def _sibling(path: Path, suffix: str) -> Path:
 
 def _connect(path: Path) -> sqlite3.Connection:
     # SQLite would accept a truncated file as a new database.
-    if _sibling(path, "suspect").exists() or path.stat().st_size < PAGE_BYTES:
+    if path.stat().st_size < PAGE_BYTES:
         raise DamageError("the database is damaged")
-    if WriteAheadLog.of(path).is_damaged:
-        raise DamageError("the write-ahead log is damaged")
+    if _sibling(path, "suspect").exists() or WriteAheadLog.of(path).is_damaged:
+        # Salvage would discard every record of another format. `immutable` keeps SQLite from touching the log.
+        uri = f"{path.absolute().as_uri()}?immutable=1"
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as connection:
+            _check_version(connection, path)
+        raise DamageError("the database or its write-ahead log is damaged")
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     try:
         _check_version(connection, path)

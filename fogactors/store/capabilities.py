@@ -19,6 +19,13 @@ from fogactors.errors import StoreUnavailable, StoreUnsupported
 OLDEST: Final = 7
 """The oldest supported major version. Scripts use `PEXPIRE ... NX` and other options that Redis 7.0 added."""
 
+FORMAT_KEY: Final = "fog:format"
+FORMAT: Final = 1
+"""The format of the store's records. A store without `FORMAT_KEY` has format 1, so this version never writes the key.
+
+A version with an incompatible format must set the key before it writes any record, so that older versions reject it.
+"""
+
 _SCRIPT: Final = "return redis.REDIS_VERSION"  # This field is nil before Redis 7.0.
 _SHA: Final = hashlib.sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest()
 
@@ -31,6 +38,7 @@ PROBES: Final = (
     ("EVALSHA", _SHA, 2, "fog:probe:a", "fog:probe:b"),
     # Redis 7 denies a new user all channels by default. The script that records a result would fail after its writes.
     ("PUBLISH", "fog:done:probe", ""),
+    ("GET", FORMAT_KEY),
     *DESCRIBE[:2],
 )
 """The commands whose replies `check_replies` accepts. None of them writes."""
@@ -86,7 +94,7 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
         StoreUnavailable: A failover is in progress.
         ResponseError: A probe failed for another reason, such as a busy server.
     """
-    time, load, call, publish, *described = replies
+    time, load, call, publish, stored_format, *described = replies
     fields = fields_of(*described)
     version = str(fields.get("valkey_version") or fields.get("redis_version") or "")
     server = f"{'Valkey' if 'valkey_version' in fields else 'Redis'} {version}".strip() + " at [store] url"
@@ -118,6 +126,11 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
             raise reply
     if is_discovered and fields.get("role") == "slave":
         raise StoreUnavailable("the primary that Redis Sentinel reports is a replica; a failover may be in progress")
+    if isinstance(stored_format, bytes) and stored_format != b"%d" % FORMAT:
+        raise StoreUnsupported(
+            f"{server} has data format {stored_format.decode(errors='replace')!r:.20}, but this version of fogactors "
+            f"requires format {FORMAT}; upgrade fogactors to the version that wrote the data, or use another database"
+        )
     _check_safety(server, fields)
 
 

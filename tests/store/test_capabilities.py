@@ -14,6 +14,7 @@ import redis.asyncio
 from fogactors.errors import StoreUnavailable, StoreUnsupported
 from fogactors.store import Store, done_channel
 from fogactors.store.breaker import is_corrupt
+from fogactors.store.capabilities import FORMAT, FORMAT_KEY
 from fogactors.wire.access import ACCESS_ROLES
 from fogactors.wire.messages import Heartbeat, TaskResult
 from tests.integration.tls import TlsRedis, make_authority
@@ -66,6 +67,13 @@ async def test_store_works_without_administrative_commands(how):
         assert store.clock.is_shared
         await use(store)
         assert "used_memory" not in await store.transport.describe()
+
+
+async def test_store_in_another_format_is_rejected():
+    async with store_with() as store:
+        await store.transport.command("set the format", "SET", FORMAT_KEY, FORMAT + 1)
+        with raises(StoreUnsupported, f"format '{FORMAT + 1}'", f"format {FORMAT}"):
+            await store.check()
 
 
 async def test_version_and_role_are_described_without_info():

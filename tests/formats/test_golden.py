@@ -1,0 +1,116 @@
+"""Compare the current formats with the golden files. CONTRIBUTING.md explains what to do if they differ."""
+
+import re
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from msgspec import Struct
+
+import fogactors
+from fogactors.config.token import decode_token
+from fogactors.features.access import redis_selectors
+from fogactors.wire.access import ACCESS_ROLES
+from tests.formats.golden import RELEASES, read_lines
+from tests.formats.records import record_shapes
+from tests.formats.structs import REQUIRED, describe_structs, described_classes
+
+SOURCE = Path(fogactors.__file__).parent
+FILES = ("structs.txt", "records.txt")
+
+RETIRED: set[str] = set()
+"""The lines of released golden files that no longer apply. Give the reason why each change is compatible."""
+
+PRIVATE = (
+    # The processes of one worker always run the same version.
+    "fogactors.tasks.process.",
+    "fogactors.workers.",
+    "fogactors.logs.records.LogStyle",
+    "fogactors.tasks.context.AttemptInfo",
+    # A process reads only the replies of its own scripts.
+    "fogactors.limits.store.PermitWait",
+    # These modules read the output of other programs, or a subset of a frozen message's fields.
+    "fogactors.cluster.",
+    "fogactors.config.",
+    "fogactors.ops.",
+    "fogactors.wire.codec",
+)
+"""The modules and structs that are not frozen."""
+
+TRANSIENT = """
+    fog:actor:wake: fog:budget:probe fog:cluster:events fog:done: fog:done:probe fog:limit:turns: fog:probe:a
+    fog:probe:b fog:replication fog:sites:certificate
+"""
+"""The channels, and the keys that hold no lasting data."""
+UNRECORDED = """
+    fog:actor:crashes: fog:actor:migrated fog:actor:suspects: fog:attempt:released: fog:attempt:threads: fog:budget:lead
+    fog:format fog:payload:idle fog:payload:part: fog:payload:shortages fog:schedule:failing fog:window:waiting:
+    fog:cluster: fog:cluster:blank: fog:cluster:recovering fog:cluster:stopping fog:cluster:watch fog:incarnation:
+    rabbitmq:cluster:members rabbitmq:node:
+"""
+"""The keys that the scenario does not write, mostly for lack of a fault or a cluster. Only their names are frozen."""
+
+
+@pytest.fixture(scope="module")
+def current() -> dict[str, set[str]]:
+    with TemporaryDirectory() as name:
+        return {"structs.txt": set(describe_structs()), "records.txt": set(record_shapes(Path(name)))}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_formats_match_the_newest_golden_files(current: dict[str, set[str]], name: str):
+    assert current[name] == read_lines(RELEASES[-1], name)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("name", FILES)
+def test_released_formats_are_only_extended(current: dict[str, set[str]], name: str, release: str):
+    assert read_lines(release, name) - current[name] - RETIRED == set()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_new_fields_of_released_structs_have_defaults(current: dict[str, set[str]], release: str):
+    released = read_lines(release, "structs.txt")
+    paths = {line.partition(": ")[0] for line in released}
+    structs = {path.rpartition(".")[0] for path in paths}
+    required = {line.partition(": ")[0] for line in current["structs.txt"] if line.endswith(REQUIRED)}
+    assert {path for path in required - paths if path.rpartition(".")[0] in structs} == set()
+
+
+def test_every_message_type_has_a_golden_entry():
+    found = {each for path in SOURCE.rglob("*.py") for each in message_types(path)} - described_classes()
+    names = {f"{each.__module__}.{each.__name__}" for each in found}
+    assert {name for name in names if not name.startswith(PRIVATE)} == set()
+
+
+def message_types(path: Path) -> Iterator[type]:
+    """Yield the structs that a module passes to a decoder, and those that it defines for the wire."""
+    text, module = path.read_text(encoding="utf-8"), ".".join(path.relative_to(SOURCE.parent).with_suffix("").parts)
+    if module.startswith("fogactors.contrib.django") or not re.search(r"decode|Decoder|Struct", text):
+        return  # Django is not installed in the test environment.
+    names = set(re.findall(r"[dD]ecode\w*\((?:[^()]|\([^()]*\))*", text))
+    names = {word for call in names for word in re.findall(r"\b_?[A-Z]\w+", call)}
+    is_protocol = path.stem in ("messages", "protocol")
+    for name, body in re.findall(r"^class (\w+)(\(.*(?:\n(?: .*)?)*)", text, re.MULTILINE):
+        if is_protocol or re.search(r"array_like=True|^    schema:", body, re.MULTILINE):
+            names.add(name)
+    for name in names:
+        value = getattr(import_module(module), name, None)
+        if isinstance(value, type) and issubclass(value, Struct) and value is not Struct:
+            yield value
+
+
+def test_every_key_prefix_has_a_golden_record():
+    texts = [path.read_text(encoding="utf-8") for path in (*SOURCE.rglob("*.py"), *SOURCE.rglob("*.lua"))]
+    texts += (selector for role in ACCESS_ROLES for selector in redis_selectors(role))
+    prefixes = {prefix for text in texts for prefix in re.findall(r"[\"'~`]((?:fog|rabbitmq):[a-z_:@]+)", text)}
+    keys = {line.split()[1] for line in read_lines(RELEASES[-1], "records.txt")}
+    missing = {prefix for prefix in prefixes if not any(key.startswith(prefix) for key in keys)}
+    assert missing == {*TRANSIENT.split(), *UNRECORDED.split()}
+
+
+def test_released_join_token_is_accepted():
+    token = "fog1.eJxLzC0sKLbS1y_OLEnVy8svKsmwKk5NLkotcUhOzStJLdJXNXIDAPlbDRY"  # noqa: S105
+    assert decode_token(token) == ("north", "amqps://site.north:secret@center/%2F")

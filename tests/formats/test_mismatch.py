@@ -1,0 +1,61 @@
+"""Data in another format is rejected, and is never reset."""
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from zlib import crc32
+
+import pytest
+from msgspec import Raw
+
+from fogactors import Service
+from fogactors.bus.base import Message
+from fogactors.errors import ConfigError
+from fogactors.journal import NAME, VERSION, Journal, files
+from fogactors.journal.records import TABLES
+from fogactors.wire.codec import encode
+from fogactors.wire.messages import TaskMessage
+from fogactors.wire.topology import TASKS
+from tests.support.errors import raises
+
+pytestmark = pytest.mark.asyncio
+
+
+@contextmanager
+def journal_format(version: int) -> Generator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(files, "VERSION", version)
+        for table in TABLES:
+            patch.setattr(table, "_seed", crc32(f"{table.name} {version}".encode()))
+        yield
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+async def test_data_directory_in_another_format_is_kept(tmp_path: Path, version: int, is_suspect: bool):
+    with journal_format(version):
+        async with Journal.open(tmp_path) as journal:
+            journal.put("kind", "key", b"value")
+    if is_suspect:
+        files.mark_damaged(tmp_path / NAME)
+    with raises(ConfigError, f"format {version}", f"format {VERSION}"):
+        async with Journal.open(tmp_path):
+            pass
+    with journal_format(version):
+        async with Journal.open(tmp_path) as journal:
+            assert journal.entries["kind"] == {"key": (None, b"value")}
+
+
+@pytest.mark.virtual_time
+async def test_task_with_unknown_schema_name_is_dead_lettered_intact():
+    shop = Service("shop")
+
+    @shop.task(name="echo")
+    async def echo() -> None: ...
+
+    body = encode(TaskMessage(schema="job/1", id="a-1", name=echo.name, args=Raw(b"{}"), created=datetime.now(UTC)))
+    async with shop.testing() as fog:
+        fog.broker.publish(TASKS, "normal", Message(body, type="task"), mandatory=True)
+        dead_letter = await fog.dead_letters.wait_for(reason="malformed")
+    assert dead_letter.body == body
