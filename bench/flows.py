@@ -63,7 +63,7 @@ def start_services(stack: ExitStack) -> Callable[[], int]:
         return lambda: client.info()["used_memory_peak"] // 2**20
     folder = os.environ["FOGACTORS_RUNTIME_DIR"] = stack.enter_context(tempfile.TemporaryDirectory())
     os.environ["FOGACTORS_STORE__MEMORY_MB"] = "512"  # The default is too small for the largest gather.
-    up = stack.enter_context(running("up", "--data", f"{folder}/data", until="up is up"))
+    up = stack.enter_context(running("up", "--data", f"{folder}/data", until="the server is up"))
     return lambda: peak_mib(up.pid)
 
 

@@ -92,7 +92,7 @@ def flow(tasks: int) -> dict[str, dict[str, float]]:
         with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
             os.environ["FOGACTORS_RUNTIME_DIR"] = folder
             given = [word.format(data=f"{folder}/data") for word in words]
-            up = stack.enter_context(running("up", *given, until="up is up"))
+            up = stack.enter_context(running("up", *given, until="the server is up"))
             stack.enter_context(running("worker", "ours:bench", "--concurrency", "100", until="is up"))
             count = min(tasks, IN_MEMORY) if way == "--memory" else tasks
             p50_ms, per_s = anyio.run(measure, count, backend_options={"use_uvloop": True})
@@ -105,14 +105,14 @@ def queued(tasks: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder:
         os.environ["FOGACTORS_RUNTIME_DIR"] = folder
         words = ("up", "--data", f"{folder}/data", "--sync", "normal")
-        with running(*words, until="up is up") as up:
+        with running(*words, until="the server is up") as up:
             with running("worker", "ours:bench", until="is up"):
                 pass  # `fogactors up` accepts a service's tasks only after one of its workers has connected.
             anyio.run(submit, tasks, backend_options={"use_uvloop": True})
             used = memory_mib(up)
             up.kill()
         began = time.perf_counter()
-        with running(*words, until="up is up"):
+        with running(*words, until="the server is up"):
             return {"memory_mib": used, "start_s": round(time.perf_counter() - began, 1)}
 
 

@@ -65,6 +65,8 @@ if TYPE_CHECKING:
 
 WORKERS_START_S: Final = 5.0
 """The longest time for which `up` waits for its workers before it reports that it is ready, in seconds."""
+METRICS_PORT: Final = 9464
+"""The port of `run metrics-sink` if `[metrics] port` is not set. OpenTelemetry's Prometheus exporter also uses it."""
 
 
 def _parse_memory(text: str) -> int:
@@ -140,7 +142,7 @@ def run(
     settings = job.settings()
     job.size(settings)
     if role == "metrics-sink" and settings.metrics.port == 0:
-        raise ConfigError("[metrics] port is 0; set a port for Prometheus, e.g. FOGACTORS_METRICS__PORT=9464")
+        settings = replace(settings, metrics=replace(settings.metrics, port=METRICS_PORT))
     if role == CONSOLE and (problem := _no_console(settings)):
         raise ConfigError(problem)
     if not ROLES[role].runs_broker:
@@ -498,6 +500,9 @@ def _announce(settings: Settings, name: str) -> None:
     """Notify the user and systemd that the process is ready."""
     if name == "up":
         print_stderr("to monitor queues and workers: fogactors status --watch")
+        name = "the server"
+    elif name == "metrics-sink":
+        print_stderr(f"the metrics are at http://{join_address(settings.metrics.host, settings.metrics.port)}/metrics")
     where = "" if settings.bus.is_embedded else f" on {masked(settings.bus.url)}"
     print_stderr(f"{name} is up{where} (stop with Ctrl-C or SIGTERM)")
     notify_ready()

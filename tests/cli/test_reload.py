@@ -82,7 +82,7 @@ async def test_tasks_are_accepted_while_code_has_syntax_error(fog: Fog):
     save(fog, "(")
     up, (shop, version) = start(fog, "up", "--reload", "--data", "data", "shop:shop"), client()
     assert str(fog.folder / "shop.py") in await up.line("SyntaxError")
-    await up.line("up is up")
+    await up.line("the server is up")
     assert "fogactors worker" not in up.err
     async with shop:
         handle = await version.submit()
@@ -94,7 +94,7 @@ async def test_tasks_are_accepted_while_code_has_syntax_error(fog: Fog):
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_worker_waits_for_invalid_code_and_configuration_to_be_fixed(fog: Fog):
-    await start(fog, "up", "--memory").line("up is up")
+    await start(fog, "up", "--memory").line("the server is up")
     save(fog, "(")
     (fog.folder / "actors.toml").write_text("[typo]\n")
     worker = start(fog, "worker", "--reload", "shop:shop")

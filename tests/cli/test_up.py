@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest.mock import Mock
+from urllib.request import urlopen
 
 import psutil
 import pytest
@@ -131,7 +132,7 @@ def running(*words: str, until: str) -> Iterator[subprocess.Popen[str]]:
 
 @pytest.fixture
 def up(here: Path) -> Iterator[subprocess.Popen[str]]:
-    with running("up", "--memory", "-i", "jobs", until="up is up") as process:
+    with running("up", "--memory", "-i", "jobs", until="the server is up") as process:
         yield process
 
 
@@ -167,7 +168,7 @@ def test_commands_run_by_same_user_discover_up_instance():
 @pytest.mark.usefixtures("here")
 def test_up_without_tasks_leaves_work_to_external_executors():
     with (
-        running("up", "--memory", until="up is up"),
+        running("up", "--memory", until="the server is up"),
         running("run", "tier-executor", "--tier", "light", "-i", "jobs", until="tier-executor is up"),
     ):
         assert {fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs") for _ in range(4)} == {"3\n"}
@@ -178,6 +179,25 @@ def test_task_outlives_submitting_command():
     task_id = fog("submit", "jobs.sleeps", "-i", "jobs", "--no-wait").strip()
     assert "jobs.sleeps" in fog("where", task_id)
     assert "cancelled" in fog("cancel", task_id)
+
+
+@pytest.mark.usefixtures("up")
+def test_where_shows_the_error_of_a_failed_task():
+    task_id = fog("submit", "jobs.fails", "-i", "jobs", "--no-wait").strip()
+    eventually_sync(lambda: "ValueError: no luck" in fog("where", task_id), "the error")
+
+
+@pytest.mark.usefixtures("up")
+def test_misspelled_task_is_not_answered_with_advice_to_import():
+    error = fog("submit", "jobs.ad", "-i", "jobs")
+    assert "jobs.add" in error
+    assert "--import" not in error
+
+
+@pytest.mark.usefixtures("up")
+def test_metrics_sink_has_a_default_port():
+    with running("run", "metrics-sink", until="metrics-sink is up"), urlopen("http://127.0.0.1:9464/metrics") as page:
+        assert b"fogactors_" in page.read()
 
 
 @pytest.mark.usefixtures("up")
@@ -192,7 +212,7 @@ def test_workers_reconnect_after_up_restarts(up: subprocess.Popen[str], here: Pa
     with running("worker", "shop:shop", until="worker-shop is up") as worker:
         up.terminate()
         up.communicate(timeout=20)
-        with running("up", "--memory", until="up is up"):
+        with running("up", "--memory", until="the server is up"):
             assert int(fog("submit", "--service", "shop:shop", "process")) in pids_of(worker)
 
 
@@ -226,7 +246,7 @@ def test_up_starts_broker_without_waiting_for_service_resources(here: Path):
     (here / "shop.py").write_text(SHOP)
     for name in ("mark", "shut"):
         (here / name).touch()
-    with running("up", "shop:shop", "--memory", until="up is up") as process:
+    with running("up", "shop:shop", "--memory", until="the server is up") as process:
         wait_line(process, "resource mark")
         assert "dlq-reaper" in fog("ping")
         (here / "shut").unlink()
@@ -282,15 +302,15 @@ def data(here: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_results_survive_a_restart(data: Path):
     with running("up", "-i", "jobs", until=str(data)) as process:
-        wait_line(process, "up is up")
+        wait_line(process, "the server is up")
         result = json.loads(fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs", "--json"))
-    with running("up", until="up is up"):
+    with running("up", until="the server is up"):
         assert "succeeded" in fog("where", result["task_id"])
 
 
 def test_site_that_restarts_without_uplink_warns_about_backlog(here: Path, data: Path):
     (here / "shop.py").write_text(SHOP)
-    with running("up", "--join", encode_token("amqp://site.north:secret@127.0.0.1:1"), until="up is up"):
+    with running("up", "--join", encode_token("amqp://site.north:secret@127.0.0.1:1"), until="the server is up"):
         submit = "from shop import *\nasync def go():\n async with shop: await process.submit()\nasyncio.run(go())"
         run("-c", submit)
     with running("up", until=str(data)) as process:
@@ -301,14 +321,14 @@ def test_site_that_restarts_without_uplink_warns_about_backlog(here: Path, data:
 def test_site_warns_about_the_backlog_of_another_site(here: Path):
     (here / "shop.py").write_text(SHOP)
     north, south = (encode_token(f"amqp://site.{name}:secret@127.0.0.1:1") for name in ("north", "south"))
-    with running("up", "--join", north, until="up is up"):
+    with running("up", "--join", north, until="the server is up"):
         run("-c", "from shop import *\nasync def go():\n async with shop: await process.submit()\nasyncio.run(go())")
     with running("up", "--join", south, until="the backlog was written by site north"):
         pass
 
 
 def test_second_instance_on_same_data_directory_exits_with_pid_of_first(data: Path):
-    with running("up", until="up is up") as first:
+    with running("up", until="the server is up") as first:
         second = start("up")
         _, err = second.communicate(timeout=20)
     assert second.returncode == 2
@@ -355,16 +375,16 @@ def test_ping_suggests_restart_or_forget_after_up_is_killed(up: subprocess.Popen
 def test_damage_at_run_time_causes_a_restart_and_is_reported(here: Path):
     (here / "texts.py").write_text("from fogactors import task\n@task\nasync def text() -> str: return '1007' * 500\n")
     words, path = ("up", "-i", "texts", "--data", "data"), here / "data" / NAME
-    with running(*words, until="up is up"):
+    with running(*words, until="the server is up"):
         task_id = fog("submit", "texts.text", "-i", "texts", "--no-wait").strip()
         eventually_sync(lambda: "succeeded" in fog("where", task_id), "the result")
-    with running(*words, until="up is up") as process:
+    with running(*words, until="the server is up") as process:
         damaged = path.read_bytes().replace(b"10071007", b"90071007")
         with path.open("r+b") as file:
             file.write(damaged)
         assert "9007" not in fog("where", task_id)
         wait_line(process, "the data file was damaged")
-        wait_line(process, "up is up")
+        wait_line(process, "the server is up")
         assert fog("status") == Mentions("data was damaged", "store entries")
         assert "acknowledged 1 report" in fog("damage", "acknowledge")
         assert "no damage found" in fog("damage")

@@ -38,7 +38,7 @@ def saved_url(data: str = "data") -> str:
 
 
 def url_of_run(data: str = "data") -> str:
-    with running("up", "--data", data, until="up is up"):
+    with running("up", "--data", data, until="the server is up"):
         return saved_url(data)
 
 
@@ -48,7 +48,7 @@ def free_port() -> int:
 
 
 def test_program_raises_bus_unavailable_after_fogactors_up_is_killed(monkeypatch: pytest.MonkeyPatch):
-    with running("up", "shop:shop", "--data", "data", until="up is up") as up:
+    with running("up", "shop:shop", "--data", "data", until="the server is up") as up:
         up.kill()
     monkeypatch.setenv("FOGACTORS_BUS__BOOT_WAIT_S", "0")
     assert run("shop.py") == Mentions("BusUnavailable", "shop", "fogactors up")
@@ -97,7 +97,7 @@ def test_listen_address_may_be_ipv6():
 
 @pytest.mark.parametrize("task", ["submits", "submits_and_blocks"])
 def test_running_task_submits_to_the_broker_specified_by_config_option(monkeypatch: pytest.MonkeyPatch, task: str):
-    with running("up", "--data", "data", until="up is up"):
+    with running("up", "--data", "data", until="the server is up"):
         Path("other.toml").write_text(f'[bus]\nurl = "{saved_url()}"\n[store]\nurl = "{saved_url()}"\n')
         monkeypatch.setenv("FOGACTORS_RUNTIME_DIR", "other-machine")
         with running("--config", "other.toml", "worker", "shop:shop", until="worker-shop is up") as worker:
@@ -119,7 +119,7 @@ def test_up_runs_on_read_only_root_filesystem(monkeypatch: pytest.MonkeyPatch):
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as up:
         try:
             wait_line(up, "(Read-only file system); set FOGACTORS_URL")
-            wait_line(up, "up is up")
+            wait_line(up, "the server is up")
             monkeypatch.setenv("FOGACTORS_URL", saved_url())
             assert fog("submit", "jobs.answer", "-i", "jobs") == "42\n"
         finally:
@@ -133,6 +133,6 @@ async def test_client_count_can_exceed_soft_file_descriptor_limit():
     command = ["sh", "-c", 'ulimit -Sn 64; exec "$@"', "sh", sys.executable, "-m", "fogactors", "up", "--data", "data"]
     async with await anyio.open_process(command) as up, AsyncExitStack() as stack:
         stack.callback(up.kill)
-        await BufferedByteReceiveStream(up.stderr).receive_until(b"up is up", 65_536)
+        await BufferedByteReceiveStream(up.stderr).receive_until(b"the server is up", 65_536)
         for number in range(80):
             await stack.enter_async_context(Session.open(saved_url(), f"client-{number}"))

@@ -60,7 +60,7 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         path.write_bytes(msgspec.json.encode(Instance(f"amqp://guest:guest@127.0.0.1:{free_ports()}", 0, "")))
         process = start("up", "--data", str(path.parent))
         try:
-            wait_line(process, "up is up")
+            wait_line(process, "the server is up")
             running = running_instance(path)
             assert running is not None
             yield f"{running.url}//"

@@ -189,7 +189,7 @@ def own_up() -> Iterator[Services]:
         reader = threading.Thread(target=list, args=(process.stderr,))  # A full pipe would block the process.
         try:
             assert process.stderr is not None
-            assert any("up is up" in line for line in process.stderr)
+            assert any("the server is up" in line for line in process.stderr)
             reader.start()
             url = json.loads((Path(folder) / "up.json").read_text())["url"]
             yield Services(url, "", url)

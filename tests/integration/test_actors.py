@@ -153,7 +153,7 @@ async def test_killing_up_keeps_states_mailboxes_and_timers(tmp_path, monkeypatc
 
     async def start() -> Command:
         up = fog.start("up", app.target, "--data", "data", RUNTIME_DIR=str(tmp_path / "run"))
-        await up.line("up is up", timeout=60)
+        await up.line("the server is up", timeout=60)
         return up
 
     try:

@@ -448,7 +448,7 @@ def test_client_does_not_find_the_instance_of_another_project(tmp_path: Path):
     client = [sys.executable, "-c", "import proj; proj.app.send_task('celery.accumulate')"]
     with subprocess.Popen(command, cwd=tmp_path / "one", env=env, stderr=subprocess.PIPE, text=True) as up:
         try:
-            assert any("up is up" in line for line in up.stderr or ())
+            assert any("the server is up" in line for line in up.stderr or ())
             run = partial(subprocess.run, client, env=env, capture_output=True, text=True, timeout=WAIT_S)
             assert run(cwd=tmp_path / "one").returncode == 0
             assert "found no broker" in run(cwd=tmp_path / "two").stderr

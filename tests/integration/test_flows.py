@@ -100,14 +100,14 @@ async def test_step_after_gather_runs_once_even_if_workers_are_killed(fog: Fog):
 async def test_flow_continues_after_fogactors_up_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("FOGACTORS_LOG__LEVEL", "error")  # the output pipe is never read
     words = ("up", "--data", str(tmp_path / "data"), "--sync", "normal")
-    up = await begin("up is up", *words)
+    up = await begin("the server is up", *words)
     worker = await begin("is up", *WORKER)
     try:
         async with shop:
             handle = await submit_many(tmp_path / "joins")
             await wait_progress(handle, 0.1)
             await kill(up)
-            up = await begin("up is up", *words)
+            up = await begin("the server is up", *words)
             assert await handle.result(120) == sum(range(MEMBERS))
     finally:
         await kill(worker)

@@ -306,7 +306,7 @@ async def test_queued_tasks_run_on_new_broker(shop: str, fog: Fog, is_running: b
     target = ("--to", fog.services.amqp_url, "--store", fog.services.redis_url, "--json")
     up = start("up")
     try:
-        wait_line(up, "up is up")
+        wait_line(up, "the server is up")
         ids = [
             (await run("submit", "-s", f"{shop}:shop", "double", f"number={n}", "--no-wait")).strip() for n in (1, 2)
         ]

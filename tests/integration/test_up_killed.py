@@ -55,7 +55,7 @@ async def play(data: Path, sync: str, kills: int, end: Callable[[Process], Await
     print(f"random.Random({seed})")  # noqa: T201 - pytest shows it when the test fails
     rng, confirmed, seen = random.Random(seed), dict[Handle[int], int](), dict[Handle[int], TaskResult]()
     words = ("up", "--data", str(data), "--sync", sync)
-    up = await begin("up is up", *words)
+    up = await begin("the server is up", *words)
     worker = await begin("worker-squares is up", "worker", "tests.integration.up_service:squares")
     try:
         async with squares:
@@ -65,7 +65,7 @@ async def play(data: Path, sync: str, kills: int, end: Callable[[Process], Await
                 for _ in range(kills):
                     await anyio.sleep(rng.uniform(0.05, 1.5))
                     await end(up)
-                    up = await begin("up is up", *words)
+                    up = await begin("the server is up", *words)
                 submitters.cancel_scope.cancel()
             assert len(seen) > 10 * kills
             for handle, number in confirmed.items():

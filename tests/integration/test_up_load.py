@@ -27,7 +27,7 @@ GROWTH_MB = 20
 def up(tmp_path: Path) -> Iterator[Instance]:
     process = start("up", "--data", str(tmp_path / "data"), "-i", nap.module)
     try:
-        wait_line(process, "up is up")
+        wait_line(process, "the server is up")
         found = running_instance(tmp_path / "data/up.json")
         assert found is not None
         yield found
