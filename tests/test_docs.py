@@ -141,3 +141,33 @@ def test_every_guarantee_cites_existing_tests():
         assert tests, f"this guarantee cites no test: {promise}"
         for path, name in tests:
             assert re.search(rf"^(async )?def {name}\(", (ROOT / path).read_text(), re.MULTILINE), f"{path}::{name}"
+
+
+def words(*pages: Path) -> int:
+    return sum(len(page.read_text().split()) for page in pages)
+
+
+def test_how_to_pages_are_short():
+    assert [page.name for page in (ROOT / "docs/howto").glob("*.md") if words(page) >= 600] == []
+
+
+def test_path_for_newcomers_is_short():
+    assert words(ROOT / "README.md") < 1_200
+    assert words(ROOT / "README.md", ROOT / "docs/installation.md", ROOT / "docs/tutorial.md") <= 4_500
+
+
+def test_pages_outside_the_reference_are_short():
+    pages = [page for page in PAGES if page.parent.name != "reference"]
+    assert words(*pages, *(ROOT / "examples").rglob("README.md")) <= 45_000
+
+
+def test_readme_figures_match_the_performance_page():
+    def rows(text: str) -> list[list[str]]:
+        return [line.lower().strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")]
+
+    measured = rows((ROOT / "docs/reference/performance.md").read_text())
+    section = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("\n## ")[0]
+    quoted = [row for row in rows(section) if row[-1][0].isdigit()]
+    assert quoted
+    for name, *figures in quoted:
+        assert any(row[0].startswith(name) and set(figures) <= set(row) for row in measured), name

@@ -1,4 +1,4 @@
-"""Build the sidebar from the lists in docs/README.md, so that the page needs no Sphinx markup."""
+"""Build the sidebar from the lists in the README.md files of docs/, so that those pages need no Sphinx markup."""
 
 import re
 from pathlib import Path
@@ -15,17 +15,12 @@ REDIRECT = """<!doctype html>
 """
 
 
-def add_toctrees(app: Sphinx, docname: str, source: list[str]) -> None:
-    """Add a hidden toctree for each section of the root page, with the first link of each list item."""
-    if docname != app.config.root_doc:
-        return
-    toctrees = ""
-    for section in source[0].split("\n## ")[1:]:
-        caption = section.partition("\n")[0]
-        links = re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", section, re.MULTILINE)
-        entries = "".join(f"{title} <{target}>\n" for title, target in links)
-        toctrees += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}```\n"
-    source[0] = source[0].replace("\n## ", f"{toctrees}\n## ", 1)
+def add_toctree(app: Sphinx, docname: str, source: list[str]) -> None:
+    """Add a hidden toctree to an index page, with the first link of each list item."""
+    if docname.startswith("docs/") and docname.endswith("/README"):
+        links = re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", source[0], re.MULTILINE)
+        entries = "".join(f"{title.replace('`', '')} <{target}>\n" for title, target in links)
+        source[0] = source[0].replace("\n", f"\n\n```{{toctree}}\n:hidden:\n\n{entries}```\n", 1)
 
 
 def write_index(app: Sphinx, error: Exception | None) -> None:
@@ -35,5 +30,5 @@ def write_index(app: Sphinx, error: Exception | None) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    app.connect("source-read", add_toctrees)
+    app.connect("source-read", add_toctree)
     app.connect("build-finished", write_index)

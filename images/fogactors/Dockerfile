@@ -1,4 +1,4 @@
-# The image for everything except RabbitMQ and Redis. Use it as the base for your own image; see docs/tutorial.md.
+# The image for everything except RabbitMQ and Redis. To build your own image on it, see docs/howto/containers.md.
 # images/build assembles the build context.
 ARG BASE=python:3.13-slim
 FROM ${BASE}

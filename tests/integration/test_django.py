@@ -1,4 +1,4 @@
-"""Test the site from docs/reference/django.md, and in particular the tasks backend, on Django 6."""
+"""Test the site from docs/howto/django.md and docs/reference/django.md, including the tasks backend, on Django 6."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.integration.fog import Command, Services
 from tests.support.errors import Mentions
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/reference/django.md").read_text()
-FILES = re.findall(r"^```python-django\n# (\S+)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+PAGES = (ROOT / "docs/howto/django.md").read_text() + (ROOT / "docs/reference/django.md").read_text()
+FILES = re.findall(r"^```python-django\n# (\S+)\n(.*?)^```$", PAGES, re.MULTILINE | re.DOTALL)
 URLS = """
 from django.urls import path
 
@@ -107,7 +107,7 @@ def test_task_state_is_stored_in_discovered_up_instance(site: Site, monkeypatch:
     monkeypatch.chdir(site.folder)
     monkeypatch.delenv("FOGACTORS_RUNTIME_DIR")
     monkeypatch.setenv("XDG_STATE_HOME", str(site.folder))
-    with running("up", "--memory", until="up is up"):
+    with running("up", "--memory", until="the server is up"):
         task_id = site.shell("print(charge.enqueue('a', 100).id)").split()[0]
         assert site.shell(f"print(charge.get_result({task_id!r}).status)").startswith("READY")
 

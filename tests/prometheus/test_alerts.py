@@ -33,6 +33,7 @@ pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/reference/metrics.md"
+GUIDE = ROOT / "docs/howto/monitor.md"
 RULES = ROOT / "docs/prometheus/alerts.yml"
 YAML = re.compile(r"^```yaml\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 SITUATIONS = Path(__file__).parent / "alerts.yml"
@@ -104,7 +105,7 @@ def test_metrics_sink_serves_all_referenced_series():
 
 
 def test_documented_configuration_is_valid(promtool, tmp_path):
-    (block,) = YAML.findall(PAGE.read_text())
+    (block,) = YAML.findall(GUIDE.read_text())
     shutil.copy(RULES, tmp_path)
     (tmp_path / "prometheus.yml").write_text(block)
     promtool("check", "config", tmp_path / "prometheus.yml")
@@ -118,7 +119,7 @@ def test_documented_configuration_is_valid(promtool, tmp_path):
 async def test_rabbitmq_serves_all_referenced_series(version):
     port = free_port()
     settings = {"prometheus.tcp.ip": "127.0.0.1", "prometheus.tcp.port": str(port)}
-    (jobs,) = [yaml.safe_load(block)["scrape_configs"] for block in YAML.findall(PAGE.read_text())]
+    (jobs,) = [yaml.safe_load(block)["scrape_configs"] for block in YAML.findall(GUIDE.read_text())]
     detailed = next(job for job in jobs if job.get("metrics_path") == "/metrics/detailed")
     paths = ("/metrics", f"/metrics/detailed?{urlencode(detailed['params'], doseq=True)}")
     wanted = {name for name in SERIES if name.startswith("rabbitmq_")}

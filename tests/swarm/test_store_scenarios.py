@@ -185,7 +185,7 @@ def test_flows_and_schedule_continue_after_restore(stack: Stack) -> None:
 
 
 def test_switching_between_single_and_replicated_redis_keeps_data(stack: Stack) -> None:
-    """Follow both procedures in docs/reference/swarm.md."""
+    """Follow the procedures in docs/reference/swarm.md and docs/howto/replicate-redis.md."""
     folder = stack.bed.folder / "backup-for-switch"
     stack.redis("set", "fog:kept", "replicated", service=wait_primary(stack))
     stack.make("backup", "--out", str(folder))
