@@ -1,6 +1,6 @@
-"""The application whose data is frozen.
+"""The application that writes and reads the golden data directories.
 
-The frozen data of every release runs on this code. Add to it, but do not rename its tasks, methods or parameters.
+This code must read the data of every release. Add to it, but do not rename its tasks, methods or parameters.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ DELAY_S = 300
 
 
 def build(*, is_resumed: bool) -> SimpleNamespace:
-    """Return the services and their definitions. Unless `is_resumed`, some tasks fail and others never finish."""
+    """Return the services and their definitions. If `is_resumed` is false, some tasks fail or never finish."""
     shop, cams = Service("shop"), Service("cams")
     seen: list[str] = []
 

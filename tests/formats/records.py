@@ -60,7 +60,7 @@ def record_shapes(target: Path, *, sync: bool = False) -> dict[str, str]:
 
 
 def _flatten(value: object) -> Iterator[tuple[str, str]]:
-    """Yield the shape of a value with an example, or those of its parts if it contains a JSON object or array."""
+    """Yield a shape and an example for a value, or for each of its parts if it contains a JSON object or array."""
     if not isinstance(value, bytes):
         yield ("", "") if value in (None, "") else (_shape(str(value)), str(value))
     elif found := re.fullmatch(rb"(\d+ )?([\[{].*[\]}])", value, re.DOTALL):

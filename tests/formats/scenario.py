@@ -25,7 +25,7 @@ from tests.formats.app import DELAY_S, SITE, build
 
 START = datetime(2026, 6, 1, 12, tzinfo=UTC)
 PHOTO = bytes(range(251)) * 4500
-"""A payload that has two parts."""
+"""A payload that is large enough to be stored in two parts."""
 IDS = "ids.json"
 """The file that holds the generated IDs, by name."""
 
@@ -101,7 +101,7 @@ async def _start_work(app: SimpleNamespace) -> dict[str, str]:
 
 
 async def _write_other_records(app: SimpleNamespace, clients: Clients, ids: dict[str, str]) -> None:
-    """Write the records that would prevent the frozen work from continuing, or that only other deployments have."""
+    """Write the records that would block the unfinished work, or that occur only in other kinds of deployment."""
     store = clients.store
     await Operator(await clients.open_bus(), store, by="operator").purge(Selection(ids=("id-failed",)))
     await app.shop.flow(ids["failed flow"]).resume()

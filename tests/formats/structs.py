@@ -8,7 +8,7 @@ import msgspec
 from msgspec import NODEFAULT, inspect
 
 STRUCTS = {
-    # Messages. The labels on the left are frozen, so that the classes can be moved or renamed.
+    # Messages. The golden files use the keys, which must not change. The classes can be moved or renamed.
     "task": "wire.messages:TaskMessage",
     "result": "wire.messages:TaskResult",
     "event": "wire.messages:EventMessage",
@@ -111,7 +111,7 @@ def _infos() -> dict[str, inspect.Type]:
 
 
 def _walk(info: Any, path: str, default: str, parents: tuple[type, ...]) -> Iterator[tuple[str, type | None]]:
-    """Yield the line for a type and those for its parts, each with the class that it describes, if any."""
+    """Yield a line for a type and for each of its parts, with the class that the line describes, if any."""
     while isinstance(info, inspect.Metadata):
         info = cast("Any", info.type)
     cls: type | None = getattr(info, "cls", None)

@@ -1,4 +1,4 @@
-"""A center and an edge site that run in virtual time, each on a data directory."""
+"""A center and an edge site that run in virtual time, each with a data directory."""
 
 import asyncio
 import os
@@ -78,7 +78,7 @@ class InlineJournal(Journal):
         self._apply()
 
     async def copy_to(self, target: Path) -> None:
-        """Copy the data directory in the state that a crash would leave it in."""
+        """Copy the data directory as a crash would leave it."""
         assert await self.saved() == ""
         shutil.copytree(self.path.parent, target, ignore=shutil.ignore_patterns("*-shm"))
 
@@ -115,7 +115,7 @@ async def center(root: Path, app: SimpleNamespace, sync: bool = False) -> AsyncG
 
 @asynccontextmanager
 async def site(root: Path, sync: bool = False) -> AsyncGenerator[SimpleNamespace]:
-    """Run an edge site without workers. Its uplink leads to the broker of `center`."""
+    """Run an edge site without workers. Its uplink connects to the broker of `center`."""
 
     def uplink(*_: object, **__: object) -> MemoryBus:
         bus = MemoryBus(embedded_broker(CENTER_URL))

@@ -36,7 +36,7 @@ def data(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 def resumed(test: Callable[[App], Awaitable[None]]) -> Callable[[Path], None]:
-    """Run a test after the center has restarted on a copy of the frozen data."""
+    """Run a test after the center has restarted on a copy of the golden data directory."""
 
     def wrapper(data: Path) -> None:
         async def main() -> None:

@@ -21,7 +21,7 @@ SOURCE = Path(fogactors.__file__).parent
 FILES = ("structs.txt", "records.txt")
 
 RETIRED: set[str] = set()
-"""The lines of released golden files that no longer apply. Give the reason why each change is compatible."""
+"""The lines of released golden files that no longer apply. Explain why each change is compatible."""
 
 PRIVATE = (
     # The processes of one worker always run the same version.
@@ -31,26 +31,26 @@ PRIVATE = (
     "fogactors.tasks.context.AttemptInfo",
     # A process reads only the replies of its own scripts.
     "fogactors.limits.store.PermitWait",
-    # These modules read the output of other programs, or a subset of a frozen message's fields.
+    # These modules read the output of other programs, or a subset of the fields of a covered message.
     "fogactors.cluster.",
     "fogactors.config.",
     "fogactors.ops.",
     "fogactors.wire.codec",
 )
-"""The modules and structs that are not frozen."""
+"""The modules and structs that the golden files do not cover."""
 
 TRANSIENT = """
     fog:actor:wake: fog:budget:probe fog:cluster:events fog:done: fog:done:probe fog:limit:turns: fog:probe:a
     fog:probe:b fog:replication fog:sites:certificate
 """
-"""The channels, and the keys that hold no lasting data."""
+"""The channels, and the keys that hold no persistent data."""
 UNRECORDED = """
     fog:actor:crashes: fog:actor:migrated fog:actor:suspects: fog:attempt:released: fog:attempt:threads: fog:budget:lead
     fog:format fog:payload:idle fog:payload:part: fog:payload:shortages fog:schedule:failing fog:window:waiting:
     fog:cluster: fog:cluster:blank: fog:cluster:recovering fog:cluster:stopping fog:cluster:watch fog:incarnation:
     rabbitmq:cluster:members rabbitmq:node:
 """
-"""The keys that the scenario does not write, mostly for lack of a fault or a cluster. Only their names are frozen."""
+"""The keys that the scenario does not write. Most need a fault or a cluster. Only their names are checked."""
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ PROBE_S = 3.0
 
 
 async def describe(servers: list[tuple[str, int]]) -> str:
-    """Return a report on this process. Each server is resolved again, and each of its addresses gets a new connection.
+    """Return a report on this process, after resolving each server again and connecting to each of its addresses.
 
     If a new connection succeeds while the client stalls, the fault is in the client. Otherwise, it is in the network.
     """
