@@ -32,7 +32,7 @@ NOT_IMPORTS |= {
     "fogactors.db",
     "fogactors.db.damaged",
 }
-GUIDES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+GUIDES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 GUIDES += sorted(path for path in ROOT.glob("examples/**/*") if path.suffix in {".py", ".md", ".toml"})
 
 
@@ -91,7 +91,7 @@ def test_django_backend_is_in_the_reference():
 
 
 def test_names_imported_by_the_docs_are_in_the_reference():
-    text = "".join(page.read_text() for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
+    text = "".join(page.read_text() for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")))
     imports = re.findall(r"^from (fogactors[\w.]*) import ([\w, ]+)$", text, re.MULTILINE)
     names = {f"{module}.{name}" for module, names in imports for name in names.split(", ")}
     assert names

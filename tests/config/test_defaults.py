@@ -15,17 +15,17 @@ WEEK_S = 7 * 86_400
     ("key", "unit", "template", "pages"),
     [
         ("bus.boot_wait_s", 1, "boot_wait_s` ({} s", "running"),
-        ("bus.max_body_bytes", 2**20, " {} MiB", "foreign-clients reference-map"),
-        ("store.result_ttl_s", 60, "{} minutes", "celery-native django limits service"),
+        ("bus.max_body_bytes", 2**20, " {} MiB", "foreign-clients older-systems"),
+        ("store.result_ttl_s", 60, "{} minutes", "celery-native django service"),
         ("store.result_ttl_s", 1, " {} s", "foreign-clients semantics"),
         ("store.result_inline_bytes", 1024, "{} KiB", "foreign-clients payloads"),
         ("store.idempotency_ttl_s", 86_400, " {} day", "service"),
         ("store.step_ttl_s", WEEK_S, " {} week", "steps"),
         ("executor.drain_s", 1, "{} s", "celery-native messaging service"),
-        ("tasks.time_limit_s", 60, " {} minutes", "celery-native reference-map"),
+        ("tasks.time_limit_s", 60, " {} minutes", "celery-native older-systems"),
         ("tasks.time_limit_s", 1, " {} |", "messaging service"),
         ("tasks.unknown_for_s", 3600, " {} hour", "service"),
-        ("tasks.limit_lease_s", 1, "lease of {} s", "limits"),
+        ("tasks.limit_lease_s", 1, "lease of {} s", "rate-limits"),
         ("metrics.interval_s", 1, "interval_s` ({} s", "metrics"),
         ("history.retention_s", WEEK_S, " {} week", "console"),
         ("history.max_mb", 1, " {} MiB", "console"),
@@ -37,7 +37,7 @@ def test_documented_defaults_match_actual_defaults(key, unit, template, pages):
     amount = DEFAULTS[key] / unit
     words = ("1", "a", "an", "one") if amount == 1 else (f"{amount:g}",)
     for page in pages.split():
-        text = (ROOT / f"docs/{page}.md").read_text()
+        text = (ROOT / f"docs/reference/{page}.md").read_text()
         assert any(template.format(word) in text for word in words), page
 
 

@@ -41,7 +41,7 @@ def error(text: str = "", env: dict[str, str] | None = None) -> str:
 # -- the sample
 
 
-@pytest.mark.parametrize("sample", [SAMPLE, SAMPLE.parents[1] / "actors.toml"], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE, SAMPLE.parents[2] / "actors.toml"], ids=lambda path: path.name)
 def test_sample_matches_defaults(sample):
     assert load(sample, {}, default_ok=False) == Settings()
 

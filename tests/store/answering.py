@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
-_HELLO = b"%1\r\n$5\r\nproto\r\n:3\r\n"
+_REPLIES = {b"HELLO": b"%1\r\n$5\r\nproto\r\n:3\r\n", b"GET": b"$-1\r\n"}
 
 
 class Answering:
@@ -46,4 +46,4 @@ class Answering:
             for command in re.split(rb"^\*\d+\r\n", chunk, flags=re.MULTILINE)[1:]:
                 name = command.split(b"\r\n")[1].upper()
                 self.asked += name == b"AUTH"
-                await stream.send(self.answer(name) or (_HELLO if name == b"HELLO" else b"+OK\r\n"))
+                await stream.send(self.answer(name) or _REPLIES.get(name, b"+OK\r\n"))

@@ -436,14 +436,19 @@ def test_duplicate_task_name_is_rejected() -> None:
 
 @pytest.mark.parametrize(
     ("asked", "hint"),
-    [("app.shrnik", "app.shrink"), ("shrink", "app.shrink"), ("zzz", "zzz")],
+    [("app.shrnik", "app.shrink"), ("shrink", "app.shrink"), ("zzz", "app.shrink")],
 )
 def test_unknown_task_error_suggests_similar_names(asked: str, hint: str) -> None:
     registry = Registry()
     fogactors.task(name="app.shrink", registry=registry)(module_level)
-    with pytest.raises(UnknownTask, match="--import") as caught:
+    with pytest.raises(UnknownTask) as caught:
         registry.get(asked)
-    assert str(caught.value) == Mentions(hint)
+    assert str(caught.value) == Mentions(asked, hint)
+
+
+def test_unknown_task_error_suggests_an_import_if_there_are_no_tasks() -> None:
+    with pytest.raises(UnknownTask, match="--import"):
+        Registry().get("app.shrink")
 
 
 @pytest.mark.parametrize(

@@ -68,8 +68,7 @@ async def test_confirm_syncs_the_disk_only_for_a_saved_message(tmp_path, monkeyp
     def work(channel: Any) -> None:
         channel.queue_declare("jobs", durable=True)
         channel.confirm_delivery()
-        channel.basic_publish("", "jobs", b"first")
-        channel.basic_get("jobs", auto_ack=True)
+        channel.basic_publish("", "jobs", b"first")  # Once this is confirmed, no sync is pending.
         channel.queue_declare("other", durable=True)  # This change is not synced yet.
         syncs.clear()
         channel.basic_publish("", queue, b"second")
