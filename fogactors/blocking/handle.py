@@ -14,6 +14,7 @@ from fogactors.tasks.client import handle as tasks
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.util.durations import Duration
 from fogactors.util.forks import Process, current_process
+from fogactors.util.hints import CeleryMethod
 from fogactors.wire.messages import TaskResult
 
 if TYPE_CHECKING:
@@ -38,6 +39,9 @@ class BlockingHandle(str, Generic[R]):
     """A weak reference to the handle that was submitted after this one."""
     _window: int = 1
     """The number of results to read together with this one. It grows while the results are read in order."""
+
+    if not TYPE_CHECKING:
+        get = CeleryMethod("`handle.result(timeout)`", "handle")
 
     def __new__(cls, facade: Facade[Any], handle: tasks.Handle[R]) -> Self:
         self = super().__new__(cls, handle.id)

@@ -13,6 +13,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NoReturn
+from urllib.parse import urlsplit
 
 import anyio
 import typer
@@ -354,7 +355,8 @@ async def _with_data(folder: Path | None, services: Sequence[str], sync: Sync) -
             is_new = not await anyio.to_thread.run_sync(os.path.lexists, folder / JOURNAL_FILE)
             journal = await stack.enter_async_context(Journal.open(folder, sync=sync))
         except ConfigError as error:
-            raise ConfigError(f"{error}; use --data DIR, or --memory to disable persistence") from error
+            fix = ", or start a second server with" if error.code == "in_use" else "; use"
+            raise ConfigError(f"{error}{fix} --data DIR, or --memory to disable persistence") from error
         for loss in journal.losses:
             print_stderr(f"the data file was damaged, and is kept as {folder / loss.file}: {describe(loss)}")
         print_stderr(f"data is in {folder}{' (new, empty)' if is_new else ''}")
@@ -492,6 +494,8 @@ async def _console(program: Program, settings: Settings, name: str) -> AsyncGene
     from fogactors.web.server import serving_console
 
     async with serving_console(program, settings, is_guest=name != CONSOLE) as url:
+        if not settings.console.url and urlsplit(url).port != settings.console.port:
+            print_stderr(f"port {settings.console.port} is in use, so the console uses another port")
         print_stderr(f"the console is at {url}")
         yield
 

@@ -179,7 +179,8 @@ def _print_token(name: str, token: str, json: bool) -> None:
     print_stderr("keep this token secret, and start the site with `fogactors up MODULE:NAME --join TOKEN`")
     print_stderr(f"the site connects to {address} {'with' if broker.scheme == 'amqps' else 'WITHOUT'} TLS")
     if broker.hosts[0][0] in ("127.0.0.1", "::1", "localhost"):
-        print_stderr(f"for a site on another machine, run `fogactors site rotate {name} --address HOST:PORT`")
+        fix = f"fogactors site rotate {name} --address HOST:PORT"
+        print_stderr(f"this address works only on this machine; if the site is on another machine, run `{fix}`")
 
 
 async def _read_sites() -> tuple[dict[str, tuple[Enrollment, NodeState | None, SiteReport | None]], datetime]:

@@ -105,7 +105,7 @@ def submit(
     elif tier is None:
         # The task's tier cannot be determined without importing its module.
         raise ConfigError(
-            f"task {name} is not imported; specify its service with --service MODULE:NAME, or its module with --import"
+            f"task {name} is not imported; use --service MODULE:NAME or --import MODULE, or specify its --tier"
         )
     output = _Output(None if no_wait else timeout, json, save, definition.returns if definition else Any)
     raw = Raw(msgspec.json.encode(values | file_arguments(files or (), definition)))

@@ -199,7 +199,7 @@ def lock_directory(folder: Path) -> Any:
     if not lock(file):
         owner = file.read() or "(unknown)"
         file.close()
-        raise ConfigError(f"{folder} is in use by process {owner}; stop it or use another directory", code="in_use")
+        raise ConfigError(f"{folder} is in use by process {owner}, probably `fogactors up`; stop it", code="in_use")
     file.truncate(0)
     file.write(str(os.getpid()))
     file.flush()

@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from traceback import walk_tb
 from typing import Any, Final
 
@@ -60,7 +61,10 @@ def importing(module: str) -> Generator[None]:
         if isinstance(error, SyntaxError) and error.filename:  # `str(error)` omits the file's directory.
             details = f"{error.msg} ({error.filename}, line {error.lineno})"
             raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {details}") from error
-        raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {error}{_location(error)}") from error
+        is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
+        hint = f" in {Path.cwd()} or the installed packages; check the name and the directory" if is_missing else ""
+        text = f"cannot import {module!r}: {type(error).__name__}: {error}{hint or _location(error)}"
+        raise ConfigError(text) from error
 
 
 def _location(error: BaseException) -> str:

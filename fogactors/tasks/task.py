@@ -60,6 +60,7 @@ from fogactors.tasks.process.target import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.hints import CeleryMethod
 from fogactors.wire.binary import binary_paths
 from fogactors.wire.calls import (
     BAD_VALUE,
@@ -297,26 +298,7 @@ class SubmitsTasks(RelayTarget, Protocol):
     async def submit_each(self, task: Any, /, *args: Any, **kwargs: Any) -> dict[str, Handle[Any]]: ...
 
 
-class _CeleryMethod:
-    """A method of Celery's tasks that does not exist here. Reading it raises an error that names the equivalent.
-
-    This is a descriptor because defining `__getattr__` would slow down all attribute access on a task.
-    """
-
-    def __init__(self, equivalent: str) -> None:
-        self._equivalent = equivalent
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self._name = name
-
-    def __get__(self, task: object, owner: type) -> NoReturn:
-        equivalent = self._equivalent.format(task=getattr(task, "__name__", "task"))
-        raise AttributeError(
-            f"a fogactors task has no method {self._name!r}; use {equivalent} (see docs/reference/celery-native.md)"
-        )
-
-
-_ON_ERROR: Final = _CeleryMethod("`chain(step).on_error(handler)`")
+_ON_ERROR: Final = CeleryMethod("`chain(step).on_error(handler)`")
 
 
 def _reject_pipe(left: object, right: object) -> NoReturn:
@@ -364,11 +346,11 @@ class TaskDef(Generic[P, R]):
     """The text that `for_node` appends to a key that is derived from the arguments."""
 
     if not TYPE_CHECKING:  # Type checkers must still report these names as unknown.
-        delay = _CeleryMethod("`service.blocking.submit({task}, ...)`, or `await {task}.submit(...)` in async code")
-        apply_async = _CeleryMethod("`service.blocking.submit({task}.options(...), ...)`")
-        delay_on_commit = _CeleryMethod("`fogactors.contrib.django.submit_on_commit({task}.call(...))`")
-        s = _CeleryMethod("`{task}.call(...)`, or `{task}.partial(...)` to receive the previous step's result")
-        si = _CeleryMethod("`{task}.call(...)`")
+        delay = CeleryMethod("`service.blocking.submit({task}, ...)`, or `await {task}.submit(...)` in async code")
+        apply_async = CeleryMethod("`service.blocking.submit({task}.options(...), ...)`")
+        delay_on_commit = CeleryMethod("`fogactors.contrib.django.submit_on_commit({task}.call(...))`")
+        s = CeleryMethod("`{task}.call(...)`, or `{task}.partial(...)` to receive the previous step's result")
+        si = CeleryMethod("`{task}.call(...)`")
         on_error, __or__ = _ON_ERROR, _reject_pipe
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
@@ -777,9 +759,8 @@ def call_of(task: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Task
     if isinstance(task, TaskDef):
         return cast("TaskDef[..., Any]", task).call(*args, **kwargs)
     if not isinstance(task, TaskCall):
-        raise TaskDefinitionError(
-            f"submit takes a task as its first argument, not {task!r}; decorate the function with @task"
-        )
+        fix = "decorate the function with @task" if callable(task) else "use submit(task, *args), without calling it"
+        raise TaskDefinitionError(f"submit takes a task as its first argument, not {task!r:.80}; {fix}")
     if args or kwargs:
         raise TaskDefinitionError(f"{task!r} already has its arguments; pass only the call to submit")
     return cast("TaskCall[Any]", task)

@@ -149,6 +149,7 @@ def test_task_that_kills_its_worker_fails_permanently(fog, here):
             "urgent",
         ),
         (["submit", "{m}.add", "-i", "{m}", "a=1", "--tier", "huge"], "huge"),
+        (["submit", "x", "--service", "no_such_module:shop"], ("no_such_module", "check the name and the directory")),
         (["submit", "x.y", "-i", "no_such_module"], ("no_such_module", "ModuleNotFoundError")),
         (["run", "tier-executer"], ("tier-executer", "tier-executor")),
         (["run", "tier-executor", "--cpu", "0"], "--cpu"),

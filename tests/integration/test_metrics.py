@@ -5,7 +5,6 @@ import pytest
 from fogactors import EventBus, PermanentError
 from tests.integration.fog import connected
 from tests.integration.page import Scraped, free_port, shows
-from tests.support.errors import Mentions
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
@@ -89,11 +88,3 @@ async def test_unconsumed_metrics_reports_expire_on_broker(fog):
         await eventually(waiting, "a report waits")
         assert (await executor.stop()).code == 0
         await eventually(none, "none is left")
-
-
-async def test_metrics_sink_exits_with_error_if_no_port_is_configured(fog):
-    done = await fog.start("run", "metrics-sink").wait()
-    assert (done.code, done.said) == (
-        2,
-        [Mentions("[metrics] port", "FOGACTORS_METRICS__PORT")],
-    )

@@ -31,7 +31,7 @@ from fogactors.errors import (
 )
 from fogactors.tasks import task as task_module
 from fogactors.tasks.retry import RetryPolicy
-from fogactors.tasks.task import Registry, TaskDef, TaskOptions
+from fogactors.tasks.task import Registry, TaskDef, TaskOptions, call_of
 from tests.support.errors import Mentions, raises
 
 T = TypeVar("T")
@@ -495,3 +495,13 @@ def test_partial_call_repr_names_its_task():
 def test_chain_of_a_list_suggests_unpacking_or_gather(container):
     with raises(FlowDefinitionError, "chain(*steps)", "gather(steps)"):
         chain(container([define(lambda: 0, name="zero").call()]))
+
+
+def test_celery_get_error_names_the_equivalent():
+    with raises(AttributeError, "handle.result("):
+        fogactors.Handle("a-1", None, None).get()  # pyright: ignore[reportAttributeAccessIssue, reportArgumentType]
+
+
+def test_submitting_a_return_value_is_not_blamed_on_the_decorator():
+    with raises(TaskDefinitionError, "'paid'", "submit(task, *args)"):
+        call_of("paid", (), {})

@@ -21,7 +21,7 @@ from tests.images.servers import running
 from tests.integration.fog import Fog, Services, apply_topology
 from tests.integration.page import free_port
 from tests.integration.test_access import TIERS, Walled
-from tests.prometheus.test_alerts import PAGE, RULES, YAML
+from tests.prometheus.test_alerts import GUIDE, RULES, YAML
 from tests.services import RabbitMQ
 from tests.services.archive import unpacked_program
 from tests.store.walled import AclRedis
@@ -61,7 +61,7 @@ async def installation(folder: Path, metrics_port: int):
 @asynccontextmanager
 async def prometheus(folder: Path, metrics_port: int):
     """Run Prometheus with our rules, minus their `for` delays. Provide a function that waits for an alert."""
-    rules, (config,) = yaml.safe_load(RULES.read_text()), map(yaml.safe_load, YAML.findall(PAGE.read_text()))
+    rules, (config,) = yaml.safe_load(RULES.read_text()), map(yaml.safe_load, YAML.findall(GUIDE.read_text()))
     for rule in (rule for group in rules["groups"] for rule in group["rules"]):
         rule.pop("for", None)
     config["global"] = {"scrape_interval": "2s", "evaluation_interval": "1s"}

@@ -21,6 +21,7 @@ from fogactors.payloads.references import has_references
 from fogactors.payloads.values import decode_value
 from fogactors.tasks import slot
 from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.hints import CeleryMethod
 from fogactors.wire.calls import BAD_VALUE, reason
 
 if TYPE_CHECKING:
@@ -77,6 +78,9 @@ class Handle(str, Generic[R]):
     """
     _returns: Any = Any
     """The type of the result, used when `_task` is `None`."""
+
+    if not TYPE_CHECKING:
+        get = CeleryMethod("`await handle.result(timeout)`", "handle")
 
     def __new__(cls, id: str, task: TaskDef[..., R] | None, submitter: TaskClient, *, name: str = "") -> Self:  # noqa: A002
         self = super().__new__(cls, id)

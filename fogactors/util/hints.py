@@ -1,0 +1,24 @@
+"""Errors that guide users who expect Celery's API."""
+
+from typing import NoReturn
+
+
+class CeleryMethod:
+    """A Celery method that does not exist here. Reading it raises an error that names the equivalent.
+
+    This is a descriptor because defining `__getattr__` would slow down all attribute access on a task.
+    """
+
+    def __init__(self, equivalent: str, noun: str = "task") -> None:
+        self._equivalent = equivalent
+        self._noun = noun
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, task: object, owner: type) -> NoReturn:
+        equivalent = self._equivalent.format(task=getattr(task, "__name__", "task"))
+        raise AttributeError(
+            f"a fogactors {self._noun} has no method {self._name!r}; use {equivalent} "
+            "(see docs/reference/celery-native.md)"
+        )
