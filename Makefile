@@ -101,16 +101,18 @@ test: prepare-tests ## Run the checks, the fast tests and a smoke test (about 3 
 	@$(STAGE) "checks" $(SUBMAKE) check
 	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
 
-# Use more workers, because these tests wait in real time for servers and processes.
+# Use more workers, because these tests wait in real time for servers and processes. The documentation is built
+# alongside the Swarm tests, which use only one core while they build their images.
 test-system: WORKERS = 5
 test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (about 30 minutes)
 	@$(STAGE) "system tests" $(call with-services) --durations=10 \
 		-m "system and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
-	@$(STAGE) "documentation" $(SUBMAKE) docs
 	@$(STAGE) "three-node RabbitMQ cluster" $(PY) -m pytest tests/integration -m "alone and not slow"
-	@FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(STAGE) "five-host Docker Swarm with TLS" \
-		$(PY) -m pytest tests/swarm -m "swarm and not slow"
+	@$(SUBMAKE) --silent $(DOCS)
+	@$(STAGE) "documentation" $(SUBMAKE) docs & docs=$$!; \
+	FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(STAGE) "five-host Docker Swarm with TLS" \
+		$(PY) -m pytest tests/swarm -m "swarm and not slow"; swarm=$$?; wait $$docs && exit $$swarm
 endif
 
 simulate: $(DEV) ## Simulate the whole system under faults, e.g. make simulate ARGS="--seeds 1000"

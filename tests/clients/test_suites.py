@@ -23,7 +23,7 @@ REPEATED = ["-named", "amqp_channel1", "amqp_channel2", "test_amqp_robust", "con
 """ID substrings of tests that differ from others only in client options."""
 
 
-@pytest.mark.parametrize("suite", ["aiormq", "aio_pika"])
+@pytest.mark.parametrize("suite", [pytest.param("aiormq", marks=pytest.mark.slow), "aio_pika"])
 @pytest.mark.parametrize("left_out", [[*LONG, *REPEATED], pytest.param([], marks=pytest.mark.slow)], ids=["", "all"])
 def test_third_party_client_suite_passes(suite: str, left_out: list[str], url: str, clients: Path, sources: Path):
     (folder,) = sources.glob(f"{suite}-*")

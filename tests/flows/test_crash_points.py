@@ -189,14 +189,16 @@ IDLE = {
 
 
 # Unless calls overlap, crashing before a call is equivalent to crashing after the previous one.
-@pytest.mark.parametrize("when", ["after", pytest.param("before", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("when", "stride"), [("after", 5), *(pytest.param(when, 1, marks=pytest.mark.slow) for when in ("after", "before"))]
+)
 @pytest.mark.parametrize("role", [*ROLE_NAMES, "submitter"])
 @pytest.mark.parametrize("scene", SCENES)
-def test_flow_finishes_and_joins_once_after_any_crash(scene, role, when):
+def test_flow_finishes_and_joins_once_after_any_crash(scene, role, when, stride):
     calls = play(Schedule((scene,))).calls[role]
-    for number, call in enumerate(calls, 1):
-        if call not in IDLE or calls.index(call) + 1 == number:
-            play(Schedule((scene,), {role: ((number, when),)}))
+    numbers = [number for number, call in enumerate(calls, 1) if call not in IDLE or calls.index(call) + 1 == number]
+    for number in numbers[::stride]:
+        play(Schedule((scene,), {role: ((number, when),)}))
 
 
 @pytest.mark.parametrize("seeds", [50, pytest.param(3000, marks=pytest.mark.slow)])

@@ -24,9 +24,14 @@ VARIABLES = ("FOGACTORS_TEST_AMQP_URL", "FOGACTORS_TEST_MANAGEMENT_URL", "FOGACT
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Also run tests marked `also_up` against `fogactors up`, but not again for every RabbitMQ version."""
-    if metafunc.definition.get_closest_marker("also_up") and os.environ.get("FOGACTORS_TEST_RABBITMQ") != "4.0":
-        metafunc.parametrize("shared_services", ["rabbitmq", "up"], indirect=True, scope="module")
+    """Also run tests marked `also_up` against `fogactors up`, but not again for every RabbitMQ version.
+
+    The second run repeats the first, so it is `slow` unless the marker has `in_ci=True`.
+    """
+    marker = metafunc.definition.get_closest_marker("also_up")
+    if marker and os.environ.get("FOGACTORS_TEST_RABBITMQ") != "4.0":
+        up = pytest.param("up", marks=() if marker.kwargs.get("in_ci") else pytest.mark.slow)
+        metafunc.parametrize("shared_services", ["rabbitmq", up], indirect=True, scope="module")
 
 
 @pytest.fixture(scope="session")

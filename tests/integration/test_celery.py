@@ -218,7 +218,7 @@ def test_last_task_of_a_replacement_records_the_outcome(shop: Shop):
     assert b"replacement" in bytes(shop.outcome(result.id).value)
 
 
-@pytest.mark.also_up
+@pytest.mark.also_up(in_ci=True)
 def test_failure_becomes_a_dead_letter_that_can_be_replayed(shop: Shop):
     result = shop.code.until_file.delay(name := uuid4().hex)
     with pytest.raises(FileNotFoundError):

@@ -193,6 +193,7 @@ class Site:
         await self.database.query("DELETE FROM held")
 
 
+@pytest.mark.slow
 async def test_site_survives_database_restart_deploy_and_rollback(
     django_python: Path, postgresql: PostgreSQL, bare: Services, tmp_path: Path
 ):

@@ -301,7 +301,7 @@ async def run(*words: str) -> str:
     return done.stdout.decode() or done.stderr.decode()
 
 
-@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize("is_running", [pytest.param(True, marks=pytest.mark.slow), False])
 async def test_queued_tasks_run_on_new_broker(shop: str, fog: Fog, is_running: bool):
     target = ("--to", fog.services.amqp_url, "--store", fog.services.redis_url, "--json")
     up = start("up")

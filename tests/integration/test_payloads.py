@@ -104,7 +104,7 @@ def sha256(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-@pytest.mark.also_up
+@pytest.mark.also_up(in_ci=True)
 async def test_ten_megabytes_work_with_default_settings(app):
     await app.node()
     async with app.service:
@@ -182,7 +182,7 @@ async def test_gather_transfers_a_shared_value_once_per_node(app):
     assert 2 * len(table) <= downloaded < 2.5 * len(table)
 
 
-@pytest.mark.parametrize("place", ["s3", "folder"])
+@pytest.mark.parametrize("place", ["s3", pytest.param("folder", marks=pytest.mark.slow)])
 async def test_kills_lose_no_payload_and_leave_none_behind(app, s3, place, tmp_path_factory):
     """Kill a submitter during its upload, a worker during its download, and the reaper during its cleanup."""
     url = s3.url(app.name) if place == "s3" else tmp_path_factory.mktemp("share").as_uri()

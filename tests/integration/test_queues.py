@@ -35,7 +35,7 @@ async def look(services: Services) -> Queues:
         return await read_queues(clients)
 
 
-@pytest.mark.also_up
+@pytest.mark.also_up(in_ci=True)
 async def test_queue_shows_ready_and_unacked_counts(fog):
     await fill(fog.services, 5)
     async with connected(fog.services) as bus:

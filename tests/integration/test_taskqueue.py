@@ -26,7 +26,7 @@ def own():
         yield own
 
 
-@pytest.mark.parametrize("kill", [False, True])
+@pytest.mark.parametrize("kill", [pytest.param(False, marks=pytest.mark.slow), True])
 async def test_submitted_tasks_survive_broker_restart(own: Own, kill: bool):
     url, store, events = own.services.amqp_url, own.services.redis_url, Events()
     recorder, restarted, runs = EventRecorder(events), anyio.Event(), list[int]()

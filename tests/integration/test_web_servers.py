@@ -35,13 +35,13 @@ GUNICORN = "gunicorn --bind fd://{fd} --graceful-timeout 600 --timeout 600 "
 UWSGI = "uwsgi --http-socket fd://{fd} --home {home} --need-app --die-on-term --worker-reload-mercy 600 --module web "
 SERVERS = {
     "sync-preload": GUNICORN + "--workers 2 --preload web",
-    "gevent": GUNICORN + "-k gevent web",
     "gevent-preload": GUNICORN + "-k gevent --preload web",
-    "gevent-preload-patched": GUNICORN + "-k gevent --preload patched",
     "uwsgi-master": UWSGI + "--master --processes 2",
-    "uwsgi-no-master": UWSGI + "--processes 2",
 }
 MORE_SERVERS = {
+    "uwsgi-no-master": UWSGI + "--processes 2",
+    "gevent-preload-patched": GUNICORN + "-k gevent --preload patched",
+    "gevent": GUNICORN + "-k gevent web",
     "sync": GUNICORN + "--workers 2 web",
     "gthread": GUNICORN + "--threads 4 web",
     "gthread-preload": GUNICORN + "--threads 4 --preload web",
@@ -166,7 +166,7 @@ def test_server_serves_reloads_and_stops(site: Site, name: str):
 def test_waiting_request_does_not_block_other_greenlets(site: Site, name: str):
     for each in ("waiting", "released"):
         (site.folder / each).unlink(missing_ok=True)
-    site.start(SERVERS[name])
+    site.start((SERVERS | MORE_SERVERS)[name])
     with ThreadPoolExecutor() as clients:
         waiting = clients.submit(site.get, "/wait")
         eventually_sync((site.folder / "waiting").exists, "the start of the task")

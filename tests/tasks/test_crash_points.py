@@ -29,6 +29,8 @@ SETUP = {
 """Calls that are the same in every scene, so crashing at them in one scene is sufficient."""
 MIXED = tuple(name for name in SCENES if name != "broker_gives_up")
 """Scenes that can be combined. The rejections in `broker_gives_up` would also affect other scenes' dead letters."""
+STRIDES = pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.slow)])
+"""CI tries every fifth crash point, and `make test-full` tries all of them."""
 SEEDS = 120
 BATCH = 30
 LONG_RUN = 5_000
@@ -50,8 +52,9 @@ def failures(schedules: list[Schedule]) -> list[str]:
     return [explain(schedule, faults) for schedule, faults in played if faults]
 
 
+@STRIDES
 @pytest.mark.parametrize("scene", SCENES)
-def test_crash_at_any_call_records_each_task_exactly_once(scene):
+def test_crash_at_any_call_records_each_task_exactly_once(scene, stride):
     """Run the scene without a crash, then with a crash before each call of each process and after its last call."""
     undisturbed = Play(Schedule((scene,)))
     faults = undisturbed.run()
@@ -62,7 +65,7 @@ def test_crash_at_any_call_records_each_task_exactly_once(scene):
         for number, when, call in each_call(undisturbed.world.calls[role])
         if call not in SETUP or scene == "works"
     ]
-    failed = failures(crashes)
+    failed = failures(crashes[::stride])
     assert not failed, "\n".join(failed)
 
 

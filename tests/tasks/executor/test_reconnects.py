@@ -77,7 +77,7 @@ async def test_duplicate_messages_do_not_run_concurrently_during_store_outage():
 
 @virtual
 async def test_task_that_must_register_waits_for_the_store():
-    async with fog() as system:
+    async with fog(skip_delays=False) as system:
         system.store.unavailable = True
         await publish(system, message(tasks.hold, args=b'{"name": "a"}', hops=1, must_register=True))
         await anyio.sleep(10)
