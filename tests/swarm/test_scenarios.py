@@ -300,6 +300,12 @@ def test_stack_survives_outage_of_rabbitmq1_and_redis_host(stack: Stack, time_of
     The container start time has no pass/fail threshold. Docker sometimes takes 30 seconds longer than usual, because
     the engine waits for an overlay network synchronization to time out.
     """
+    # In the worst case, the executors are connected to rabbitmq1, which also leads the stream of cancellations.
+    for service in ("fog-node-1", "fog-node-2", "fog-node-3"):
+        [host] = stack.hosts_of(service)
+        kill_container(stack.bed.hosts[host], stack.container(service, host))
+    leader = ("--vhost", "/fog", "--preferred-leader-node", "rabbit@rabbitmq1")
+    stack.in_broker("rabbitmq-streams", "restart_stream", "cancellations", *leader)
     must = {"coordination after the container, s": 10, FIRST_CONFIRM: SERVES_S, NO_RUN: SERVES_S}
     with scenario(stack, f"host of rabbitmq1 and Redis lost for a minute {time_of_three}", must=must) as it:
         it.strike()

@@ -302,7 +302,7 @@ class TierExecutor(Actor[Any]):
                 self._cancel(lambda task: task_id in (task.id, flow_of(task)))
                 return status
             case Refresh():
-                self._jobs.start(self._cancelled.catch_up(self.ctx.emit))
+                self._jobs.start(self._cancelled.catch_up())
                 self._paused_queues.refresh()
                 self._placements.refresh()
             case Place(placement):
@@ -356,7 +356,7 @@ class TierExecutor(Actor[Any]):
                 outage.cancel_scope.cancel()
             # Commands may have been missed during the outage, so look them up before taking any tasks.
             async with anyio.create_task_group() as catching_up:
-                catching_up.start_soon(self._cancelled.catch_up, self.ctx.emit)
+                catching_up.start_soon(self._cancelled.catch_up_after_connect, self.ctx.emit)
                 with anyio.move_on_after(self._store.round_trip.extend(self._config.timings.store_timeout_s)):
                     async with anyio.create_task_group() as loading:
                         loading.start_soon(self._paused_queues.reload)

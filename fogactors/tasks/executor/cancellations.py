@@ -8,6 +8,10 @@ is interrupted.
 The broker keeps the commands in a stream, which an executor reads if the store does not reply. Tasks can then run
 during a store outage, and an executor that starts during the outage still skips cancelled tasks.
 
+If a broker's host fails, RabbitMQ can take half a minute to elect a new leader for the stream. The store may have been
+on the same host. An executor that was already running does not wait for that election: it can have missed only the
+cancellations from its own outage, and it interrupts those tasks once it learns of them.
+
 If the store loses data, each executor writes back the cancellations that it remembers.
 """
 
@@ -16,6 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import anyio
@@ -36,7 +41,7 @@ from fogactors.timings import Timings
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, flow_of, is_replay
 from fogactors.wire.messages import Control, TaskMessage
-from fogactors.wire.topology import CANCELLATIONS
+from fogactors.wire.topology import CANCELLATIONS, Exchange, Topology
 
 MAX_NOTIFIED: Final = 100_000
 """The maximum number of cancellations from commands to keep in memory. The store keeps the complete set."""
@@ -48,6 +53,8 @@ All executors poll during a broker outage. This ratio makes them poll less often
 PREFETCH: Final = 1000
 STREAM_TIMEOUT_S: Final = 5.0
 """The timeout for receiving the next message from the stream, in seconds."""
+PROBES: Final = 4
+"""The number of requests, a second apart, that the broker must answer before a silent stream counts as unavailable."""
 
 
 class Loader:
@@ -101,6 +108,8 @@ class Cancellations(Loader):
         self._load_s = 0.0
         self._offset = 0
         """The position in the broker's stream up to which all cancellations are known."""
+        self._was_complete = False
+        """Whether all cancellations have been known at some time."""
         self._loss: DataLoss | None = None
         """The last data loss after which the cancellations were written back."""
 
@@ -147,7 +156,7 @@ class Cancellations(Loader):
     async def _load(self) -> None:
         began = loop_time()
         recorded = await self._store.cancelled()
-        self._load_s = loop_time() - began
+        self._load_s, self._was_complete = loop_time() - began, True
         # Keep the cancellations that are missing from the store until a check confirms that no data was lost.
         had_any, self._recorded = bool(self), self._recorded | recorded
         self._changed()
@@ -179,7 +188,23 @@ class Cancellations(Loader):
         while len(self._notified) > MAX_NOTIFIED:
             del self._notified[next(iter(self._notified))]
 
-    async def catch_up(self, emit: Callable[[object], None]) -> None:
+    async def catch_up_after_connect(self, emit: Callable[[object], None]) -> None:
+        """Call `catch_up`, but stop waiting if this is a reconnect and the broker serves everything but the stream."""
+        if not self._was_complete:
+            return await self.catch_up(emit)
+        async with move_on_when(partial(self.catch_up, emit)):
+            await anyio.sleep(self._store.round_trip.extend(self._timings.store_timeout_s))
+            replies, offset = 0, self._offset
+            while replies < PROBES:
+                await anyio.sleep(1)
+                with suppress(BusError):
+                    await self._bus.check(Topology(exchanges=(Exchange(CANCELLATIONS, "fanout"),)))
+                    replies, offset = replies + 1 if offset == self._offset else 0, self._offset
+            error = f"the stream {CANCELLATIONS} is unavailable"
+            emit(CancellationsUnknown(at=self._config.now(), worker=self._config.worker, waits=False, error=error))
+        return None
+
+    async def catch_up(self, emit: Callable[[object], None] = lambda _: None) -> None:
         """Wait until all earlier cancellations are known, or until the broker connection is lost."""
         has_warned, quiet_s = False, self._store.round_trip.extend(self._timings.store_timeout_s)
         async with move_on_when(self.reload):
@@ -211,6 +236,7 @@ class Cancellations(Loader):
                 if isinstance(delivery, str):
                     raise BusUnavailable(f"lost the consumer of {CANCELLATIONS}: {delivery}")
                 if await self._read(delivery) == marker:
+                    self._was_complete = True
                     return
         except TimeoutError:
             self._offset = 0  # The stream may have been recreated.
@@ -226,10 +252,13 @@ class Cancellations(Loader):
         marker = Control(id=random_hex(8), command="ping", at=utc_now())  # Roles ignore a ping on this exchange.
         try:
             await self._bus.publish(CANCELLATIONS, "", Message(encode(marker), type="control"), timeout=BUS_TIMEOUT_S)
+        except (AccessRefused, QueueMissing):
+            raise
         except BusError:
+            # The marker also goes to each worker's command queue. If one of those is on a failed node, the broker does
+            # not confirm the marker, although the stream has it.
             if self._bus.is_blocked:
                 return None
-            raise
         return marker.id
 
     async def _read(self, delivery: Delivery) -> str:

@@ -265,10 +265,34 @@ async def test_executor_waits_while_neither_server_can_list_cancellations():
         (handle,) = await paused(system, (tasks.note, "a"))
         system.broker.faults.reject(CANCELLATIONS, times=1000)
         await restart_without_store(system)
-        await system.recorder.wait_for(CancellationsUnknown, waits=True)
+        await system.recorder.wait_for(CancellationsUnknown, waits=True, timeout=30)
+        await anyio.sleep(30)
         assert system.ready("tasks.normal") == 1
         system.store.unavailable = False
         assert await handle.result(5) == "a"
+
+
+async def test_unconfirmed_marker_does_not_stop_tasks():
+    async with fog() as system:
+        cancelled, _ = await paused(system, (tasks.note, "cancelled"), (tasks.note, "other"))
+        await system.submitter.cancel(cancelled.id)
+        system.broker.faults.lose_confirms(times=1000)
+        await restart_without_store(system)
+        await eventually(lambda: tasks.runs["other"], "the task runs")
+        assert not tasks.runs["cancelled"]
+        system.store.unavailable = False
+
+
+async def test_reconnected_executor_does_not_wait_for_an_unavailable_stream():
+    async with fog() as system:
+        await (await system.submit(tasks.note, "before")).result(5)
+        system.store.unavailable = True
+        system.broker.faults.reject(CANCELLATIONS, times=1000)
+        system.cut("tier-executor-light")
+        await publish(system, message(tasks.note, b'{"name": "after"}'))
+        await system.recorder.wait_for(CancellationsUnknown, waits=False, timeout=30)
+        await eventually(lambda: tasks.runs["after"], "the task runs")
+        system.store.unavailable = False
 
 
 async def test_missing_stream_is_reported_and_does_not_stop_tasks():
