@@ -181,6 +181,19 @@ def test_in_memory_run_does_not_change_data_directory(home: Path):
     assert discovery.data_directory(["shop"]) == home / "volume"
 
 
+def test_missing_data_directory_is_not_replaced_by_an_empty_one(home: Path):
+    stopped_instance(home / "shop", "shop", data=home / "volume")
+    (home / "volume").rename(home / "unmounted")
+    with raises(ConfigError, home / "volume"):
+        discovery.data_directory(["shop"])
+
+
+def test_deleted_default_data_directory_is_created_again(home: Path):
+    stopped_instance(home / "shop", "shop")
+    shutil.rmtree(data := discovery.data_directory(["shop"]))
+    assert discovery.data_directory(["shop"]) == data
+
+
 def test_projects_keep_their_data_in_any_start_order(home: Path):
     shop, blog = stopped_instance(home / "shop"), stopped_instance(home / "blog")
     assert stopped_instance(home / "blog") == blog != shop == stopped_instance(home / "shop")
