@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import signal
@@ -95,6 +96,14 @@ def test_submit_can_print_the_result_as_json(fog, here):
     code, out, _ = fog("submit", f"{here}.add", "--args", '{"a": 40}', "-i", here, "--json", "--priority", "high")
     result = json.loads(out)
     assert (code, result["state"], result["value"], result["attempts"]) == (0, "succeeded", 41, 1)
+
+
+def test_output_is_utf8_in_any_locale(fog, here, tmp_path, monkeypatch):
+    (tmp_path / f"{here}_text.py").write_text("import fogactors\n@fogactors.task\ndef text(): return chr(0x65E5)")
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", stdout := io.TextIOWrapper(io.BytesIO(), "latin-1", write_through=True))
+        assert fog("submit", f"{here}_text.text", "-i", f"{here}_text")[0] == 0
+    assert json.loads(stdout.buffer.getvalue()) == chr(0x65E5)
 
 
 SERVICE = """

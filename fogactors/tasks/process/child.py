@@ -115,7 +115,7 @@ def _take_socket() -> socket.socket:
     requests = socket.socket(fileno=os.dup(0))
     os.dup2(os.open(os.devnull, os.O_RDWR), 0)
     # Standard output goes to the log. Use line buffering, because a killed process cannot flush its buffers.
-    cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True)
+    cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True, errors="backslashreplace")
     return requests
 
 
