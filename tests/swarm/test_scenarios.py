@@ -300,7 +300,8 @@ def test_stack_survives_outage_of_rabbitmq1_and_redis_host(stack: Stack, time_of
     The container start time has no pass/fail threshold. Docker sometimes takes 30 seconds longer than usual, because
     the engine waits for an overlay network synchronization to time out.
     """
-    # In the worst case, the executors are connected to rabbitmq1, which also leads the stream of cancellations.
+    # In the worst case, an executor is connected to rabbitmq1, and that node also leads the stream of cancellations.
+    # Both have moved to other nodes during earlier scenarios, so restart them.
     for service in ("fog-node-1", "fog-node-2", "fog-node-3"):
         [host] = stack.hosts_of(service)
         kill_container(stack.bed.hosts[host], stack.container(service, host))
