@@ -18,7 +18,7 @@ _HEAD = """# Failover measurements
 
 This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
 once the broker has accepted it. **No confirmed task was lost in any run in the tables.** [Method](#method) describes
-one later run whose results could not be verified.
+one other run whose results could not be verified.
 
 ## Summary
 
@@ -47,12 +47,17 @@ that restarts must then compete with the other four hosts for CPU time. The brok
 of the machine. **Two runs at 100 tasks per second also missed their targets**: one in which a broker was killed, and
 one in which a host failed. Other processes shared the machine during some runs.
 
-Both scenarios were repeated later, in runs that the tables do not include. A killed broker recovered in 28 to
-70 s (eight runs), and a host failure paused processing for at most about 5 s (six runs). **After one of those host
-failures, every task ran, but the client read none of the results within three minutes.** The cause is unknown. The
-brokers could reach Redis, so a fault in Docker's overlay network on the client's host is one possible cause. Another is
-an outdated DNS record: at the time, the client did not try a host name's other addresses if the first one was
-unresponsive. Without TLS, it now tries each address in turn.
+Both scenarios were repeated with fogactors 0.3.0, in runs that the tables do not include:
+
+- **A killed broker** recovered in 28 to 38 s (five runs). The recovery time depends on the available CPU time, because
+  RabbitMQ needs 5 to 8 CPU seconds to boot. It booted in about 10 s with no load, and recovery took 49 s when other
+  programs also used the machine.
+- **A host failure** paused processing for at most 2.3 s (ten runs). In two of those runs, some high-priority tasks waited
+  for up to 37 s.
+
+**In one earlier run of the host failure, every task ran, but the client read none of the results within three minutes.**
+The cause is unknown, and the ten later runs did not reproduce it. If it recurs, the test prints the client's stacks and
+connections, and the state of the overlay network.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
 
