@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Collection
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Final, Literal
@@ -243,13 +244,17 @@ def deploy(
     wanted = stacks.prepare(client, stack, read, values, certs)
     if read.is_replicated:
         stacks.remove_single_redis(client, stack, _report)
+    is_new = not service_names(client, stack)
     printed = stacks.deploy(client, wanted)
     if not json:
         print(printed, end="")
     states = (
         wait_converged(client, stack, list(read.services), wait, _report) if wait else service_states(client, stack)
     )
-    if wait and _has_member(client, stack, states):
+    # A broker's container runs long before it accepts clients. Later deployments must work while a host is down.
+    if wait and is_new and _has_local(client, stack, states, read.brokers):
+        stacks.wait_cluster(client, wanted, wait, _report)
+    if wait and _has_local(client, stack, states, MEMBERS):
         stacks.wait_replication(client, stack, wait, _report)
     removed = _prune(client, stack) if wait else []  # Until the stack is up, a rollback may need the old secrets.
     _print_states(states, json=json, more={"secrets_made": wanted.secrets, "removed": removed})
@@ -294,10 +299,10 @@ def _check_nodes(client: Docker, read: Stack, stack: str) -> None:
         _report(f"{each.level}: {each.about} {each.text}")
 
 
-def _has_member(client: Docker, stack: str, states: list[ServiceState]) -> bool:
-    """Return whether Redis is replicated and has a member on this host, through which it can be queried."""
+def _has_local(client: Docker, stack: str, states: list[ServiceState], names: Collection[str]) -> bool:
+    """Return whether one of the named services has a container on this host, through which they can be queried."""
     try:
-        container_of(client, stack, [each.name for each in states if each.name in MEMBERS])
+        container_of(client, stack, [each.name for each in states if each.name in names])
     except ConfigError:
         return False
     return True
@@ -358,7 +363,7 @@ def status(stack: StackName = "fog", json: Json = False) -> None:
     if not states:
         raise ConfigError(f"stack {stack!r} does not exist; run `make up` to deploy it")
     _print_states(states, json=json)
-    problems = replication(client, stack).problems if _has_member(client, stack, states) else ()
+    problems = replication(client, stack).problems if _has_local(client, stack, states, MEMBERS) else ()
     for each in problems:
         _report(f"redis: {each}")
     raise typer.Exit(0 if not problems and all(state.is_converged for state in states) else 1)

@@ -268,7 +268,7 @@ def update(docker: Docker, wanted: Deployment, step_s: float, report: Reporter =
             deploy(docker, wanted, [service])
             wait_converged(docker, wanted.name, [service], step_s, report)
             if service in brokers:
-                _wait_cluster(docker, wanted, step_s, report)
+                wait_cluster(docker, wanted, step_s, report)
         except DockerFailed as error:
             left = ", ".join(steps[number:] or stack.scalable)
             raise DockerFailed(f"{service}: {error}; {left} and the remaining services were not updated") from error
@@ -384,7 +384,7 @@ def _view(docker: Docker, wanted: Deployment) -> BrokerView:
         raise DockerFailed(f"no broker responded: {error}") from error
 
 
-def _wait_cluster(docker: Docker, wanted: Deployment, timeout: float, report: Reporter) -> None:
+def wait_cluster(docker: Docker, wanted: Deployment, timeout: float, report: Reporter) -> None:
     """Wait until the broker cluster is healthy. Raises `DockerFailed` with the problems after `timeout` seconds."""
     deadline, reported = time.monotonic() + timeout, ""
     while True:
@@ -431,7 +431,7 @@ def _update_roles(
     try:
         deploy(docker, wanted, rest if late else None)
         states = wait_converged(docker, wanted.name, [name for name in rest if name not in waiting], step_s, report)
-        _wait_cluster(docker, wanted, step_s, report)
+        wait_cluster(docker, wanted, step_s, report)
     except DockerFailed as error:
         late["other services"] = str(error)
     if waiting and "other services" not in late:

@@ -49,6 +49,8 @@ class BrokerView:
         found += [f"member {node} is not running" for node in self.members if node not in self.running]
         found += [f"alarm: {each}" for each in self.alarms]
         found += [f"partition: {each}" for each in self.partitions]
+        if not found and not self.queues:
+            found.append("no queues have been declared yet")
         if self.short:
             names = ", ".join(list(self.short)[:3]) + (" ..." if len(self.short) > 3 else "")
             found.append(f"{len(self.short)} of {self.queues} queues are missing replicas ({names})")

@@ -12,6 +12,7 @@ from swarm.docker import Docker, DockerFailed, service_states, wait_converged
 from swarm.env import COOKIE, PASSWORDS, generated, read_env
 from swarm.stack import read_stack
 from tests.deploy.client import node, on_five, on_nodes, on_services, service, task
+from tests.deploy.test_inside import QUEUES, STATUS
 from tests.support.errors import Mentions, raises
 
 ROOT = Path(__file__).parents[2]
@@ -60,6 +61,16 @@ def test_deploy_creates_secrets_without_exposing_passwords(fog, client, env):
     assert hashes == read_stack(Path(STACK), {}).config_hashes()
     shown = [out, err, *(word for call in client.calls() for word in call.words), *call.environment.values()]
     assert not any(value in text for value in env.values() for text in shown)
+
+
+def test_first_deployment_waits_for_the_broker_cluster(fog, client, env):
+    empty_swarm(client)
+    on_services(client, ([], []), ([], []), is_converged(*NAMES))
+    client.on("ps", "c0ffee\n")
+    client.on("exec", STATUS, has="cluster_status")
+    client.on("exec", "[]", QUEUES, has="list_queues")
+    code, _, err = fog("deploy", "--file", STACK)
+    assert (code, err) == (0, Mentions("waiting for the cluster", "no queues"))
 
 
 def test_deploy_passes_the_payload_url_as_a_secret(fog, client, env):
