@@ -97,14 +97,14 @@ prepare-tests: $(DEV)
 	@$(PY) -m tests.services fetch &
 	@$(PY) -m pytest --collect-only $(FAST) $(ARGS) >/dev/null 2>&1 &
 
-test: prepare-tests ## Run the checks, the fast tests and a smoke test (about 3 minutes), e.g. make test ARGS=tests/core
+test: prepare-tests ## Run the checks, the fast tests and a smoke test (3-5 minutes), e.g. make test ARGS=tests/core
 	@$(STAGE) "checks" $(SUBMAKE) check
 	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
 
 # Use more workers, because these tests wait in real time for servers and processes. The documentation is built
 # alongside the Swarm tests, which use only one core while they build their images.
 test-system: WORKERS = 5
-test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (about 30 minutes)
+test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (30-35 minutes)
 	@$(STAGE) "system tests" $(call with-services) --durations=10 \
 		-m "system and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)

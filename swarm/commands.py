@@ -251,7 +251,8 @@ def deploy(
     states = (
         wait_converged(client, stack, list(read.services), wait, _report) if wait else service_states(client, stack)
     )
-    # A broker's container runs long before it accepts clients. Later deployments must work while a host is down.
+    # A broker accepts connections long after its container starts. Wait for the cluster only on the first deployment,
+    # because later deployments must succeed even if a host is unavailable.
     if wait and is_new and _has_local(client, stack, states, read.brokers):
         stacks.wait_cluster(client, wanted, wait, _report)
     if wait and _has_local(client, stack, states, MEMBERS):
@@ -300,7 +301,7 @@ def _check_nodes(client: Docker, read: Stack, stack: str) -> None:
 
 
 def _has_local(client: Docker, stack: str, states: list[ServiceState], names: Collection[str]) -> bool:
-    """Return whether one of the named services has a container on this host, through which they can be queried."""
+    """Return whether any of the named services has a container on this host that can be used to query them."""
     try:
         container_of(client, stack, [each.name for each in states if each.name in names])
     except ConfigError:

@@ -128,10 +128,10 @@ class _Output(NamedTuple):
 
 
 def _imported_service(name: str, imports: list[str] | None, *, is_raw: bool) -> Service | None:
-    """Return the service in the imported modules that the task belongs to, or `None` for a bare task.
+    """Return the imported service that defines the task, or `None` for a bare task.
 
-    For an unknown task, return a service if there are no bare tasks, so that the error can suggest its tasks. With
-    `is_raw`, an unknown task is submitted by name instead.
+    If the task is unknown and there are no bare tasks, return the first service, so that the error can suggest its
+    tasks. If `is_raw` is true, return `None` for an unknown task, so that it is submitted by name.
     """
     modules = load_settings(imports).tasks.modules
     default_registry.import_modules(modules)

@@ -138,7 +138,7 @@ def data_directory(services: Sequence[str] = ()) -> Path:
     later project is assigned a separate directory.
 
     Raises:
-        ConfigError: The user has no home directory, or a data directory that the user chose earlier is missing.
+        ConfigError: The user has no home directory, or a previously used custom data directory is missing.
     """
     project, *user = _link_directories(Path.cwd())
     links = [*_service_links([project], *services), project / "durable"]
@@ -151,7 +151,7 @@ def data_directory(services: Sequence[str] = ()) -> Path:
         if _is_durable(link):
             return _target(link).parent
     base = _xdg("XDG_DATA_HOME", ".local/share")
-    # Deleting a default directory is a way to reset it. Any other directory may be on a volume that is not mounted.
+    # Users may delete a default directory to reset it, but a missing custom directory may be on an unmounted volume.
     if _is_own(last := project / "durable") and not (base and _target(last).is_relative_to(_target(base))):
         raise ConfigError(f"the data of this project is missing from {_target(last).parent}; restore or mount it")
     if base is None:

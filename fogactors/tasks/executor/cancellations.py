@@ -9,8 +9,8 @@ The broker keeps the commands in a stream, which an executor reads if the store 
 during a store outage, and an executor that starts during the outage still skips cancelled tasks.
 
 If a broker's host fails, RabbitMQ can take half a minute to elect a new leader for the stream. The store may have been
-on the same host. An executor that was already running does not wait for that election: it can have missed only the
-cancellations from its own outage, and it interrupts those tasks once it learns of them.
+on the same host. An executor that was already running does not wait for that election, because it can only have missed
+cancellations sent while it was disconnected. It interrupts the affected tasks once it receives those cancellations.
 
 If the store loses data, each executor writes back the cancellations that it remembers.
 """
@@ -54,7 +54,7 @@ PREFETCH: Final = 1000
 STREAM_TIMEOUT_S: Final = 5.0
 """The timeout for receiving the next message from the stream, in seconds."""
 PROBES: Final = 4
-"""The number of requests, a second apart, that the broker must answer before a silent stream counts as unavailable."""
+"""The number of successful broker checks, one second apart, after which a stalled stream counts as unavailable."""
 
 
 class Loader:
@@ -109,7 +109,7 @@ class Cancellations(Loader):
         self._offset = 0
         """The position in the broker's stream up to which all cancellations are known."""
         self._was_complete = False
-        """Whether all cancellations have been known at some time."""
+        """Whether the complete set of cancellations has been loaded at least once, from the store or the stream."""
         self._loss: DataLoss | None = None
         """The last data loss after which the cancellations were written back."""
 
@@ -189,7 +189,7 @@ class Cancellations(Loader):
             del self._notified[next(iter(self._notified))]
 
     async def catch_up_after_connect(self, emit: Callable[[object], None]) -> None:
-        """Call `catch_up`, but stop waiting if this is a reconnect and the broker serves everything but the stream."""
+        """Call `catch_up`. After a reconnect, stop waiting if the broker responds but the stream is unavailable."""
         if not self._was_complete:
             return await self.catch_up(emit)
         async with move_on_when(partial(self.catch_up, emit)):
@@ -255,8 +255,8 @@ class Cancellations(Loader):
         except (AccessRefused, QueueMissing):
             raise
         except BusError:
-            # The marker also goes to each worker's command queue. If one of those is on a failed node, the broker does
-            # not confirm the marker, although the stream has it.
+            # The marker also goes to each worker's command queue. If one of those queues is on a failed node, the
+            # broker does not confirm the marker, even if the stream has stored it.
             if self._bus.is_blocked:
                 return None
         return marker.id
