@@ -1,12 +1,14 @@
 """Fixtures for the tests of payloads."""
 
 import shutil
+from functools import partialmethod
 from pathlib import Path
 
 import pytest
 
 from fogactors import Service
 from fogactors.payloads.cache import CACHE_DIR
+from fogactors.timings import Timings
 
 
 @pytest.fixture(autouse=True)
@@ -20,3 +22,11 @@ def cache(tmp_path, monkeypatch) -> Path:
 @pytest.fixture
 def service() -> Service:
     return Service("media")
+
+
+@pytest.fixture
+def rare_polls(monkeypatch) -> None:
+    """Slow down the polls that do not concern payloads. They would use most of the CPU time of a long virtual wait."""
+    polls = ("result_poll_s", "cancel_poll_s", "loss_poll_s", "index_poll_s", "flow_repair_s", "executor_tick_s")
+    timings = Timings(**dict.fromkeys(polls, 10.0))
+    monkeypatch.setattr(Service, "testing", partialmethod(Service.testing, timings=timings))

@@ -11,7 +11,7 @@ from fogactors.payloads.backends import Folder
 from fogactors.payloads.client import Payloads
 from tests.payloads.support import MIB, clear_cache, data, pass_time
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time, pytest.mark.usefixtures("rare_polls")]
 
 
 @pytest.fixture
