@@ -18,7 +18,7 @@ import typer
 from fogactors.config.check import check
 from fogactors.config.load import override
 from fogactors.config.settings import URL_VARIABLE, Settings, load, updated
-from fogactors.errors import ConfigError
+from fogactors.errors import ConfigError, TaskArgumentError
 from fogactors.runtime import boot
 from fogactors.runtime.discovery import attach, find_for_command, remember, use, with_instance
 from fogactors.store import Store
@@ -164,6 +164,19 @@ def task_arguments(pairs: list[str] | None, whole: str | None) -> dict[str, Any]
         except msgspec.DecodeError:
             values[key] = text
     return values
+
+
+@contextmanager
+def advising_json(pairs: list[str] | None) -> Generator[None]:
+    """Explain the syntax of `KEY=VALUE` if the block rejects one of the values."""
+    try:
+        yield
+    except TaskArgumentError as error:
+        keys = [pair.partition("=")[0] for pair in pairs or ()]
+        if key := next((each for each in keys if f"argument {each!r}: Expected" in str(error)), None):
+            advice = f"""a value is parsed as JSON if possible, such as {key}='[4, 9]' or {key}='"12"'"""
+            raise TaskArgumentError(f"{error}; {advice}") from error
+        raise
 
 
 @contextmanager

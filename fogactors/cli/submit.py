@@ -21,6 +21,7 @@ from fogactors.cli.common import (
     Imports,
     Json,
     ServiceTarget,
+    advising_json,
     checked,
     load_settings,
     print_json,
@@ -111,7 +112,8 @@ def submit(
     raw = Raw(msgspec.json.encode(values | file_arguments(files or (), definition)))
     if definition is None:
         return run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), output))
-    positional, named = definition.decode_args(raw)  # Reject invalid arguments before submitting the task.
+    with advising_json(arguments):
+        positional, named = definition.decode_args(raw)  # Reject invalid arguments before submitting the task.
     call = definition.call(*positional, **named)
     if found is None:
         return run_main(lambda: _submit(settings, lambda to: to.submit(call), output))
