@@ -295,6 +295,19 @@ async def test_reconnected_executor_does_not_wait_for_an_unavailable_stream():
         system.store.unavailable = False
 
 
+async def test_task_whose_cancellation_was_missed_is_interrupted_when_the_store_recovers():
+    async with fog() as system:
+        await (await system.submit(tasks.note, "before")).result(5)
+        await cancel(system, "foreign-1")
+        system.store.unavailable = True
+        system.broker.faults.reject(CANCELLATIONS, times=1000)
+        system.cut("tier-executor-light")
+        await publish(system, message(tasks.hold, b'{"name": "missed"}'))
+        await eventually(lambda: tasks.runs["missed"], "the task runs", timeout=30)
+        system.store.unavailable = False
+        await system.recorder.wait_for(TaskFinished, task_id="foreign-1", state="cancelled", timeout=30)
+
+
 async def test_missing_stream_is_reported_and_does_not_stop_tasks():
     async with fog() as system:
         (handle,) = await paused(system, (tasks.note, "a"))
