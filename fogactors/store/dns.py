@@ -26,7 +26,7 @@ from redis.asyncio import Connection, ConnectionPool, SSLConnection
 
 from fogactors.util.bridge import in_new_thread
 
-_CONNECT: Final = "connect_check_health" if hasattr(Connection, "connect_check_health") else "connect"
+CONNECT: Final = "connect_check_health" if hasattr(Connection, "connect_check_health") else "connect"
 """The method through which redis-py opens every connection. It was renamed in version 6."""
 
 
@@ -62,7 +62,7 @@ class _Connection(Connection):
         for address in addresses:
             self.host = address
             try:
-                await getattr(super(), _CONNECT)(*args, **options)
+                await getattr(super(), CONNECT)(*args, **options)
             except (redis.ConnectionError, redis.TimeoutError, asyncio.CancelledError) as error:
                 # The caller's timeout may cancel the attempt before the connect timeout.
                 self._failed_at[address] = monotonic()
@@ -84,11 +84,11 @@ class _TlsConnection(SSLConnection):
     async def resolve_and_connect(self, *args: Any, **options: Any) -> None:
         if not self.is_connected:
             await _resolve(self.host)
-        await getattr(super(), _CONNECT)(*args, **options)
+        await getattr(super(), CONNECT)(*args, **options)
 
 
-setattr(_Connection, _CONNECT, _Connection.resolve_and_connect)
-setattr(_TlsConnection, _CONNECT, _TlsConnection.resolve_and_connect)
+setattr(_Connection, CONNECT, _Connection.resolve_and_connect)
+setattr(_TlsConnection, CONNECT, _TlsConnection.resolve_and_connect)
 
 
 async def _resolve(host: str) -> list[str]:

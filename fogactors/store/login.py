@@ -7,11 +7,14 @@ server has renamed or denied `CLIENT`. The handshakes in this module ignore that
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
+import anyio
 import redis
 from redis.asyncio import ConnectionPool
 from redis.connection import HiredisRespSerializer
@@ -20,6 +23,8 @@ from redis.exceptions import MasterDownError, ReadOnlyError, ResponseError
 from redis.utils import HIREDIS_AVAILABLE
 
 from fogactors.clock import loop_time
+from fogactors.store.dns import CONNECT
+from fogactors.store.outage import SILENCE_S
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
 from fogactors.timings import METERED_IDLE_S, Timings
 from fogactors.util.latency import RoundTrip
@@ -48,6 +53,8 @@ class NamedPool(ConnectionPool):
         self._name = name
         self._round_trip = round_trip
         self._idle: list[Any] = []
+        self._attempts = anyio.CapacityLimiter(math.inf)
+        self._timed_out_at = -math.inf
 
     async def execute(self, client: Any, command: Sequence[Any]) -> Any:
         """Send a command, and return the reply as `client` parses it.
@@ -75,7 +82,7 @@ class NamedPool(ConnectionPool):
             await connection.connect()
             return await connection.retry.call_with_retry(exchange, disconnect)
         finally:
-            self._idle.append(connection)
+            self._idle.insert(len(self._idle) if connection.is_connected else 0, connection)
 
     async def disconnect(self, inuse_connections: bool = True) -> None:
         """Close the idle connections, and optionally also those that are in use."""
@@ -88,9 +95,34 @@ class NamedPool(ConnectionPool):
         _prepare_login(connection)
         if HIREDIS_AVAILABLE:  # redis-py uses the faster serializer only for synchronous connections.
             connection.pack_command = HiredisRespSerializer().pack  # pyright: ignore[reportUnknownMemberType]
+        setattr(connection, CONNECT, partial(self._connect, connection, getattr(connection, CONNECT)))
         connection.register_connect_callback(self._set_name)
         connection.transfers = _Transfers(connection, self._round_trip)
         return connection
+
+    async def _connect(self, connection: Any, connect: Callable[..., Awaitable[None]], *args: Any, **more: Any) -> None:
+        """Open a connection. After a timeout, allow one attempt at a time, and one more for each that succeeds.
+
+        A request that times out closes its connection. If all of them reconnected at once, their handshakes could keep
+        a slow link or a busy server too slow for any of them to finish. The limit grows as in TCP's slow start.
+        """
+        if connection.is_connected:
+            return await connect(*args, **more)
+        queued_at, attempt = loop_time(), object()
+        await self._attempts.acquire_on_behalf_of(attempt)
+        started = loop_time()
+        try:
+            if self._timed_out_at > queued_at:
+                raise redis.TimeoutError("the previous attempt to connect has timed out")
+            await connect(*args, **more)
+        except BaseException:
+            if loop_time() - started >= SILENCE_S:
+                self._timed_out_at, self._attempts.total_tokens = loop_time(), 1
+            raise
+        else:
+            self._attempts.total_tokens += 1
+        finally:
+            self._attempts.release_on_behalf_of(attempt)
 
     async def _set_name(self, connection: Any) -> None:
         sent_at = loop_time()

@@ -18,7 +18,9 @@ from fogactors.flows.model import END, FlowHead, FlowNode
 from fogactors.flows.reports import report, unfinished
 from fogactors.flows.store import FlowStore
 from fogactors.store import Store, done_channel
+from fogactors.store.breaker import within
 from fogactors.store.login import NamedPool
+from fogactors.store.redis import CONNECTIONS
 from fogactors.util.latency import SAMPLES, RoundTrip
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
 from tests.services import RedisServer
@@ -111,6 +113,22 @@ async def test_every_method_times_out_when_redis_is_unresponsive(server: RedisSe
         getattr(proxy, how)()
         await all_fail(store, StoreUnavailable, BOUND_S)
         proxy.cut()
+        proxy.resume()
+        await all_work(store)
+
+
+async def test_calls_that_time_out_do_not_all_reconnect(server: RedisServer):
+    async def fail_four_times() -> None:
+        for _ in range(4):
+            with pytest.raises(StoreUnavailable):
+                await within(1, store.result("me-1"))
+
+    async with far(server) as (store, proxy):
+        proxy.stall()
+        async with anyio.create_task_group() as tasks:
+            for _ in range(CONNECTIONS):
+                tasks.start_soon(fail_four_times)
+        assert proxy.accepted < 2 * CONNECTIONS
         proxy.resume()
         await all_work(store)
 
