@@ -126,6 +126,11 @@ _SECTIONS = {
         "power-on until Docker starts Redis. Coordination recovery is the time from then until Redis contains a master "
         "lease and heartbeats from two brokers.",
     ),
+    "host of the site gateway lost": (
+        "Host of the site gateway powered off",
+        "The host that runs `dlq-reaper` and a broker is powered off. Site recovery is the time until a task has run "
+        "at an edge site, through the gateway that Swarm has started on another host.",
+    ),
     "Redis killed": (
         "Redis killed",
         "Redis is killed and restarted after a minute. Heartbeat recovery is measured from the restart.",
@@ -167,6 +172,7 @@ _LABELS = {
     "noticed by the others after, s": "Failure detection (s)",
     "another master, s": "Lease takeover (s)",
     "first confirm after one returned, s": "First confirm after restart (s)",
+    "site resumed, s": "Site recovery (s)",
     "updated, s": "Update duration (s)",
     "image fogactors above its base, MB": "Image size excluding base (MB)",
     "tasks run a second": "Throughput (tasks/s)",

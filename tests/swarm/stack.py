@@ -343,8 +343,11 @@ class Stack:
 
     def set_tasks_service(self, executors: str, service: str) -> None:
         """Start replacing a tier's executors with ones that run `service`, or the task modules if it is empty."""
-        setting = f"FOGACTORS_TASKS__SERVICE={service}"
-        self.manager.docker("service", "update", "--detach", "--env-add", setting, f"{NAME}_{executors}")
+        self.update_service(executors, "--env-add", f"FOGACTORS_TASKS__SERVICE={service}")
+
+    def update_service(self, service: str, *options: str) -> None:
+        """Start `docker service update` with the given options."""
+        self.manager.docker("service", "update", "--detach", *options, f"{NAME}_{service}")
 
     def redis(self, *command: str, service: str = "") -> str:
         """Run a Redis command as the administrator. Raise `SwarmFailed` on failure, even for a reply like LOADING.

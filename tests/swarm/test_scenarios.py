@@ -116,6 +116,28 @@ def test_edge_site_reconnects_after_all_brokers_restart(stack: Stack) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not TLS, reason="sites require FOG_SWARM_TLS=on")
+def test_edge_site_resumes_while_host_of_its_gateway_is_off(stack: Stack) -> None:
+    submit = ("submit", "increment", "number=1", "--service", f"{LOAD_MODULES}:mixed", "--on", "north")
+    # Keep the gateway away from Redis, which the results need.
+    stack.update_service("dlq-reaper", "--constraint-add", "node.hostname!=manager1")
+    try:
+        wait_for("the reaper", lambda: stack.hosts_of("dlq-reaper") in (["manager2"], ["manager3"]), timeout=120)
+        with edge_site(stack, "north"):
+            assert run_client(stack, *submit, "--timeout", "120", timeout=150).strip() == "2"
+            [host], began = stack.hosts_of("dlq-reaper"), time.monotonic()
+            with powered_off(stack.bed.hosts, host):
+                assert run_client(stack, *submit, "--timeout", "240", timeout=270).strip() == "2"
+                figures = {"site resumed, s": round(time.monotonic() - began, 1)}
+            stack.wait_settled(240)
+            stack.wait_whole(240)
+    finally:
+        stack.update_service("dlq-reaper", "--constraint-rm", "node.hostname!=manager1")
+    stack.wait_settled(120)
+    failover.record("host of the site gateway lost", SERVERS, SEED, 0, figures, versions=stack.versions)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [100.0, 200.0, 300.0, 500.0])
 def test_baseline_load_has_no_publish_errors(stack: Stack, rate: float) -> None:
     """Measure the throughput for a minute without faults, as a baseline for the other scenarios."""
