@@ -5,6 +5,6 @@ from fogactors import Service
 squares = Service("squares")
 
 
-@squares.task
+@squares.task(result_ttl=3600)
 async def square(number: int) -> int:
     return number**2
