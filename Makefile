@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check docs prepare-tests test test-system test-python test-lowest test-compatibility test-full simulate
+.PHONY: check lint docs prepare-tests test test-system test-python test-lowest test-compatibility test-full simulate
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
@@ -76,15 +76,17 @@ photos: $(RUNTIME) ## Run the example in examples/photos: upload images, and get
 	@$(PIP) install -c constraints.txt pillow
 	@$(PY) examples/photos/web.py $(ARGS)
 
-check: $(DEV) ## Check formatting, lint, import rules and types
+check: lint ## Check formatting, lint, import rules and types
+	@echo "== types"
+	@$(PY) -m basedpyright
+
+lint: $(DEV)
 	@echo "== format"
 	@$(PY) -m ruff format --check .
 	@echo "== lint"
 	@$(PY) -m ruff check .
 	@echo "== imports"
 	@$(PY) .venv/bin/lint-imports --no-cache --no-logo
-	@echo "== types"
-	@$(PY) -m basedpyright
 
 # Always read every source file, because an incremental build does not repeat the warnings of unchanged files.
 # The source directory is the repository root; docs/conf.py explains why.
@@ -97,9 +99,12 @@ prepare-tests: $(DEV)
 	@$(PY) -m tests.services fetch &
 	@$(PY) -m pytest --collect-only $(FAST) $(ARGS) >/dev/null 2>&1 &
 
+# The type checker uses only one core, so it runs alongside the tests.
 test: prepare-tests ## Run the checks, the fast tests and a smoke test (3-5 minutes), e.g. make test ARGS=tests/core
-	@$(STAGE) "checks" $(SUBMAKE) check
-	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
+	@$(STAGE) "lint" $(SUBMAKE) lint
+	@$(STAGE) "types" $(PY) -m basedpyright >.venv/types.log 2>&1 & types=$$!; \
+	$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS); tests=$$?; \
+	wait $$types; types=$$?; cat .venv/types.log; exit $$((types || tests))
 
 # Use more workers, because these tests wait in real time for servers and processes. The documentation is built
 # alongside the Swarm tests, which use only one core while they build their images.
@@ -153,7 +158,7 @@ failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/re
 	$(SCENARIOS) $(ARGS) || failed=1; \
 	FOG_SWARM_RATE=500 $(SCENARIOS) -m overload $(ARGS) || failed=1; \
 	FOG_SWARM_RABBITMQ=4.0 $(SCENARIOS) -m versions $(ARGS) || failed=1; \
-	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor" $(ARGS) || failed=1; \
+	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor or edge_site" $(ARGS) || failed=1; \
 	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
 	$(PY) -m tests.swarm.failover docs/reference/failover.json; exit $$failed
 
