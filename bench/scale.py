@@ -3,7 +3,7 @@
     .venv/bin/python -m tests.services run -- .venv/bin/python bench/scale.py [--queued 1000000] [--workers 4]
 
 Each row measures 20,000 no-op tasks that record their results, taken from a queue of the given length. The workers,
-RabbitMQ and Redis all share this machine, so running more workers than cores does not increase the throughput.
+RabbitMQ and Redis all share this machine, and each worker starts one process per core.
 """
 
 from __future__ import annotations
@@ -24,11 +24,14 @@ from fogactors.bus.amqp import AmqpBus
 
 OURS = RIVALS[0]
 MEASURED = 20_000
-WARM_UP = 5_000
+WARM_UP = 60_000
+"""The tasks that run before the measurement. They must last until every worker process has started."""
+QUEUE_LIMIT = 1_000_000
+"""The default length limit of a task queue."""
 
 
 async def measure(bus: AmqpBus, environment: dict[str, str], queued: int, workers: int) -> tuple[float, list[float]]:
-    """Return the tasks per second, and the memory usage of each worker in MiB."""
+    """Return the tasks per second, and the memory usage of each worker's largest process in MiB."""
     submit = [sys.executable, "ours.py", str(queued + WARM_UP)]
     await asyncio.to_thread(subprocess.run, submit, cwd=HERE / "rivals", env=environment, check=True)
     with ExitStack() as stack:
@@ -38,7 +41,9 @@ async def measure(bus: AmqpBus, environment: dict[str, str], queued: int, worker
         rest = max(0, left - MEASURED)
         await waiting(bus, OURS.queue, rest)
         took = time.perf_counter() - began
-        memory = [each.memory_info().rss / 2**20 for each in running]
+        memory = [
+            max(it.memory_info().rss for it in (each, *each.children(recursive=True))) / 2**20 for each in running
+        ]
     await bus.purge(OURS.queue)
     return (left - rest) / took, memory
 
@@ -50,7 +55,7 @@ async def main(most_queued: int, most_workers: int) -> None:
     apply_topology()
     cases = [(MEASURED, workers) for workers in (1, 2, 4) if workers <= most_workers]
     # Measure the long queues last, because purging one may keep the broker busy during the next measurement.
-    cases += [(queued, 1) for queued in (100_000, 1_000_000) if queued <= most_queued]
+    cases += [(queued, 1) for queued in (100_000, QUEUE_LIMIT - WARM_UP) if queued <= most_queued]
     print(f"{'queued':>10}  workers  tasks/s  MiB of each")
     try:
         for queued, workers in cases:
