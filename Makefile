@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check lint docs prepare-tests test test-system test-python test-lowest test-compatibility test-full simulate
+.PHONY: check lint docs test test-system test-python test-lowest test-compatibility test-full simulate
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
@@ -94,16 +94,14 @@ docs: $(DOCS) ## Build the documentation site in build/docs; warnings and broken
 	@$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/docs
 	@echo "Open build/docs/index.html in a browser."
 
-# While the checks run, download the servers and compile the tests. Otherwise, every worker would compile all of them.
-prepare-tests: $(DEV)
+# The type checker uses only one core, so it runs alongside the tests. The tests are collected once beforehand, because
+# every worker would otherwise compile all of them.
+test: $(DEV) ## Run the checks, the fast tests and a smoke test (3-5 minutes), e.g. make test ARGS=tests/core
 	@$(PY) -m tests.services fetch &
-	@$(PY) -m pytest --collect-only $(FAST) $(ARGS) >/dev/null 2>&1 &
-
-# The type checker uses only one core, so it runs alongside the tests.
-test: prepare-tests ## Run the checks, the fast tests and a smoke test (3-5 minutes), e.g. make test ARGS=tests/core
 	@$(STAGE) "lint" $(SUBMAKE) lint
-	@$(STAGE) "types" $(PY) -m basedpyright >.venv/types.log 2>&1 & types=$$!; \
-	$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS); tests=$$?; \
+	@$(STAGE) "types, alongside the tests" $(PY) -m basedpyright >.venv/types.log 2>&1 & types=$$!; \
+	$(STAGE) "fast tests" sh -c '"$$@" --collect-only >/dev/null 2>&1; "$$@" $(BY_FILE) -n $(WORKERS)' sh \
+		$(PY) -m pytest $(FAST) $(ARGS); tests=$$?; \
 	wait $$types; types=$$?; cat .venv/types.log; exit $$((types || tests))
 
 # Use more workers, because these tests wait in real time for servers and processes. The documentation is built
