@@ -25,13 +25,13 @@ from fogactors.bus.amqp import AmqpBus
 OURS = RIVALS[0]
 MEASURED = 20_000
 WARM_UP = 60_000
-"""The tasks that run before the measurement. They must last until every worker process has started."""
+"""The number of tasks to run before measuring. The warm-up must last until every worker process has started."""
 QUEUE_LIMIT = 1_000_000
 """The default length limit of a task queue."""
 
 
 async def measure(bus: AmqpBus, environment: dict[str, str], queued: int, workers: int) -> tuple[float, list[float]]:
-    """Return the tasks per second, and the memory usage of each worker's largest process in MiB."""
+    """Return the tasks per second, and the memory usage in MiB of each worker's largest process."""
     submit = [sys.executable, "ours.py", str(queued + WARM_UP)]
     await asyncio.to_thread(subprocess.run, submit, cwd=HERE / "rivals", env=environment, check=True)
     with ExitStack() as stack:

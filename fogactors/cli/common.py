@@ -168,13 +168,13 @@ def task_arguments(pairs: list[str] | None, whole: str | None) -> dict[str, Any]
 
 @contextmanager
 def advising_json(pairs: list[str] | None) -> Generator[None]:
-    """Explain the syntax of `KEY=VALUE` if the block rejects one of the values."""
+    """Add a hint about JSON syntax to a `TaskArgumentError` that rejects a `KEY=VALUE` argument."""
     try:
         yield
     except TaskArgumentError as error:
         keys = [pair.partition("=")[0] for pair in pairs or ()]
         if key := next((each for each in keys if f"argument {each!r}: Expected" in str(error)), None):
-            advice = f"""a value is parsed as JSON if possible, such as {key}='[4, 9]' or {key}='"12"'"""
+            advice = f"""values are parsed as JSON if possible, e.g. {key}='[4, 9]' or {key}='"12"'"""
             raise TaskArgumentError(f"{error}; {advice}") from error
         raise
 

@@ -101,10 +101,11 @@ class NamedPool(ConnectionPool):
         return connection
 
     async def _connect(self, connection: Any, connect: Callable[..., Awaitable[None]], *args: Any, **more: Any) -> None:
-        """Open a connection. After a timeout, allow one attempt at a time, and one more for each that succeeds.
+        """Open a connection, limiting the number of concurrent attempts after a timeout.
 
-        A request that times out closes its connection. If all of them reconnected at once, their handshakes could keep
-        a slow link or a busy server too slow for any of them to finish. The limit grows as in TCP's slow start.
+        A request that times out closes its connection. If all connections reopened at once, their handshakes could
+        overload a slow link or a busy server, and time out too. The limit therefore drops to one after an attempt times
+        out, and grows by one with each successful attempt, as in TCP slow start.
         """
         if connection.is_connected:
             return await connect(*args, **more)
@@ -113,7 +114,7 @@ class NamedPool(ConnectionPool):
         started = loop_time()
         try:
             if self._timed_out_at > queued_at:
-                raise redis.TimeoutError("the previous attempt to connect has timed out")
+                raise redis.TimeoutError("an earlier connection attempt timed out")
             await connect(*args, **more)
         except BaseException:
             if loop_time() - started >= SILENCE_S:

@@ -142,7 +142,7 @@ class Process:
         record(Exited(self._name, cause, command.process.returncode))
         errors = [line for line in command.log if is_internal_error(line)]
         for line, following in zip_longest(errors, errors[1:], fillvalue={}):
-            if line.get("error", "").startswith("WorkerExited"):  # The process has printed its reason just before.
+            if line.get("error", "").startswith("WorkerExited"):  # The cause is printed before this log entry.
                 printed = command.err.partition(line["ts"])[0].splitlines()
                 line["error"] += "".join([f"; {each}" for each in printed if each.startswith("fogactors:")][-1:])
             logged_at = datetime.fromisoformat(line["ts"]).timestamp()

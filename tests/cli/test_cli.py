@@ -148,7 +148,7 @@ def test_task_that_kills_its_worker_fails_permanently(fog, here):
     [
         (["submit", "{m}.ad", "-i", "{m}"], "{m}.ad"),
         (["submit", "{m}.add", "-i", "{m}", "a=x"], "argument 'a': Expected `int`, got `str`"),
-        (["submit", "{m}.add", "-i", "{m}", "a=4,9"], "parsed as JSON if possible, such as a='[4, 9]'"),
+        (["submit", "{m}.add", "-i", "{m}", "a=4,9"], "parsed as JSON if possible, e.g. a='[4, 9]'"),
         (["submit", "{m}.add", "-i", "{m}"], "missing"),
         (["submit", "{m}.add", "-i", "{m}", "a=1", "c=1"], "`c`"),
         (["submit", "{m}.add", "-i", "{m}", "a"], ("KEY=VALUE", "'a'")),

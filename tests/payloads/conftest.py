@@ -26,7 +26,7 @@ def service() -> Service:
 
 @pytest.fixture
 def rare_polls(monkeypatch) -> None:
-    """Slow down the polls that do not concern payloads. They would use most of the CPU time of a long virtual wait."""
+    """Lengthen the poll intervals unrelated to payloads, because polling dominates CPU time in long virtual waits."""
     polls = ("result_poll_s", "cancel_poll_s", "loss_poll_s", "index_poll_s", "flow_repair_s", "executor_tick_s")
     timings = Timings(**dict.fromkeys(polls, 10.0))
     monkeypatch.setattr(Service, "testing", partialmethod(Service.testing, timings=timings))

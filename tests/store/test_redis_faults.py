@@ -117,7 +117,7 @@ async def test_every_method_times_out_when_redis_is_unresponsive(server: RedisSe
         await all_work(store)
 
 
-async def test_calls_that_time_out_do_not_all_reconnect(server: RedisServer):
+async def test_connection_attempts_are_limited_after_a_timeout(server: RedisServer):
     async def fail_four_times() -> None:
         for _ in range(4):
             with pytest.raises(StoreUnavailable):

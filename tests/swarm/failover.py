@@ -129,7 +129,7 @@ _SECTIONS = {
     "host of the site gateway lost": (
         "Host of the site gateway powered off",
         "The host that runs `dlq-reaper` and a broker is powered off. Site recovery is the time until a task has run "
-        "at an edge site, through the gateway that Swarm has started on another host.",
+        "at an edge site, after Swarm restarts the gateway on another host.",
     ),
     "Redis killed": (
         "Redis killed",

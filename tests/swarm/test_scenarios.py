@@ -117,9 +117,9 @@ def test_edge_site_reconnects_after_all_brokers_restart(stack: Stack) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not TLS, reason="sites require FOG_SWARM_TLS=on")
-def test_edge_site_resumes_while_host_of_its_gateway_is_off(stack: Stack) -> None:
+def test_edge_site_recovers_while_gateway_host_is_off(stack: Stack) -> None:
     submit = ("submit", "increment", "number=1", "--service", f"{LOAD_MODULES}:mixed", "--on", "north")
-    # Keep the gateway away from Redis, which the results need.
+    # Keep the gateway off the Redis host, because Redis must stay available to store the results.
     stack.update_service("dlq-reaper", "--constraint-add", "node.hostname!=manager1")
     try:
         wait_for("the reaper", lambda: stack.hosts_of("dlq-reaper") in (["manager2"], ["manager3"]), timeout=120)

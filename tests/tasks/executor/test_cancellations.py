@@ -295,7 +295,7 @@ async def test_reconnected_executor_does_not_wait_for_an_unavailable_stream():
         system.store.unavailable = False
 
 
-async def test_task_whose_cancellation_was_missed_is_interrupted_when_the_store_recovers():
+async def test_missed_cancellation_interrupts_task_when_store_recovers():
     async with fog() as system:
         await (await system.submit(tasks.note, "before")).result(5)
         await cancel(system, "foreign-1")
