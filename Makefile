@@ -100,8 +100,8 @@ test: $(DEV) ## Run the checks, the fast tests and a smoke test (3-5 minutes), e
 	@$(PY) -m tests.services fetch &
 	@$(STAGE) "lint" $(SUBMAKE) lint
 	@$(STAGE) "types, alongside the tests" $(PY) -m basedpyright >.venv/types.log 2>&1 & types=$$!; \
-	$(STAGE) "fast tests" sh -c '"$$@" --collect-only >/dev/null 2>&1; "$$@" $(BY_FILE) -n $(WORKERS)' sh \
-		$(PY) -m pytest $(FAST) $(ARGS); tests=$$?; \
+	$(STAGE) "fast tests" sh -c '$(PY) -m pytest --collect-only "$$@" >/dev/null 2>&1; \
+		$(PY) -m pytest $(BY_FILE) -n $(WORKERS) "$$@"' sh $(FAST) $(ARGS); tests=$$?; \
 	wait $$types; types=$$?; cat .venv/types.log; exit $$((types || tests))
 
 # Use more workers, because these tests wait in real time for servers and processes. The documentation is built
