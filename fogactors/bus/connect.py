@@ -25,19 +25,23 @@ _shared: Final[RunVar[dict[str, Connector]]] = RunVar("fogactors shared connecti
 
 
 @contextmanager
-def sharing_connections(url: str, name: str, timings: Timings) -> Generator[None]:
+def sharing_connections(url: str, name: str, timings: Timings, *, is_exclusive: bool = False) -> Generator[None]:
     """Share one pair of connections among all clients for `url` that are created in this block and event loop.
 
     Args:
         url: The broker URL. A `memory://` URL is ignored, because its connections cost nothing.
         name: The connection name that the broker shows in place of the individual client names.
         timings: The timings, which specify whether the link is metered.
+        is_exclusive: Whether the process may be a queue's single active consumer. It then uses a shorter heartbeat
+            interval, so it must not run application code, which may block the event loop.
     """
     connectors: dict[str, Connector] = {}
     if url.startswith(_AMQP):
-        from fogactors.bus.amqp.connector import Connector  # This import is slow, and `memory://` does not need it.
+        # This import is slow, and `memory://` does not need it.
+        from fogactors.bus.amqp.connector import EXCLUSIVE_HEARTBEAT_S, HEARTBEAT_S, Connector
 
-        connectors[url] = Connector(url, name, is_metered=timings.is_metered)
+        heartbeat_s = EXCLUSIVE_HEARTBEAT_S if is_exclusive else HEARTBEAT_S
+        connectors[url] = Connector(url, name, heartbeat_s, is_metered=timings.is_metered)
     token = _shared.set(connectors)
     try:
         yield

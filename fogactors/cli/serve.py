@@ -404,11 +404,12 @@ async def _serve(
         probes = probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s)
         health, reachable, site = stack.enter_context(probes), settings, None
         if roles:
-            stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{name}", settings.timings))
+            label, is_gateway = f"{settings.node.name}/{name}", "dlq-reaper" in roles
+            stack.enter_context(sharing_connections(settings.bus.url, label, settings.timings, is_exclusive=is_gateway))
             program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
             if journal is not None and settings.uplink.token:
                 site = await stack.enter_async_context(_uplink(program, journal, services))
-            elif "dlq-reaper" in roles:
+            elif is_gateway:
                 await stack.enter_async_context(background(partial(start_gateway, program)))
             if at is not None:
                 reachable = await stack.enter_async_context(_share_servers(program, at, services))

@@ -29,6 +29,12 @@ HEARTBEAT_S: Final = 30
 With this value, the event loop can be blocked for 30 s without losing the connection. Heartbeats detect a frozen broker
 within 90 s. The kernel detects an unreachable host within 7 s.
 """
+EXCLUSIVE_HEARTBEAT_S: Final = 10
+"""The heartbeat interval of a single active consumer, in seconds.
+
+If the consumer's host fails, the queue is not served until the broker closes the connection, which takes up to three
+intervals.
+"""
 METERED_HEARTBEAT_S: Final = 60
 METERED_KEEPALIVE_IDLE_S: Final = 65
 METERED_KEEPALIVE_INTERVAL_S: Final = 10
