@@ -315,10 +315,17 @@ class NodeSentinel(SentinelActor):
             self._peers = ()  # In this state, the next action does not depend on the peers.
         elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_poll_expensive():
             # Before an irreversible action, use the command-line tools, which also verify the Erlang cookie.
-            status_of = self._state.ctl.status if fresh else self._state.queries.status
+            status_of = self._state.ctl.status if fresh else self._peer_status
             self._peers = await inspect_peers(status_of, config.peers, config.epmd_port)
             self._peers_asked_at = time.monotonic()
         return self._peers
+
+    async def _peer_status(self, node: str) -> Status:
+        """Return a peer's cluster status. Raises `CtlFailed`, without a costly query if the peer is still booting."""
+        state, own = self._state, self._own_status
+        if own is not None and node not in own.running and state.has_majority and await state.refuses_clients(node):
+            raise CtlFailed(f"{node} is booting", "unavailable")
+        return await state.queries.status(node)
 
     def _is_poll_expensive(self) -> bool:
         """Return whether the last poll ran a RabbitMQ CLI tool, which happens if any peer's Erlang VM is running."""

@@ -66,6 +66,7 @@ class Incarnations:
             anyio.fail_after(QUERY_TIMEOUT_S),
         ):  # The brokers must be able to start without Redis.
             in_redis = await self.in_redis()
+        self._in_cluster = in_cluster
         return max(in_cluster, in_redis)
 
     def next(self, latest: int) -> int:

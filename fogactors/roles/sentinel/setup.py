@@ -1,8 +1,9 @@
 """Configure the cluster's virtual host, users, permissions, policies, topology and feature flags.
 
-The holder of the master lease runs these steps, and each is idempotent. Users are created as soon as the cluster is up,
-so that clients can log in. Queues are declared only when all nodes are running, because RabbitMQ does not place
-replicas on nodes that are down at that time. Queues are declared again whenever the last missing node returns.
+The holder of the master lease runs these steps, and each is idempotent. A new cluster gets its users immediately, so
+that clients can log in. Everything else waits until all nodes are running: an import would compete with a booting node
+for CPU time, and RabbitMQ does not place replicas on nodes that are down. Queues are declared again whenever the last
+missing node returns.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ DEFAULT_USER: Final = "guest"
 """RabbitMQ's default user, whose password is public."""
 DEFINITIONS: Final = ".fog-definitions.json"
 LATE_S: Final = 60.0
-"""The maximum time in seconds to wait for missing nodes before declaring queues on the remaining nodes."""
+"""The maximum time in seconds to wait for missing nodes before configuring the remaining nodes."""
 
 
 class ClusterSetup(SentinelActor):
@@ -33,7 +34,7 @@ class ClusterSetup(SentinelActor):
         self._users_done = False
         self._cluster_done = False
         self._queues_done = False
-        self._since = 0.0
+        self._late_at: float | None = None
 
     async def _tick(self) -> float:
         state = self._state
@@ -41,9 +42,12 @@ class ClusterSetup(SentinelActor):
             self._cluster_done = False
         if not state.settled or state.master is None:
             self._users_done = self._queues_done = False
+            self._late_at = None
             return float("inf")
-        if not self._users_done:
-            self._since = self.ctx.now()
+        if self._late_at is None:
+            self._late_at = self.ctx.now() + LATE_S
+        is_late = self.ctx.now() >= self._late_at
+        if not self._users_done and (state.fresh or state.is_complete or is_late):
             await self._import(queues=False)
             await self._remove_users()
             self._users_done = True
@@ -56,11 +60,11 @@ class ClusterSetup(SentinelActor):
             await state.ctl.rebalance()
             self._cluster_done = self._queues_done = True
             self._emit_done("topology, feature flags; leaders are balanced")
-        elif not self._queues_done and self.ctx.now() - self._since >= LATE_S:
+        elif not self._queues_done and is_late:
             await self._import(queues=True)
             self._queues_done = True
             self._emit_done("topology, without the nodes that are missing")
-        return float("inf") if self._queues_done else max(0.1, self._since + LATE_S - self.ctx.now())
+        return float("inf") if self._queues_done else max(0.1, self._late_at - self.ctx.now())
 
     async def _remove_users(self) -> None:
         """Remove RabbitMQ's default user, and any users created by fogactors that are no longer in `[users]`.

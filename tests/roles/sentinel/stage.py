@@ -57,7 +57,8 @@ case "$*" in
 *check_if_node_is_quorum_critical*)
     rm "$here/busy" 2>/dev/null && {{ echo "Error: unable to perform an operation on node"; exit 69; }}
     echo "Error:"; echo "quorum queue 'tasks.normal' in vhost '/fog'"; exit 69 ;;
-*list_queues*|*list_global_parameters*) echo '[]' ;;
+*list_queues*) echo '[]' ;;
+*list_global_parameters*) cat "$here/parameters" 2>/dev/null || echo '[]' ;;
 *list_users*) cat "$here/users" 2>/dev/null || echo '[{{"user":"guest","tags":["administrator"]}}]' ;;
 esac
 """

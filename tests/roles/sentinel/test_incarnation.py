@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import anyio
 import pytest
 
@@ -76,6 +78,23 @@ async def test_volume_from_earlier_incarnation_is_rejected_and_preserved(tmp_pat
             assert (here.data / "kept").exists()
             await here.sentinel.store.leave(incarnation_key(A), "5")  # An operator overrides the check.
             await recorder.wait_for(BrokerStarted)
+
+
+@pytest.mark.parametrize(("in_cluster", "writes"), [(4, 0), (3, 1)])
+async def test_restarted_node_saves_incarnation_only_if_cluster_lacks_it(tmp_path, in_cluster, writes):
+    async with stage(tmp_path, A, B, C, watch_interval_s=0.1) as here:
+        here.data.mkdir(parents=True)
+        (here.data / "kept").touch()
+        here.sentinel.data.set_incarnation(4)
+        here.registered = {"other", "third"}
+        (tmp_path / "parameters").write_text(json.dumps([{"name": f"fog.incarnation.{A}", "value": str(in_cluster)}]))
+        for node in (A, B, C):
+            here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
+        async with running(here) as recorder:
+            await recorder.wait_for(ClusterSettled)
+            calls = len(here.calls)
+            await eventually(lambda: any("cluster_status" in call for call in here.calls[calls:]), "the next poll")
+        assert sum("set_global_parameter" in call for call in here.calls) == writes
 
 
 async def test_node_is_assigned_an_incarnation_after_joining_the_cluster(tmp_path):

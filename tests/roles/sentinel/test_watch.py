@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
 from unittest.mock import patch
 
 import anyio
 import pytest
 
-from fogactors.roles.sentinel import actor
+from fogactors.roles.sentinel import actor, setup
 from fogactors.roles.sentinel.state import ClusterChanged, ClusterPlanned, ClusterSettled, SentinelState, SetupDone
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
+from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
 from fogactors.timings import Timings
 from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
@@ -232,6 +235,50 @@ async def test_polling_pauses_until_booting_peer_opens_its_port(tmp_path, amqp_p
                 here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
             amqp_port.listen()
             await recorder.wait_for(ClusterSettled, missing=())
+
+
+@asynccontextmanager
+async def with_booting_peer(folder: Path, port: socket.socket) -> AsyncIterator[tuple[Stage, EventRecorder]]:
+    """Run a sentinel whose node has a majority, while the Erlang VM of node C runs but its AMQP port is closed."""
+    async with stage(folder, A, B, C, watch_interval_s=0.05, timings=Timings(slow_boot_s=0)) as here:
+        here.sentinel.broker_addresses = (port.getsockname(), ("127.0.0.1", 1), ("127.0.0.1", 2))
+        here.data.mkdir(parents=True)
+        (here.data / "kept").touch()
+        here.registered = {"other", "third"}
+        for node in (A, B):
+            here.says(node, f"{A} {B} {C}", f"{A} {B}")
+        async with running(here) as recorder:
+            await recorder.wait_for(ClusterSettled, missing=(C,))
+            await eventually(lambda: here.sentinel.master is not None, "the master lease")
+            yield here, recorder
+
+
+async def wait_for_polls(here: Stage) -> list[str]:
+    """Wait for several polls, and return the commands that ran meanwhile."""
+    calls, polls = len(here.calls), status_calls(here)
+    await eventually(lambda: status_calls(here) > polls + 8, "several polls", timeout=30)
+    return here.calls[calls:]
+
+
+async def test_booting_peer_is_not_queried(tmp_path, amqp_port):
+    async with with_booting_peer(tmp_path, amqp_port) as (here, _):
+        assert [call for call in await wait_for_polls(here) if C in call] == []
+
+
+async def test_new_master_imports_definitions_after_missing_node_returns(tmp_path, amqp_port):
+    async with with_booting_peer(tmp_path, amqp_port) as (here, recorder):
+        await wait_for_polls(here)
+        assert not any("import_definitions" in call for call in here.calls)
+        for node in (A, B, C):
+            here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
+        await recorder.wait_for(SetupDone, step=Mentions("users"))
+
+
+async def test_new_master_imports_definitions_if_missing_node_stays_down(tmp_path, amqp_port, monkeypatch):
+    monkeypatch.setattr(setup, "LATE_S", 0.2)
+    async with with_booting_peer(tmp_path, amqp_port) as (_, recorder):
+        await recorder.wait_for(SetupDone, step=Mentions("users"))
+        await recorder.wait_for(SetupDone, step=Mentions("topology", "missing"))
 
 
 async def test_port_check_is_skipped_if_the_port_may_belong_to_another_node(tmp_path, amqp_port):
