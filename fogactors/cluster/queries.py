@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 API_TIMEOUT_S: Final = 5.0
+API_START_S: Final = 10.0
+"""The maximum time to wait for a node's API after its AMQP port has opened, in seconds."""
+API_POLL_S: Final = 1.0
 
 
 class _Node(msgspec.Struct):
@@ -66,11 +69,20 @@ class NodeQueries:
 
     async def status(self, node: str) -> Status:
         """Return the cluster status as reported by `node`. Alarms may be a few seconds old. Raises `CtlFailed`."""
+        return await self._api_status(node) or await self._ctl.status(node)
+
+    async def wait_for_api(self, node: str) -> None:
+        """Wait until a node that has just booted reports its status through the API, or until `API_START_S` passes."""
+        with anyio.move_on_after(API_START_S):
+            while host_of(node) in self._urls and await self._api_status(node) is None:  # noqa: ASYNC110
+                await anyio.sleep(API_POLL_S)
+
+    async def _api_status(self, node: str) -> Status | None:
         members = await self._request(node, lambda api: api.nodes(), _Node) or []
         running = {each.name: each for each in members if each.running}
         # If the broker collects no statistics, the API does not report alarms.
         if node not in running or all(each.mem_alarm is None for each in running.values()):
-            return await self._ctl.status(node)
+            return None
         return Status(
             members=frozenset(each.name for each in members),
             running=frozenset(running),

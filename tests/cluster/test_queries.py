@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import chain, repeat
 from pathlib import Path
 
 import anyio
@@ -35,16 +36,20 @@ FROM_TOOL = Status(members=frozenset({"tool"}), running=frozenset())
 
 @asynccontextmanager
 async def queries_with_api(
-    folder: Path, code: int, body: str | None, nodes: tuple[str, ...] = (A, B, C)
+    folder: Path, code: int, body: str | None, nodes: tuple[str, ...] = (A, B, C), errors: int = 0
 ) -> AsyncIterator[NodeQueries]:
-    """Simulate the management API of host `a` with a fixed response. If `body` is `None`, the API never responds."""
+    """Simulate the management API of host `a` with a fixed response, which follows `errors` server errors.
+
+    If `body` is `None`, the API never responds.
+    """
+    codes = chain([500] * errors, repeat(code))
 
     async def respond(stream: SocketStream) -> None:
         async with stream:
             if body is None:
                 await anyio.sleep_forever()
             await stream.receive()
-            await stream.send(f"HTTP/1.0 {code} -\r\n\r\n{body}".encode())
+            await stream.send(f"HTTP/1.0 {next(codes)} -\r\n\r\n{body}".encode())
 
     tool = ctl(folder, TOOL)
     async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener, anyio.create_task_group() as group:
@@ -85,6 +90,22 @@ async def test_status_falls_back_to_command_line_tool(tmp_path, monkeypatch, cod
     async with queries_with_api(tmp_path, code, body) as nodes:
         status = await nodes.status(A)
     assert status == FROM_TOOL
+
+
+async def test_waiting_for_api_of_booted_node_avoids_command_line_tool(tmp_path, monkeypatch):
+    for name, value in (("API_TIMEOUT_S", 60.0), ("API_START_S", 60.0), ("API_POLL_S", 0.01)):
+        monkeypatch.setattr(queries, name, value)
+    async with queries_with_api(tmp_path, 200, json.dumps(NODES), errors=2) as nodes:
+        await nodes.wait_for_api(A)
+        assert (await nodes.status(A)).running == {A, B}
+
+
+@pytest.mark.system
+async def test_status_falls_back_if_api_of_booted_node_never_starts(tmp_path, monkeypatch):
+    monkeypatch.setattr(queries, "API_START_S", 0.05)
+    async with queries_with_api(tmp_path, 500, "") as nodes:
+        await nodes.wait_for_api(A)
+        assert await nodes.status(A) == FROM_TOOL
 
 
 @pytest.mark.system

@@ -181,7 +181,7 @@ class NodeSentinel(SentinelActor):
         return await self._wait_for_boot(booting, state.config.watch_interval_s, state.timings.cluster_poll_s)
 
     async def _wait_for_boot(self, nodes: Sequence[str], timeout_s: float, poll_s: float) -> float:
-        """Wait until any of the nodes opens its AMQP port. Return the number of seconds until the next poll.
+        """Wait until any of the nodes has finished booting. Return the number of seconds until the next poll.
 
         Checking a port is much cheaper than polling the cluster, which would slow down the boot. Unless all of the
         ports are known to be closed, return immediately so that polling continues at intervals of at least `poll_s`.
@@ -195,6 +195,11 @@ class NodeSentinel(SentinelActor):
             # A node that is waiting for lost peers never finishes booting, so also check for a recovery request.
             while await all_refuse_clients() and not state.data.marked("recover"):  # noqa: ASYNC110 - needs polling
                 await anyio.sleep(POLL_S)
+            # The API starts a moment later. Polling before then would make all sentinels run commands at once. A new
+            # cluster has no user for the API yet.
+            for node in () if state.fresh or state.data.marked("recover") else nodes:
+                if not await state.refuses_clients(node):
+                    await state.queries.wait_for_api(node)
 
         if state.data.marked("recover") or not await all_refuse_clients():
             return self._poll_interval(poll_s)
