@@ -9,6 +9,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -211,7 +212,8 @@ def record(
         versions: The versions that the servers reported.
         must: Exclusive upper limits for measurements, by name.
     """
-    row = {"scenario": name, "rabbitmq": version, "seed": seed, "rate": rate, "figures": dict(figures)}
+    row: dict[str, Any] = {"scenario": name, "fogactors": metadata.version("fogactors"), "rabbitmq": version}
+    row |= {"seed": seed, "rate": rate, "figures": dict(figures)}
     if must:
         row["must"] = dict(must)
     if versions is not None:
@@ -275,7 +277,7 @@ def _line(cells: Sequence[str]) -> str:
 
 def _run(row: Mapping[str, Any]) -> dict[str, str]:
     """Return the cells that identify a run. The name of a repeated scenario ends with the run number."""
-    cells = {"RabbitMQ": row["rabbitmq"]}
+    cells = {"fogactors": row["fogactors"], "RabbitMQ": row["rabbitmq"]}
     if row["rate"]:
         cells["Load"] = f"{row['rate']:g}"
     if number := re.search(r" (\d+)$", row["scenario"]):

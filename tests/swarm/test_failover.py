@@ -1,6 +1,7 @@
 """The failover page shows the recorded measurements, and rerunning a scenario replaces its earlier row."""
 
 import json
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -45,7 +46,8 @@ def test_rerunning_a_scenario_replaces_its_row_in_failover_report(
     assert "| 4.3 | 50 | 31.5 | 2.25 |" in killed
     assert "| 4.3 | 50 | 900 | 1, **3 worker_lost** | 2 of 880 | 4 `BusUnavailable`, 3 `QueueFull` |" in killed
     assert "| RabbitMQ | Redis |\n|---|---|\n| 4.0.5 | 8.0.6 |" in page
-    assert cold_start.endswith("| RabbitMQ | Recovery (s) |\n|---|---|\n| 4.3 | 70.0 |\n\n")
+    header = "| fogactors | RabbitMQ | Recovery (s) |\n|---|---|---|"
+    assert cold_start.endswith(f"{header}\n| {version('fogactors')} | 4.3 | 70.0 |\n\n")
 
 
 def test_measurement_is_shown_with_its_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
