@@ -43,6 +43,7 @@ from swarm.stack import PAYLOADS_URL, REPLICATED, SENTINEL_URL, SINGLE, Stack, s
 _DEPLOY_S: Final = 300.0
 """The timeout for a deployment. It is long because Docker queries the registry for the digest of each image."""
 _STOP_S: Final = 120.0
+_MAX_PAUSE_S: Final = 15.0
 _NO_HOST: Final = "no suitable node"
 """Docker's error for a task that it cannot schedule, because the host is down or no host has the required label."""
 
@@ -401,7 +402,7 @@ def wait_cluster(docker: Docker, wanted: Deployment, timeout: float, report: Rep
             report(f"waiting for the cluster: {missing}")
             reported = missing
         # Each query uses seconds of CPU time. Back off so that a busy machine has time left for the restarting broker.
-        time.sleep(max(3 * docker.poll_s, 2 * (time.monotonic() - asked_at)))
+        time.sleep(max(3 * docker.poll_s, min(2 * (time.monotonic() - asked_at), _MAX_PAUSE_S)))
 
 
 def _update_roles(

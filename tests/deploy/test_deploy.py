@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from swarm import deploy
 from swarm.docker import Docker, DockerFailed, service_states, wait_converged
 from swarm.env import COOKIE, PASSWORDS, generated, read_env
 from swarm.stack import read_stack
@@ -71,6 +74,18 @@ def test_first_deployment_waits_for_the_broker_cluster(fog, client, env):
     client.on("exec", "[]", QUEUES, has="list_queues")
     code, _, err = fog("deploy", "--file", STACK)
     assert (code, err) == (0, Mentions("waiting for the cluster", "no queues"))
+
+
+def test_slow_cluster_query_does_not_cause_a_long_pause(fog, client, env, monkeypatch):
+    pauses = list[float]()
+    monkeypatch.setattr(deploy, "time", SimpleNamespace(monotonic=count(step=40).__next__, sleep=pauses.append))
+    empty_swarm(client)
+    on_services(client, ([], []), ([], []), is_converged(*NAMES))
+    client.on("ps", "c0ffee\n")
+    client.on("exec", STATUS, has="cluster_status")
+    client.on("exec", "[]", QUEUES, has="list_queues")
+    assert fog("deploy", "--file", STACK)[0] == 0
+    assert pauses == [15]
 
 
 def test_deploy_passes_the_payload_url_as_a_secret(fog, client, env):
