@@ -32,8 +32,8 @@ def sharing_connections(url: str, name: str, timings: Timings, *, is_exclusive: 
         url: The broker URL. A `memory://` URL is ignored, because its connections cost nothing.
         name: The connection name that the broker shows in place of the individual client names.
         timings: The timings, which specify whether the link is metered.
-        is_exclusive: Whether the process may be a queue's single active consumer. It then uses a shorter heartbeat
-            interval, so it must not run application code, which may block the event loop.
+        is_exclusive: Whether the process may be a queue's single active consumer. Such a process uses a shorter
+            heartbeat interval, so it must not run application code, which could block the event loop.
     """
     connectors: dict[str, Connector] = {}
     if url.startswith(_AMQP):

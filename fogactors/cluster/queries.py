@@ -72,7 +72,7 @@ class NodeQueries:
         return await self._api_status(node) or await self._ctl.status(node)
 
     async def wait_for_api(self, node: str) -> None:
-        """Wait until a node that has just booted reports its status through the API, or until `API_START_S` passes."""
+        """Wait up to `API_START_S` seconds for a newly booted node to report its status through the API."""
         with anyio.move_on_after(API_START_S):
             while host_of(node) in self._urls and await self._api_status(node) is None:  # noqa: ASYNC110
                 await anyio.sleep(API_POLL_S)

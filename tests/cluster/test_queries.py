@@ -38,7 +38,7 @@ FROM_TOOL = Status(members=frozenset({"tool"}), running=frozenset())
 async def queries_with_api(
     folder: Path, code: int, body: str | None, nodes: tuple[str, ...] = (A, B, C), errors: int = 0
 ) -> AsyncIterator[NodeQueries]:
-    """Simulate the management API of host `a` with a fixed response, which follows `errors` server errors.
+    """Simulate the management API of host `a` with `errors` server errors followed by a fixed response.
 
     If `body` is `None`, the API never responds.
     """

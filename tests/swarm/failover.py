@@ -19,46 +19,47 @@ _HEAD = """# Failover measurements
 
 This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
 once the broker has accepted it. **No confirmed task was lost in any run in the tables.** [Method](#method) describes
-one other run whose results could not be verified.
+two other runs whose results could not be verified.
 
 ## Summary
 
-The following figures were measured with fogactors 0.2.0 at a load of 100 tasks per second.
+Unless noted, these figures were measured with fogactors 0.3.0 at a load of 100 tasks per second, on a slow machine that
+was close to saturation.
 
 | Event | Pause in task processing | Effect on publishing |
 |---|---|---|
 | One broker fails | Up to about 3 s | Delayed by up to 4 s; a few publishes may raise `BusUnavailable` |
-| All brokers fail at once | 20 to 25 s | Raises `BusUnavailable` during the outage |
-| Two of three brokers fail for a minute | Until about 25 s after one of them restarts | Raises `BusUnavailable` until about 35 s after that restart |
-| A broker loses its volume | Up to 3 s | Delayed; a few publishes may raise `BusUnavailable` |
-| The host that runs a broker and Redis fails | Up to about 2 s in two runs, and 16 s in a third | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
+| All brokers fail at once | 29 to 37 s | Raises `BusUnavailable` during the outage |
+| Two of three brokers fail for a minute | Until about 30 s after one of them restarts | Raises `BusUnavailable` until about 35 s after that restart |
+| A broker loses its volume | Less than 1 s | Delayed by up to 6 s; a few publishes may raise `BusUnavailable` |
+| The host that runs a broker and Redis fails | About 2 s | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
-| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 5 s, although some tasks can wait for 55 s; the store accepts writes again within 7 s | Delayed by up to 5 s; some publishes need a retry |
+| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned (measured with 0.2.0) | Up to about 5 s, although some tasks can wait for 55 s; the store accepts writes again within 7 s | Delayed by up to 5 s; some publishes need a retry |
 | `make update` performs a rolling update | Less than 1 s | Delayed; a few publishes may need a retry |
-| `make up` changes all services at once | About 26 s | Continues on existing connections; new connections may fail |
+| `make up` changes all services at once | About 35 s | May raise `BusUnavailable` during the pause |
 
 ## Method
 
 The tests deploy `swarm/stack.yml` on five Docker hosts that share one two-core machine, and continuously submit tasks
-for every tier and priority.
+for every tier and priority. Each row shows the version of fogactors that was tested. The rows for 0.3.0 come from
+several commits made shortly before the release. The two versions were tested on different days, and the speed of the
+machine varies by a factor of two, so their recovery times are not comparable.
 
-A load of 500 tasks per second saturates the machine, so tasks accumulate in the queues and wait much longer. A broker
-that restarts must then compete with the other four hosts for CPU time. The broker gets about a quarter of a core, and
-**several runs at this load miss their recovery targets**. Recovery times at this load also vary widely with the speed
-of the machine. **Two runs at 100 tasks per second also missed their targets**: one in which a broker was killed, and
-one in which a host failed. Other processes shared the machine during some runs.
+**Many runs miss their recovery targets.** A restarted broker must compete with the other four hosts for CPU time. In
+the runs of 0.3.0, a load of 100 tasks per second used most of the machine, and RabbitMQ took 25 to 40 s to boot. Each
+RabbitMQ command took 2 CPU seconds and typically 5 to 20 s of elapsed time. A broker that has lost its volume must run
+about eight such commands in sequence. On a day when the machine was faster, a killed broker recovered in 28 to 38 s
+(five runs of 0.3.0 that the tables do not include). A load of 500 tasks per second saturates the machine, so tasks
+accumulate in the queues and wait much longer.
 
-Both scenarios were repeated with fogactors 0.3.0, in runs that the tables do not include:
+The tables omit two runs because their results could not be verified:
 
-- **A killed broker** recovered in 28 to 38 s (five runs). The recovery time depends on the available CPU time, because
-  RabbitMQ needs 5 to 8 CPU seconds to boot. It booted in about 10 s with no load, and recovery took 49 s when other
-  programs also used the machine.
-- **A host failure** paused processing for at most 2.3 s (ten runs). In two of those runs, some high-priority tasks waited
-  for up to 37 s.
-
-**In one earlier run of the host failure, every task ran, but the client read none of the results within three minutes.**
-The cause is unknown, and the ten later runs did not reproduce it. If it recurs, the test prints the client's stacks and
-connections, and the state of the overlay network.
+- **A rolling update with 0.3.0 exceeded the test's 15-minute timeout.** The update waited for up to 160 s between
+  cluster checks. That interval is now limited to 15 s.
+- **In one earlier run of the host failure, every task ran, but the client read none of the results within three
+  minutes.** The cause is unknown, and eleven later runs did not reproduce it. If it recurs, the test prints the
+  client's stacks and connections, and the state of the overlay network. The tables include only the last of those runs.
+  In two of the others, some high-priority tasks waited for up to 37 s.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
 

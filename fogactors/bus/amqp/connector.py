@@ -32,8 +32,8 @@ within 90 s. The kernel detects an unreachable host within 7 s.
 EXCLUSIVE_HEARTBEAT_S: Final = 10
 """The heartbeat interval of a single active consumer, in seconds.
 
-If the consumer's host fails, the queue is not served until the broker closes the connection, which takes up to three
-intervals.
+If the consumer's host fails, no other consumer receives the queue's messages until the broker closes the connection,
+which takes up to three intervals.
 """
 METERED_HEARTBEAT_S: Final = 60
 METERED_KEEPALIVE_IDLE_S: Final = 65

@@ -195,8 +195,8 @@ class NodeSentinel(SentinelActor):
             # A node that is waiting for lost peers never finishes booting, so also check for a recovery request.
             while await all_refuse_clients() and not state.data.marked("recover"):  # noqa: ASYNC110 - needs polling
                 await anyio.sleep(POLL_S)
-            # The API starts a moment later. Polling before then would make all sentinels run commands at once. A new
-            # cluster has no user for the API yet.
+            # The management API starts shortly after the AMQP port opens. Polling before then would make all sentinels
+            # run CLI tools at once. A new cluster skips this wait because it has no API user yet.
             for node in () if state.fresh or state.data.marked("recover") else nodes:
                 if not await state.refuses_clients(node):
                     await state.queries.wait_for_api(node)
@@ -326,7 +326,7 @@ class NodeSentinel(SentinelActor):
         return self._peers
 
     async def _peer_status(self, node: str) -> Status:
-        """Return a peer's cluster status. Raises `CtlFailed`, without a costly query if the peer is still booting."""
+        """Return a peer's cluster status. Raises `CtlFailed` on failure, or without a query if the peer is booting."""
         state, own = self._state, self._own_status
         if own is not None and node not in own.running and state.has_majority and await state.refuses_clients(node):
             raise CtlFailed(f"{node} is booting", "unavailable")

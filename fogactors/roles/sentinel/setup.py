@@ -1,9 +1,9 @@
 """Configure the cluster's virtual host, users, permissions, policies, topology and feature flags.
 
-The holder of the master lease runs these steps, and each is idempotent. A new cluster gets its users immediately, so
-that clients can log in. Everything else waits until all nodes are running: an import would compete with a booting node
-for CPU time, and RabbitMQ does not place replicas on nodes that are down. Queues are declared again whenever the last
-missing node returns.
+The holder of the master lease runs these steps, and each is idempotent. In a new cluster, users are created immediately
+so that clients can log in. All other steps wait up to `LATE_S` for missing nodes, because importing definitions would
+compete with a booting node for CPU time, and RabbitMQ does not place replicas on nodes that are down. Queues are
+declared again whenever the last missing node returns.
 """
 
 from __future__ import annotations

@@ -239,7 +239,7 @@ async def test_polling_pauses_until_booting_peer_opens_its_port(tmp_path, amqp_p
 
 @asynccontextmanager
 async def with_booting_peer(folder: Path, port: socket.socket) -> AsyncIterator[tuple[Stage, EventRecorder]]:
-    """Run a sentinel whose node has a majority, while the Erlang VM of node C runs but its AMQP port is closed."""
+    """Run a sentinel whose node has a majority, while node C has a running Erlang VM and a closed AMQP port."""
     async with stage(folder, A, B, C, watch_interval_s=0.05, timings=Timings(slow_boot_s=0)) as here:
         here.sentinel.broker_addresses = (port.getsockname(), ("127.0.0.1", 1), ("127.0.0.1", 2))
         here.data.mkdir(parents=True)
@@ -254,7 +254,7 @@ async def with_booting_peer(folder: Path, port: socket.socket) -> AsyncIterator[
 
 
 async def wait_for_polls(here: Stage) -> list[str]:
-    """Wait for several polls, and return the commands that ran meanwhile."""
+    """Wait for several polls, and return the commands that ran during that time."""
     calls, polls = len(here.calls), status_calls(here)
     await eventually(lambda: status_calls(here) > polls + 8, "several polls", timeout=30)
     return here.calls[calls:]
