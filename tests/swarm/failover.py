@@ -19,7 +19,7 @@ _HEAD = """# Failover measurements
 
 This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
 once the broker has accepted it. **No confirmed task was lost in any run in the tables.** [Method](#method) describes
-two other runs whose results could not be verified.
+three other runs whose results could not be verified.
 
 ## Summary
 
@@ -35,7 +35,7 @@ was close to saturation.
 | The host that runs a broker and Redis fails | About 2 s | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
 | The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned (measured with 0.2.0) | Up to about 5 s, although some tasks can wait for 55 s; the store accepts writes again within 7 s | Delayed by up to 5 s; some publishes need a retry |
-| `make update` performs a rolling update | Less than 1 s | Delayed; a few publishes may need a retry |
+| `make update` performs a rolling update (measured with 0.2.0) | Less than 1 s | Delayed; a few publishes may need a retry |
 | `make up` changes all services at once | About 35 s | May raise `BusUnavailable` during the pause |
 
 ## Method
@@ -46,16 +46,18 @@ several commits made shortly before the release. The two versions were tested on
 machine varies by a factor of two, so their recovery times are not comparable.
 
 **Many runs miss their recovery targets.** A restarted broker must compete with the other four hosts for CPU time. In
-the runs of 0.3.0, a load of 100 tasks per second used most of the machine, and RabbitMQ took 25 to 40 s to boot. Each
+the runs of 0.3.0, a load of 100 tasks per second used most of the machine, and RabbitMQ took 25 to 45 s to boot. Each
 RabbitMQ command took 2 CPU seconds and typically 5 to 20 s of elapsed time. A broker that has lost its volume must run
 about eight such commands in sequence. On a day when the machine was faster, a killed broker recovered in 28 to 38 s
 (five runs of 0.3.0 that the tables do not include). A load of 500 tasks per second saturates the machine, so tasks
 accumulate in the queues and wait much longer.
 
-The tables omit two runs because their results could not be verified:
+The tables omit three runs because their results could not be verified:
 
-- **A rolling update with 0.3.0 exceeded the test's 15-minute timeout.** The update waited for up to 160 s between
-  cluster checks. That interval is now limited to 15 s.
+- **A rolling update and a password rotation with 0.3.0 both exceeded the test's 15-minute timeout.** They waited for up
+  to 160 s between cluster checks. That interval is now limited to 15 s, but the runs have not been repeated. During the
+  rotation, the sentinels also ran many RabbitMQ commands, because the management API did not yet accept their new
+  password.
 - **In one earlier run of the host failure, every task ran, but the client read none of the results within three
   minutes.** The cause is unknown, and eleven later runs did not reproduce it. If it recurs, the test prints the
   client's stacks and connections, and the state of the overlay network. The tables include only the last of those runs.

@@ -88,7 +88,8 @@ def scenario(
     assert it.report["lost"] == [], it.report["store_error"] or "the store was readable"
     assert set(it.report["states"]) <= {"succeeded"}, it.report["states"]
     assert runs.unseen == 0  # Otherwise, the duplicate count is unreliable.
-    assert failover.missed(it.figures, must or {}) == {}
+    missed = failover.missed(it.figures, must or {})
+    assert not missed, f"these measurements missed their targets: {missed}"
 
 
 def kill(stack: Stack, *brokers: str) -> None:

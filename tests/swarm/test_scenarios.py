@@ -134,7 +134,7 @@ def test_edge_site_recovers_while_gateway_host_is_off(stack: Stack) -> None:
     finally:
         stack.update_service("dlq-reaper", "--constraint-rm", "node.hostname!=manager1")
     stack.wait_settled(120)
-    must = {"site resumed, s": 60}  # Swarm needs about 20 s to restart the gateway.
+    must = {"site resumed, s": 60}  # The broker needs up to 30 s to disconnect the old gateway.
     failover.record("host of the site gateway lost", SERVERS, SEED, 0, figures, versions=stack.versions, must=must)
     assert failover.missed(figures, must) == {}
 
