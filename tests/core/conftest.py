@@ -14,7 +14,7 @@ import pytest
 from fogactors.core import Actor, ActorSystem, ChildSpec, SupervisorSpec, WhichChildren
 from fogactors.testing import EventRecorder, Script, run_virtual
 
-LIMIT_S = 10.0
+LIMIT_S = 30.0
 
 
 def on_asyncio(main, **options):

@@ -124,6 +124,7 @@ async def test_resumed_flow_can_fail_and_be_resumed_again():
         handle = await failed(fog, ORDER.on_error(alert))
         await handle.resume()
         assert (await handle.outcome(30)).state == "failed"
+        await closed(fog)
         await indexed(fog, f"{handle}.3", generation=1)
         seen.append("open label")
         await handle.resume()

@@ -83,11 +83,11 @@ def totals(report, tier="light", priority="normal"):
 
 
 async def test_report_describes_node_and_process_activity():
-    async with fog(serve=("light", "heavy"), interval_s=3600) as system:
+    async with fog(serve=("light", "heavy")) as system:
         gates["a"] = anyio.Event()
         handle = await system.submit(hold, "a")
         await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 1, "it runs")
-        report = await fresh(system)  # The first report is sent after one second, regardless of the interval.
+        report = await fresh(system)
         gates["a"].set()
         await handle.result(5)
     assert (report.node, report.role, report.process.id) == ("node", "up", psutil.Process().pid)
