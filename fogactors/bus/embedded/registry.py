@@ -6,9 +6,8 @@ queues keep their messages between connections. `memory://` and `memory://shop` 
 
 from __future__ import annotations
 
-from typing import TypeVar
-
-from anyio.lowlevel import RunVar
+from asyncio import AbstractEventLoop, get_running_loop
+from typing import Final, TypeVar
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.wire.topology import Topology, fog_topology
@@ -16,7 +15,7 @@ from fogactors.wire.url import MEMORY
 
 T = TypeVar("T")
 
-_brokers: RunVar[dict[str, MemoryBroker]] = RunVar("fogactors embedded brokers")
+_brokers: Final[dict[AbstractEventLoop, dict[str, MemoryBroker]]] = {}
 
 
 def embedded_broker(url: str = MEMORY, topology: Topology | None = None) -> MemoryBroker:
@@ -45,10 +44,12 @@ def register_broker(broker: MemoryBroker) -> str:
     return url
 
 
-def per_loop(holder: RunVar[dict[str, T]]) -> dict[str, T]:
-    """Return the dictionary that `holder` stores for the running event loop, creating it on first use."""
-    try:
-        return holder.get()
-    except LookupError:
-        holder.set({})
-        return holder.get()
+def per_loop(registry: dict[AbstractEventLoop, dict[str, T]]) -> dict[str, T]:
+    """Return the running event loop's entries in `registry`, and discard the entries of closed loops.
+
+    Weak keys would never be released, because the entries refer to their loop.
+    """
+    for loop in list(registry):
+        if loop.is_closed():
+            registry.pop(loop, None)
+    return registry.setdefault(get_running_loop(), {})

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from anyio.lowlevel import RunVar
+from asyncio import AbstractEventLoop
+from typing import Final
 
 from fogactors.bus.embedded.registry import per_loop
 from fogactors.store.client import Store
@@ -11,7 +12,7 @@ from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.local import LocalTransport
 from fogactors.wire.url import MEMORY
 
-_keyspaces: RunVar[dict[str, Keyspace]] = RunVar("fogactors embedded stores")
+_keyspaces: Final[dict[AbstractEventLoop, dict[str, Keyspace]]] = {}
 
 
 def embedded_store(url: str = MEMORY) -> Keyspace:
