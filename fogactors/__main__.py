@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
 from fogactors.runtime.process import fork_from_init
@@ -18,8 +19,14 @@ def main() -> None:
         if code is not None:
             sys.exit(code)
     fork_from_init()
+    # The imported modules are never freed, so exclude them from garbage collection. Scanning them during the imports
+    # and again at exit would take a fifth of a short command's time.
+    gc.disable()
     from fogactors import cli
 
+    cli.preload(sys.argv[1:])
+    gc.freeze()
+    gc.enable()
     cli.main()
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -14,7 +16,7 @@ from typer.main import get_command, get_group
 from fogactors.cli.common import state
 from fogactors.runtime import boot
 
-__all__ = ["app", "main"]
+__all__ = ["app", "main", "preload"]
 
 _PANELS: Final = {
     "Run processes": ("demo:demo", "serve:up", "serve:run", "serve:worker"),
@@ -48,6 +50,13 @@ class _LazyGroup(TyperGroup):
             if name not in self.commands:
                 self.commands[name] = _load(name, *_COMMANDS[name])
         return self.commands.get(cmd_name)
+
+
+def preload(arguments: Sequence[str]) -> None:
+    """Import the module of the first command that `arguments` name."""
+    if name := next((word for word in arguments if word in _COMMANDS), None):
+        with suppress(ImportError):  # `main` repeats the import, and reports the error.
+            import_module(f"{__name__}.{_COMMANDS[name][0].partition(':')[0]}")
 
 
 def _load(name: str, target: str, panel: str) -> TyperCommand | TyperGroup:
