@@ -6,6 +6,7 @@ import gc
 import random
 import time
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote, urlsplit
 from uuid import uuid4
 
@@ -114,20 +115,33 @@ async def test_late_result_from_disconnected_executor_is_treated_as_duplicate(fo
         assert (await notices(fog.services, handle.id)).count(handle.id) == 1
 
 
-async def close_connections(services: Services, name: str) -> None:
-    """Close a client's connections, as the broker does after a heartbeat timeout."""
+async def test_broker_detects_dead_reaper_sooner_than_dead_worker(fog):
+    """Until the broker closes a dead reaper's connections, no other reaper can act as the gateway."""
+    await fog.role("dlq-reaper", NODE__NAME="reaper")
+    await fog.executor(NODE__NAME="worker")
+    assert {each["timeout"] for each in await connections_of(fog.services, "reaper/")} == {10}
+    assert {each["timeout"] for each in await connections_of(fog.services, "worker/")} == {30}
+
+
+async def connections_of(services: Services, name: str) -> list[dict[str, Any]]:
+    """Wait until the management API lists both connections of a client, and return them."""
     path = f"/vhosts/{quote(services.vhost, safe='')}/connections"
 
-    def named() -> list[str]:
+    def named() -> list[dict[str, Any]]:
         return [
-            each["name"]
+            each
             for each in services.api("GET", path)
             if each.get("client_properties", {}).get("connection_name", "").startswith(name)
         ]
 
     await eventually(lambda: len(named()) >= 2, f"the connections of {name}")
-    for each in named():
-        services.api("DELETE", f"/connections/{quote(each, safe='')}")
+    return named()
+
+
+async def close_connections(services: Services, name: str) -> None:
+    """Close a client's connections, as the broker does after a heartbeat timeout."""
+    for each in await connections_of(services, name):
+        services.api("DELETE", f"/connections/{quote(each['name'], safe='')}")
 
 
 # -- 4: the broker cannot be reached

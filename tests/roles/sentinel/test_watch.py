@@ -11,6 +11,7 @@ from unittest.mock import patch
 import anyio
 import pytest
 
+from fogactors.cluster.queries import NodeQueries
 from fogactors.roles.sentinel import actor, setup
 from fogactors.roles.sentinel.state import ClusterChanged, ClusterPlanned, ClusterSettled, SentinelState, SetupDone
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
@@ -191,6 +192,23 @@ async def test_booting_node_is_not_queried_until_its_port_opens(tmp_path, amqp_p
             assert status_calls(here) == 0
             amqp_port.listen()
             await recorder.wait_for(ClusterSettled)
+
+
+async def test_restarted_node_is_not_queried_until_its_api_starts(tmp_path, amqp_port):
+    async with stage(tmp_path, A) as here:
+        here.sentinel.broker_addresses = (amqp_port.getsockname(),)
+        here.data.mkdir(parents=True)
+        (here.data / "kept").touch()
+        here.says(A, A, A)
+        calls_before_api: list[int] = []
+        with patch.object(
+            NodeQueries, "wait_for_api", side_effect=lambda _: calls_before_api.append(status_calls(here))
+        ):
+            async with running(here) as recorder:
+                await wait_for_port_checks(here)
+                amqp_port.listen()
+                await recorder.wait_for(ClusterSettled)
+        assert calls_before_api == [0]
 
 
 async def test_node_settles_even_if_broker_url_has_wrong_port(tmp_path, amqp_port):
