@@ -271,10 +271,10 @@ $(RUNTIME): $(PY) pyproject.toml constraints.txt
 
 $(DEV): $(RUNTIME)
 	@echo "Installing the development tools into .venv"
-	@$(PIP) install -c constraints.txt -e '.[dev]'
+	@$(PIP) install --no-compile -c constraints.txt -e '.[dev]'
 	@touch $@
 
 $(DOCS): $(RUNTIME)
 	@echo "Installing the documentation tools into .venv"
-	@$(PIP) install -c constraints.txt -e '.[docs]'
+	@$(PIP) install --no-compile -c constraints.txt -e '.[docs]'
 	@touch $@

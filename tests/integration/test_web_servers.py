@@ -56,7 +56,12 @@ MORE_SERVERS = {
 @pytest.fixture(scope="module")
 def home() -> Path:
     """Return an environment with the servers. It uses the dependencies of fogactors from this one."""
-    return anyio.run(cached, "web", "\n".join((sys.version, *PACKAGES)), lambda to: environment(to, PACKAGES))
+
+    def commands(folder: Path) -> list[list[str]]:
+        # uWSGI has no wheels, and it compiles much faster without optimization.
+        return [["env", "CFLAGS=-O0", *command] for command in environment(folder, PACKAGES)]
+
+    return anyio.run(cached, "web", "\n".join((sys.version, *PACKAGES)), commands)
 
 
 @pytest.fixture(scope="module")
