@@ -134,7 +134,7 @@ class Stack:
 
     def update(self, tag: str) -> str:
         """Update all services to the images with another tag, and return the command's output."""
-        said = self.make("update", "--env", str(self._env), "--certs", str(self.certs), tag=tag, timeout=900)
+        said = self.make("update", "--env", str(self._env), "--certs", str(self.certs), tag=tag, timeout=1800)
         self.tag = tag
         return said
 
