@@ -21,7 +21,7 @@ from fogactors.edge.protocol import Item, Offer, Quote
 from fogactors.ops import enrollment
 from fogactors.service.worker import serve
 from fogactors.tasks.history import records_of_task
-from fogactors.wire.codec import encode
+from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import Heartbeat, TaskMessage
 from tests.edge.attacker import requests_of, url_of
 from tests.edge.network import Network
@@ -191,10 +191,12 @@ async def test_interrupted_upload_requeues_task_at_the_front(tmp_path):
         second = await app.work.options(offload=False).submit("second")
         await eventually(lambda: link.up.bytes > before + 20_000, "the upload")
         await app.net.disconnect()
-        await eventually(lambda: app.net.site.backlog.broker.queues["work.cams"].info().ready == 2)
+        queue = app.net.site.backlog.broker.queues["work.cams"]
+        await eventually(lambda: queue.info().ready == 2)
+        # Check the order in the queue, because the second task may start while the first one reads its file.
+        assert [decode(each.message.body, TaskMessage).id for each in queue.in_memory()] == [first.id, second.id]
         app.free_site()
         assert await app.at_site.results([first, second], TIMEOUT_S) == ["site", "site"]
-        assert [name for name, _ in app.runs[1:]] == ["first", "second"]
 
 
 async def test_urgent_task_overtakes_many_small_uploads(tmp_path, monkeypatch):

@@ -37,8 +37,8 @@ from tests.services.server import free_ports
 from tests.support.polling import eventually
 
 NAMES = ("fog1", "fog2", "fog3")
-FORMED_S = 150.0
-"""Timeout for cluster formation. Correct code never reaches it, even on a busy two-core machine."""
+FORMED_S = 300.0
+"""Timeout for cluster formation. It takes dozens of RabbitMQ commands, each of which can use two CPU seconds."""
 
 
 class Brokers:

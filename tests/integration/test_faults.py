@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 from fogactors import task
+from fogactors.config.tables import ExecutorSettings
 from fogactors.core import ActorExited
 from fogactors.tasks.events import ConsumerStalled, TaskFinished, TaskStarted
 from fogactors.tasks.task import Registry
@@ -99,7 +100,8 @@ FORGET = """
 
 @pytest.mark.parametrize("own", EACH_VERSION, indirect=True)
 async def test_consumer_silently_dropped_by_broker_is_replaced(own, record_property):
-    async with running(own.services, registry, "tier-executor") as system:
+    # Even the watchdog's longest interval must be shorter than the wait for the result.
+    async with running(own.services, registry, "tier-executor", executor=ExecutorSettings(watchdog_s=2)) as system:
         rounds.append(anyio.Event())
         held = await system.submitter.submit(hold, len(rounds) - 1)
         await system.recorder.wait_for(TaskStarted)
@@ -108,7 +110,7 @@ async def test_consumer_silently_dropped_by_broker_is_replaced(own, record_prope
         rounds.append(anyio.Event())
         rounds[-1].set()
         later = await system.submitter.submit(hold, len(rounds) - 1)
-        assert await later.result(2 * BACK_S) == len(rounds) - 1  # The watchdog may have backed off once.
+        assert await later.result(2 * BACK_S) == len(rounds) - 1
         record_property("seconds_until_replaced", round(time.monotonic() - forgotten, 1))
         assert [event.queue for event in system.recorder.of(ConsumerStalled)] == ["tasks.normal"]
         rounds[-2].set()

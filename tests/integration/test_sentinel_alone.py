@@ -5,7 +5,7 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from tests.integration.brokers import Brokers
+from tests.integration.brokers import FORMED_S, Brokers
 from tests.services.releases import version_here
 from tests.support.polling import eventually
 
@@ -31,7 +31,7 @@ async def _alarm(brokers: Brokers) -> None:
         async def set_up() -> bool:
             return "dlq.parked" in await node.replicas()
 
-        await eventually(set_up, "the topology", 90)
+        await eventually(set_up, "the topology", FORMED_S)
         await node.ctl.run("rabbitmqctl", "-q", "set_vm_memory_high_watermark", "0")
         await eventually(lambda: seen(on=True), f"the alarm is told: {told}")
         await node.ctl.run("rabbitmqctl", "-q", "set_vm_memory_high_watermark", "absolute", "1GiB")

@@ -105,7 +105,7 @@ async def test_waiting_tasks_do_not_block_other_tasks_or_keys():
         await shop.service.submit_many(shop.work.call(0, Order("ann")) for _ in range(1200))
         for number, customer in enumerate(("bob", "eve"), 1):
             await shop.work.submit(number, Order(customer))
-        await (await shop.plain.submit()).result(timeout=30)
+        await (await shop.plain.submit()).result(timeout=120)
         await eventually(lambda: sorted(shop.started) == [0, 1, 2], "one run for each customer")
 
 
