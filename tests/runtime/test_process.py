@@ -28,7 +28,7 @@ def command():
         while True:  # Python does not wake up for a signal that arrives just before a sleep starts.
             time.sleep(0.01)
 
-fogactors.cli = types.SimpleNamespace(main=command)
+fogactors.cli = types.SimpleNamespace(main=command, preload=lambda arguments: None)
 fogactors.__main__.main()
 """
 
