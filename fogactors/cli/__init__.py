@@ -53,7 +53,7 @@ class _LazyGroup(TyperGroup):
 
 
 def preload(arguments: Sequence[str]) -> None:
-    """Import the module of the first command that `arguments` name."""
+    """Import the module that defines the first command in `arguments`."""
     if name := next((word for word in arguments if word in _COMMANDS), None):
         with suppress(ImportError):  # `main` repeats the import, and reports the error.
             import_module(f"{__name__}.{_COMMANDS[name][0].partition(':')[0]}")

@@ -38,7 +38,7 @@ from tests.support.polling import eventually
 
 NAMES = ("fog1", "fog2", "fog3")
 FORMED_S = 300.0
-"""Timeout for cluster formation. It takes dozens of RabbitMQ commands, each of which can use two CPU seconds."""
+"""Timeout for cluster formation, which runs dozens of RabbitMQ commands that can each use two CPU seconds."""
 
 
 class Brokers:

@@ -100,7 +100,7 @@ FORGET = """
 
 @pytest.mark.parametrize("own", EACH_VERSION, indirect=True)
 async def test_consumer_silently_dropped_by_broker_is_replaced(own, record_property):
-    # Even the watchdog's longest interval must be shorter than the wait for the result.
+    # Reduce `watchdog_s` so that the interval at maximum backoff is shorter than the result timeout.
     async with running(own.services, registry, "tier-executor", executor=ExecutorSettings(watchdog_s=2)) as system:
         rounds.append(anyio.Event())
         held = await system.submitter.submit(hold, len(rounds) - 1)

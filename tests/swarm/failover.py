@@ -31,8 +31,8 @@ was close to saturation.
 | One broker fails | Up to about 3 s | Delayed by up to 4 s; a few publishes may raise `BusUnavailable` |
 | All brokers fail at once | 29 to 37 s | Raises `BusUnavailable` during the outage |
 | Two of three brokers fail for a minute | Until about 30 s after one of them restarts | Raises `BusUnavailable` until about 35 s after that restart |
-| A broker loses its volume | Less than 1 s, or 36 s in a run in which a second broker was also down | Delayed by up to 6 s; a few publishes may raise `BusUnavailable` |
-| The host that runs a broker and Redis fails | About 2 s in the only run with 0.3.0; up to 16 s with 0.2.0 | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
+| A broker loses its volume | Less than 1 s, or about 36 s if a second broker is also down | Delayed by up to 6 s, or 44 s if a second broker is also down; publishes may raise `BusUnavailable` |
+| The host that runs a broker and Redis fails | Up to about 2 s with 0.3.0 (eleven runs); 16 s in one run with 0.2.0 that the tables do not include | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
 | The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned (measured with 0.2.0) | Up to about 5 s, although some tasks can wait for 55 s; the store accepts writes again within 7 s | Delayed by up to 5 s; some publishes need a retry |
 | `make update` performs a rolling update (measured with 0.2.0) | Less than 1 s | Delayed; a few publishes may need a retry |
