@@ -33,8 +33,10 @@ async def test_task_runs_once_even_if_connection_losses_exceed_delivery_limit(fo
         await eventually((tmp_path / "run 1").exists, "the first run")
         for number in range(TASK_DELIVERY_LIMIT + 3):
             assert proxy.cut()
-            # This task is queued behind the requeued one, so its result shows that the worker has received both.
-            assert await (await submitter.submit(tasks.square, number)).result(DEADLINE_S) == number**2
+            # The first result shows that the worker has received the requeued task. The next two round trips give it
+            # time to replace that message with a copy, which takes a publish and an acknowledgment.
+            for _ in range(3):
+                assert await (await submitter.submit(tasks.square, number)).result(DEADLINE_S) == number**2
         (tmp_path / "go").touch()
         outcome = await handle.outcome(DEADLINE_S)
         assert (await worker.stop()).code == 0
