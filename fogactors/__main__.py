@@ -20,7 +20,7 @@ def main() -> None:
             sys.exit(code)
     fork_from_init()
     # The imported modules are never freed, so exclude them from garbage collection. Scanning them during the imports
-    # and again at exit would take a fifth of a short command's time.
+    # and again at exit would take 20 to 30% of a short command's time.
     gc.disable()
     from fogactors import cli
 

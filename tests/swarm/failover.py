@@ -19,7 +19,7 @@ _HEAD = """# Failover measurements
 
 This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
 once the broker has accepted it. **No confirmed task was lost in any run in the tables.** [Method](#method) describes
-three other runs whose results could not be verified.
+four other runs whose results could not be verified.
 
 ## Summary
 
@@ -35,7 +35,7 @@ was close to saturation.
 | The host that runs a broker and Redis fails | Up to about 2 s with 0.3.0 (eleven runs); 16 s in one run with 0.2.0 that the tables do not include | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
 | The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned (measured with 0.2.0) | Up to about 5 s, although some tasks can wait for 55 s; the store accepts writes again within 7 s | Delayed by up to 5 s; some publishes need a retry |
-| `make update` performs a rolling update (measured with 0.2.0) | Less than 1 s | Delayed; a few publishes may need a retry |
+| `make update` performs a rolling update (measured at 50 tasks per second) | Less than 1 s, or about 2 s if it changes passwords | Delayed; a few publishes may need a retry |
 | `make up` changes all services at once | About 35 s | May raise `BusUnavailable` during the pause |
 
 ## Method
@@ -52,12 +52,13 @@ about eight such commands in sequence. On a day when the machine was faster, a k
 (five runs of 0.3.0 that the tables do not include). A load of 500 tasks per second saturates the machine, so tasks
 accumulate in the queues and wait much longer.
 
-The tables omit three runs because their results could not be verified:
+The tables omit four runs because their results could not be verified:
 
-- **A rolling update and a password rotation with 0.3.0 both exceeded the test's 15-minute timeout.** They waited for up
-  to 160 s between cluster checks. That interval is now limited to 15 s, but the runs have not been repeated. During the
-  rotation, the sentinels also ran many RabbitMQ commands, because the management API did not yet accept their new
-  password.
+- **At 100 tasks per second, a rolling update and a password rotation with 0.3.0 both exceeded the test's timeout, which
+  was then 15 minutes.** They waited for up to 160 s between cluster checks. That interval is now limited to 15 s. A
+  second rotation was stopped after 11 minutes, while it was updating the third broker. Until Redis is updated, the
+  management API rejects a sentinel's new password, so the sentinels run RabbitMQ commands instead. Both scenarios pass
+  at 50 tasks per second.
 - **In one earlier run of the host failure, every task ran, but the client read none of the results within three
   minutes.** The cause is unknown, and eleven later runs did not reproduce it. If it recurs, the test prints the
   client's stacks and connections, and the state of the overlay network. The tables include only the last of those runs.
