@@ -52,6 +52,15 @@ def test_same_seed_gives_same_trace_in_another_process():
 
 
 @pytest.mark.system
+def test_simulation_ignores_the_developers_fogactors_up(tmp_path):
+    link = tmp_path / "fogactors/services/shop"
+    link.parent.mkdir(parents=True)
+    link.symlink_to(tmp_path / "stopped/up.json")
+    done = simulate("--features", "sites", "--faults", "none", "--seconds", 5, XDG_STATE_HOME=str(tmp_path))
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.system
 def test_failure_prints_a_timeline_and_a_command_that_repeats_it():
     failed = simulate("--bug", "release-permit-twice", "--features", "limits", "--seconds", 20, "--seeds", 20)
     [violation] = re.findall(r"^.* violation .*concurrent runs.*$", failed.stdout, re.MULTILINE)
