@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequ
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -29,6 +29,24 @@ if TYPE_CHECKING:
     from fogactors.service.link import Link
 
 T = TypeVar("T")
+
+
+class AsyncOnly(Generic[T]):
+    """A wrapper for an asynchronous context manager that explains the mistake if it is used in a plain `with`."""
+
+    def __init__(self, manager: AbstractAsyncContextManager[T], error: str) -> None:
+        self._manager, self._error = manager, error
+
+    async def __aenter__(self) -> T:
+        return await self._manager.__aenter__()
+
+    async def __aexit__(self, *exc_info: Any) -> bool | None:
+        return await self._manager.__aexit__(*exc_info)
+
+    def __enter__(self) -> NoReturn:
+        raise TypeError(self._error)
+
+    def __exit__(self, *exc_info: object) -> None: ...
 
 
 class HostProcess(Struct, frozen=True):

@@ -39,7 +39,7 @@ from msgspec.structs import replace
 
 from fogactors.actors.turn import current_turn
 from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError
-from fogactors.service.connection import ServiceConnection
+from fogactors.service.connection import AsyncOnly, ServiceConnection
 from fogactors.tasks.client import collect
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
@@ -603,6 +603,13 @@ class Service:
         if not self.connection.is_borrowed:
             await self.connection.release()
 
+    if not TYPE_CHECKING:  # Type checkers must still reject a plain `with`.
+
+        def __enter__(self):
+            raise TypeError(f"{self.title} requires `async with`; in synchronous code, use `with service.blocking`")
+
+        def __exit__(self, *exc_info): ...
+
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:
         """Keep the service connected while an ASGI application runs.
@@ -635,8 +642,7 @@ class Service:
 
         return BlockingService(self)
 
-    @asynccontextmanager
-    async def testing(self, *, background: bool = True, **options: Any) -> AsyncGenerator[Fog]:
+    def testing(self, *, background: bool = True, **options: Any) -> AbstractAsyncContextManager[Fog]:
         """Run the service's tasks, event handlers, remote functions and actors on an in-memory broker during a test.
 
         The service is connected to the test system for the duration of the block, regardless of its URLs. The
@@ -650,12 +656,17 @@ class Service:
             background: Whether to run the service's background jobs. Defaults to true.
             **options: Keyword arguments for `fogactors.testing.fog`.
 
-        Yields:
-            The `Fog` object that controls the test system.
+        Returns:
+            An asynchronous context manager that yields the `Fog` object, which controls the test system.
 
         Raises:
-            ConfigError: The service is already connected.
+            ConfigError: The service is already connected when the block is entered.
         """
+        error = "testing() requires `async with`; in a synchronous test, use `with service.blocking` to run in memory"
+        return AsyncOnly(self._testing(background, options), error)
+
+    @asynccontextmanager
+    async def _testing(self, background: bool, options: dict[str, Any]) -> AsyncGenerator[Fog]:
         from fogactors.service.link import open_test_link
         from fogactors.service.worker import start_background
         from fogactors.testing.kit import BACKOFF, fog

@@ -103,6 +103,12 @@ async def test_error_for_use_outside_async_with_suggests_fix():
         await charge.submit("order-7")
 
 
+@pytest.mark.parametrize("manager", [lambda: shop, shop.testing], ids=["service", "testing"])
+async def test_error_for_plain_with_suggests_fix(manager):
+    with raises(TypeError, "async with", "blocking"), manager():
+        pass
+
+
 @pytest.fixture
 def add_one(monkeypatch):
     monkeypatch.setattr(default_service.registry, "_tasks", {})
