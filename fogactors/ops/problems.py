@@ -466,6 +466,14 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
                 "between, and resumes when one succeeds.",
                 f"search the log on {beat.node} for TaskRetried and TaskDeadLettered, and fix the cause",
             )
+        if beat.isolated:
+            yield Problem(
+                "task_isolated",
+                f"{beat.role} on {beat.node} has isolated {', '.join(beat.isolated)} after repeated worker crashes",
+                "A worker process starts no other tasks until its isolated task has finished. If that task keeps "
+                "crashing its workers, it is dead-lettered.",
+                f"search the log on {beat.node} for TaskIsolated, and check whether the task runs out of memory",
+            )
 
 
 def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:

@@ -31,7 +31,14 @@ CHECK_S: Final = 1.0
 MAX_PROBLEMS: Final = 20
 MAX_TEXT: Final = 300
 MAX_TRACEBACK: Final = 2000
-IN_HEARTBEATS: Final = ("uplink_", "job_failing", "stuck_threads", "worker_quarantined", "no_matching_worker")
+IN_HEARTBEATS: Final = (
+    "uplink_",
+    "job_failing",
+    "stuck_threads",
+    "worker_quarantined",
+    "task_isolated",
+    "no_matching_worker",
+)
 """The prefixes of the problem codes that reports omit, because the center derives them from a site's heartbeats."""
 
 

@@ -33,7 +33,7 @@ from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of, total
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.store.outage import ComponentOutage
-from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined, WorkerStuck
+from fogactors.tasks.events import QuarantineEnded, TaskIsolated, WorkerQuarantined, WorkerStuck
 from fogactors.util.stacks import thread_stack
 from fogactors.wire.messages import Heartbeat, Load, UplinkReport
 
@@ -160,7 +160,7 @@ class _HeartbeatThread:
             silent_s = now - self.last_tick
             self._check_loop(silent_s)
             # Send a heartbeat as soon as the node's capacity is known, and whenever its problems change.
-            problems = [(*load.quarantined, *Counter(load.stuck).elements()) for load in self.loads]
+            problems = [(*load.quarantined, *load.isolated, *Counter(load.stuck).elements()) for load in self.loads]
             if (uplink := self._context.uplink.report) is not None:
                 # A local heartbeat causes no network traffic, so it is also updated whenever the report changes.
                 backlog = str(uplink) if self._context.store.transport.is_local else ""
@@ -290,7 +290,8 @@ class HeartbeatActor(Actor[Any]):
     async def _ask_executors(self) -> None:
         changed = asyncio.Event()
         unsubscribe = self.ctx.system.events.subscribe(
-            lambda _: changed.set(), lambda kind: kind in (WorkerQuarantined, QuarantineEnded, WorkerStuck)
+            lambda _: changed.set(),
+            lambda kind: kind in (WorkerQuarantined, QuarantineEnded, WorkerStuck, TaskIsolated),
         )
         # Polling causes no network traffic, so poll often enough to report a stuck thread before the next heartbeat.
         poll_s = min(self._context.heartbeat.interval_s / 2, self._context.timings.stuck_grace_s)

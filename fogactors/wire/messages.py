@@ -410,6 +410,8 @@ class Load(Struct, kw_only=True, omit_defaults=True):
         stuck: The number of tasks whose threads are still running although their attempts have ended, by task name.
         quarantined: The queues whose tasks keep failing on this worker but succeed on another.
         too_large: The cores and MiB needed by tasks that this worker left for larger workers, by task name.
+        isolated: The names of the tasks that are running alone or waiting to, because they are suspected of crashing
+            their workers.
     """
 
     tier: Text = ""
@@ -425,6 +427,7 @@ class Load(Struct, kw_only=True, omit_defaults=True):
     stuck: dict[Text, Count] = {}
     quarantined: tuple[Text, ...] = ()
     too_large: dict[Text, tuple[Number, Number]] = {}
+    isolated: tuple[Text, ...] = ()
 
 
 class Heartbeat(Load, kw_only=True, omit_defaults=True):

@@ -252,6 +252,11 @@ def test_quarantined_worker_is_reported():
     assert line == Mentions("worker_quarantined", "worker-shop", "work.shop")
 
 
+def test_isolated_task_is_reported():
+    [line] = told(processes=(replace(executor("worker-shop", "light"), isolated=("shop.resize",)),))
+    assert line == Mentions("task_isolated", "worker-shop", "shop.resize")
+
+
 def test_stuck_threads_are_reported():
     [line] = told(processes=(replace(executor("worker-shop", "light"), stuck={"shop.poll": 2}),))
     assert line == Mentions("stuck_threads", "2 stuck threads", "shop.poll")

@@ -24,6 +24,7 @@ from fogactors.wire.codec import decode
 from fogactors.wire.messages import Heartbeat, UplinkReport
 from tests.support.errors import Mentions
 from tests.support.outages import outages
+from tests.tasks.harness import message, publish
 
 pytestmark = pytest.mark.asyncio
 
@@ -215,6 +216,15 @@ async def test_stuck_thread_is_reported_before_next_interval():
             await eventually(lambda: any(beat.stuck for beat in stored_heartbeats(system)), "the report", timeout=10)
         finally:
             release.set()
+
+
+async def test_isolated_task_is_reported_before_next_interval():
+    config, timings = HeartbeatConfig(interval_s=200.0, ttl_s=600.0), Timings(stuck_grace_s=200.0)
+    roles = ("heartbeat", "tier-executor")
+    async with any_fog(registry=registry, roles=roles, heartbeat=config, timings=timings, drain_s=0.1) as system:
+        await eventually(lambda: any(beat.tier for beat in stored_heartbeats(system)), "the first report of the load")
+        await publish(system, message(hold, b'{"seconds": 60}', crashes=2, hops=1))
+        await eventually(lambda: [beat.isolated for beat in stored_heartbeats(system)] == [(hold.name,)], "the report")
 
 
 async def test_node_without_executors_reports_no_capacity():

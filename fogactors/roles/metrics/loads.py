@@ -52,4 +52,5 @@ def total(loads: Sequence[Load]) -> Load:
         stuck=dict(sum((Counter(each.stuck) for each in loads), Counter[str]())),
         quarantined=tuple(sorted({queue for each in loads for queue in each.quarantined})),
         too_large={name: need for each in loads for name, need in each.too_large.items()},
+        isolated=tuple(sorted({name for each in loads for name in each.isolated})),
     )

@@ -78,6 +78,7 @@ class Inspector:
             too_large={
                 name: (need.cpu, need.memory_mb) for name, need in self._passed_on.too_large(self._clock()).items()
             },
+            isolated=(state.suspect.task.name,) if state.suspect else (),
         )
 
     def inspect(self) -> Inspection:

@@ -282,16 +282,17 @@ async def test_suspect_task_runs_alone():
         assert isolated.crashes == 2
         later = await system.submit(tasks.note, "later")
         load = await system.load()
-        assert (load.running, load.waiting) == (3, 1)
+        assert (load.running, load.waiting, load.isolated) == (3, 1, (tasks.hold.name,))
         assert not tasks.runs["suspect"]  # The other tasks are still running.
         tasks.gate("others").set()
         assert [await each.result(5) for each in others] == list("abc")
         await eventually(lambda: tasks.runs["suspect"] == 1, "the suspect runs")
         load = await system.load()
-        assert (load.running, load.waiting) == (1, 0)
+        assert (load.running, load.waiting, load.isolated) == (1, 0, (tasks.hold.name,))
         assert not tasks.runs["later"]
         tasks.gate("suspect").set()
         assert await later.result(5) == "later"
+        assert not (await system.load()).isolated
         assert (await system.submitter.handle("foreign-1").outcome(5)).state == "succeeded"
         await nothing_in_hand(system)
 
