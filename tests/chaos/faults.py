@@ -20,7 +20,6 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import zip_longest
 from pathlib import Path
 from random import Random
 from typing import Any, get_args
@@ -141,12 +140,13 @@ class Process:
             await command.stop(TIMEOUT_S)
         record(Exited(self._name, cause, command.process.returncode))
         errors = [line for line in command.log if is_internal_error(line)]
-        for line, following in zip_longest(errors, errors[1:], fillvalue={}):
+        for line in errors:
             if line.get("error", "").startswith("WorkerExited"):  # The cause is printed before this log entry.
                 printed = command.err.partition(line["ts"])[0].splitlines()
                 line["error"] += "".join([f"; {each}" for each in printed if each.startswith("fogactors:")][-1:])
+        for index, line in enumerate(errors):
             logged_at = datetime.fromisoformat(line["ts"]).timestamp()
-            record(Unexpected(self._name, str(line), _timeout_of(line, following), at=logged_at))
+            record(Unexpected(self._name, str(line), timeout_of(line, errors[index + 1 :]), at=logged_at))
 
     async def inject(self, kind: FaultKind, seconds: float) -> None:
         if kind == "freeze":
@@ -168,15 +168,16 @@ def is_internal_error(line: dict[str, Any]) -> bool:
     return is_failure and not line.get("error", "").startswith(EXPECTED_ERRORS)
 
 
-def _timeout_of(line: dict[str, Any], following: dict[str, Any]) -> Timeout | None:
-    """Return which timeout a log line reports. A start timeout takes two lines, because the actor is killed first."""
+def timeout_of(line: dict[str, Any], later: Sequence[dict[str, Any]]) -> Timeout | None:
+    """Return which timeout a log line reports.
+
+    An actor that starts too slowly is killed first. The timeout is reported later, by its supervisor or by the parent
+    process. Other worker processes may log their own kills in between.
+    """
     if line.get("exit") == "killed":
-        return "start" if following.get("actor") == line["actor"] and _is_start_timeout(following) else "stop"
-    return "start" if _is_start_timeout(line) else None
-
-
-def _is_start_timeout(line: dict[str, Any]) -> bool:
-    return "did not start within" in line.get("error", "")
+        cause = next((each for each in later if each.get("exit") != "killed"), {})
+        return "start" if f"{line['actor']} did not start within" in cause.get("error", "") else "stop"
+    return "start" if "did not start within" in line.get("error", "") else None
 
 
 class Cluster:

@@ -5,7 +5,7 @@ from typing import get_args
 import pytest
 
 from tests.chaos import checks
-from tests.chaos.faults import SLOTS, is_internal_error, plan_faults
+from tests.chaos.faults import SLOTS, is_internal_error, plan_faults, timeout_of
 from tests.chaos.ledger import (
     Alive,
     Cancelled,
@@ -160,6 +160,14 @@ def test_concurrency_check_allows_overlap_after_long_freeze_except_for_process_t
 def test_supervisor_timeout_is_allowed_only_if_a_fault_made_it_unavoidable(timeout, during, is_exempt):
     found = violated(Unexpected("worker-1", "timed out", timeout, at=30), during)
     assert found == ([] if is_exempt else [checks.no_unexpected_errors])
+
+
+def test_kill_is_a_start_timeout_only_if_the_next_error_names_that_actor():
+    killed = {"actor": "worker/control", "exit": "killed"}
+    exited = {"actor": "worker-process-1/process", "exit": "failed"}
+    assert timeout_of(killed, [killed, exited | {"error": "worker/control did not start within 10 s"}]) == "start"
+    assert timeout_of(killed, [exited | {"error": "worker/events did not start within 10 s"}]) == "stop"
+    assert timeout_of(killed, []) == "stop"
 
 
 def test_actor_crash_is_an_internal_error_unless_caused_by_outage():
