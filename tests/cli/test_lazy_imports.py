@@ -1,4 +1,4 @@
-"""Test that only the commands that need aio-pika import it."""
+"""Test how commands import their modules. Only the commands that need aio-pika import it."""
 
 from __future__ import annotations
 
@@ -21,6 +21,14 @@ def test_help_does_not_import_aio_pika():
     _, imports = start("--help").communicate(timeout=60)
     assert "typer" in imports
     assert "aio_pika" not in imports
+
+
+def test_garbage_collection_is_enabled_after_the_imports(tmp_path):
+    (tmp_path / "shop.py").write_text(
+        "import gc\nfrom fogactors import Service\nshop = Service('shop')\nprint('collecting:', gc.isenabled())\n"
+    )
+    printed, _ = start("check", "shop:shop").communicate(timeout=60)
+    assert "collecting: True" in printed
 
 
 def test_up_and_its_worker_do_not_import_aio_pika(tmp_path):
