@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequ
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import anyio
@@ -29,10 +29,11 @@ if TYPE_CHECKING:
     from fogactors.service.link import Link
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
 class AsyncOnly(Generic[T]):
-    """A wrapper for an asynchronous context manager that explains the mistake if it is used in a plain `with`."""
+    """A wrapper for an asynchronous context manager that raises `TypeError` in a synchronous `with` statement."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T], error: str) -> None:
         self._manager, self._error = manager, error
@@ -43,10 +44,16 @@ class AsyncOnly(Generic[T]):
     async def __aexit__(self, *exc_info: Any) -> bool | None:
         return await self._manager.__aexit__(*exc_info)
 
-    def __enter__(self) -> NoReturn:
-        raise TypeError(self._error)
+    def __call__(self, function: F) -> F:
+        """Use the context manager as a decorator. It must have been created by `asynccontextmanager`."""
+        return cast("Callable[[F], F]", self._manager)(function)
 
-    def __exit__(self, *exc_info: object) -> None: ...
+    if not TYPE_CHECKING:  # Hide these methods so that type checkers still reject a synchronous `with`.
+
+        def __enter__(self):
+            raise TypeError(self._error)
+
+        def __exit__(self, *exc_info): ...
 
 
 class HostProcess(Struct, frozen=True):

@@ -603,7 +603,7 @@ class Service:
         if not self.connection.is_borrowed:
             await self.connection.release()
 
-    if not TYPE_CHECKING:  # Type checkers must still reject a plain `with`.
+    if not TYPE_CHECKING:  # Hide these methods so that type checkers still reject a synchronous `with`.
 
         def __enter__(self):
             raise TypeError(f"{self.title} requires `async with`; in synchronous code, use `with service.blocking`")
@@ -642,7 +642,7 @@ class Service:
 
         return BlockingService(self)
 
-    def testing(self, *, background: bool = True, **options: Any) -> AbstractAsyncContextManager[Fog]:
+    def testing(self, *, background: bool = True, **options: Any) -> AsyncOnly[Fog]:
         """Run the service's tasks, event handlers, remote functions and actors on an in-memory broker during a test.
 
         The service is connected to the test system for the duration of the block, regardless of its URLs. The
@@ -657,12 +657,14 @@ class Service:
             **options: Keyword arguments for `fogactors.testing.fog`.
 
         Returns:
-            An asynchronous context manager that yields the `Fog` object, which controls the test system.
+            An asynchronous context manager that yields the `Fog` object for controlling the test system.
 
         Raises:
-            ConfigError: The service is already connected when the block is entered.
+            ConfigError: The service is already connected. This is raised on entering the `async with` block.
         """
-        error = "testing() requires `async with`; in a synchronous test, use `with service.blocking` to run in memory"
+        error = (
+            "testing() requires `async with` in an `async def` test; in that block, threads can use service.blocking"
+        )
         return AsyncOnly(self._testing(background, options), error)
 
     @asynccontextmanager

@@ -104,9 +104,17 @@ async def test_error_for_use_outside_async_with_suggests_fix():
 
 
 @pytest.mark.parametrize("manager", [lambda: shop, shop.testing], ids=["service", "testing"])
-async def test_error_for_plain_with_suggests_fix(manager):
+async def test_error_for_synchronous_with_suggests_fix(manager):
     with raises(TypeError, "async with", "blocking"), manager():
         pass
+
+
+async def test_test_kit_can_decorate_a_test():
+    @shop.testing()
+    async def decorated():
+        return await (await shout.submit("fog")).result(timeout=10)
+
+    assert await decorated() == "FOG"
 
 
 @pytest.fixture
