@@ -171,12 +171,12 @@ def is_internal_error(line: dict[str, Any]) -> bool:
 def timeout_of(line: dict[str, Any], later: Sequence[dict[str, Any]]) -> Timeout | None:
     """Return which timeout a log line reports.
 
-    An actor that starts too slowly is killed first. The timeout is reported later, by its supervisor or by the parent
-    process. Other worker processes may log their own kills in between.
+    An actor that exceeds its start timeout is killed before its supervisor or the parent process reports the timeout.
+    Other worker processes may log other errors between those two lines.
     """
     if line.get("exit") == "killed":
-        cause = next((each for each in later if each.get("exit") != "killed"), {})
-        return "start" if f"{line['actor']} did not start within" in cause.get("error", "") else "stop"
+        cause = next((each["error"] for each in later if line["actor"] in each.get("error", "")), "")
+        return "start" if f"{line['actor']} did not start within" in cause else "stop"
     return "start" if "did not start within" in line.get("error", "") else None
 
 

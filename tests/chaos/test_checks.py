@@ -162,11 +162,12 @@ def test_supervisor_timeout_is_allowed_only_if_a_fault_made_it_unavoidable(timeo
     assert found == ([] if is_exempt else [checks.no_unexpected_errors])
 
 
-def test_kill_is_a_start_timeout_only_if_the_next_error_names_that_actor():
+def test_kill_is_start_timeout_only_if_later_error_names_actor():
     killed = {"actor": "worker/control", "exit": "killed"}
     exited = {"actor": "worker-process-1/process", "exit": "failed"}
-    assert timeout_of(killed, [killed, exited | {"error": "worker/control did not start within 10 s"}]) == "start"
-    assert timeout_of(killed, [exited | {"error": "worker/events did not start within 10 s"}]) == "stop"
+    own, other = (exited | {"error": f"worker/{name} did not start within 10 s"} for name in ("control", "events"))
+    assert timeout_of(killed, [killed, other, own]) == "start"
+    assert timeout_of(killed, [other]) == "stop"
     assert timeout_of(killed, []) == "stop"
 
 
