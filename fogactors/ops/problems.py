@@ -469,7 +469,7 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
         if beat.isolated:
             yield Problem(
                 "task_isolated",
-                f"{beat.role} on {beat.node} has isolated {', '.join(beat.isolated)} after repeated worker crashes",
+                f"{beat.role} on {beat.node} has isolated {', '.join(beat.isolated)} as a possible cause of crashes",
                 "A worker process starts no other tasks until its isolated task has finished. If that task keeps "
                 "crashing its workers, it is dead-lettered.",
                 f"search the log on {beat.node} for TaskIsolated, and check whether the task runs out of memory",

@@ -410,8 +410,8 @@ class Load(Struct, kw_only=True, omit_defaults=True):
         stuck: The number of tasks whose threads are still running although their attempts have ended, by task name.
         quarantined: The queues whose tasks keep failing on this worker but succeed on another.
         too_large: The cores and MiB needed by tasks that this worker left for larger workers, by task name.
-        isolated: The names of the tasks that are running alone or waiting to, because they are suspected of crashing
-            their workers.
+        isolated: The names of the tasks that are running alone or waiting to run alone, because they are suspected of
+            crashing their workers.
     """
 
     tier: Text = ""

@@ -1,4 +1,4 @@
-"""Test how commands import their modules. Only the commands that need aio-pika import it."""
+"""Test that commands import aio-pika only if they need it, and enable garbage collection after their imports."""
 
 from __future__ import annotations
 

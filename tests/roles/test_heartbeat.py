@@ -222,7 +222,7 @@ async def test_isolated_task_is_reported_before_next_interval():
     config, timings = HeartbeatConfig(interval_s=200.0, ttl_s=600.0), Timings(stuck_grace_s=200.0)
     roles = ("heartbeat", "tier-executor")
     async with any_fog(registry=registry, roles=roles, heartbeat=config, timings=timings, drain_s=0.1) as system:
-        await eventually(lambda: any(beat.tier for beat in stored_heartbeats(system)), "the first report of the load")
+        await eventually(lambda: any(beat.tier for beat in stored_heartbeats(system)), "the first load report")
         await publish(system, message(hold, b'{"seconds": 60}', crashes=2, hops=1))
         await eventually(lambda: [beat.isolated for beat in stored_heartbeats(system)] == [(hold.name,)], "the report")
 

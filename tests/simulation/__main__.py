@@ -43,7 +43,7 @@ def main() -> int:
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
     for name in [name for name in os.environ if name.startswith("FOGACTORS_")]:
         del os.environ[name]
-    # Hide the developer's `fogactors up` instances. The simulated edge site would otherwise connect to one of them.
+    # Hide the developer's `fogactors up` instances so that the simulated edge site does not connect to one of them.
     os.environ["FOGACTORS_RUNTIME_DIR"] = os.devnull
     reports, console = [], Console(stderr=True)
     is_hidden = options.json or options.seeds == 1 or not console.is_terminal

@@ -52,7 +52,7 @@ def test_same_seed_gives_same_trace_in_another_process():
 
 
 @pytest.mark.system
-def test_simulation_ignores_the_developers_fogactors_up(tmp_path):
+def test_simulation_ignores_local_fogactors_up_instances(tmp_path):
     link = tmp_path / "fogactors/services/shop"
     link.parent.mkdir(parents=True)
     link.symlink_to(tmp_path / "stopped/up.json")
