@@ -69,7 +69,13 @@ class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
     async def record(
-        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False, is_provisional: bool = False
+        self,
+        result: TaskResult,
+        *,
+        ttl_s: float = RESULT_TTL_S,
+        can_wait: bool = False,
+        is_provisional: bool = False,
+        finishes_claim: bool = False,
     ) -> Recorded:
         """Store a result and publish a notification on the task's `done_channel`.
 
@@ -80,6 +86,8 @@ class ResultOperations(Operations):
             ttl_s: How long to keep the result, in seconds, unless it has a `result_ttl`.
             can_wait: Whether the caller handles `Backpressure`. Such a caller also evicts older results.
             is_provisional: Whether the record describes an unfinished task. Such a record is never evicted.
+            finishes_claim: Whether to also mark the attempt of the result's `submission` as finished. Only workers have
+                permission to do this.
 
         Returns:
             `duplicate` if a different result was kept, otherwise `recorded`. Storing an identical result also returns
@@ -98,6 +106,7 @@ class ResultOperations(Operations):
             starts_key=starts_key(result.generation, task_id),
             can_wait=can_wait,
             is_provisional=is_provisional,
+            mark=(finishes_claim and result.submission) or "",
             chunks=chunks_of([(task_id, result.generation)] if is_outcome else []),
             **_storing(result, result.result_ttl or ttl_s),
         )

@@ -126,6 +126,7 @@ def result_of(dead_letter: DeadLetter, task: TaskMessage | None = None) -> TaskR
         worker=dead_letter.worker,
         created=dead_letter.first,
         finished=dead_letter.last,
+        submission=task and task.submission,
         result_ttl=task and task.result_ttl,
         correlation_id=dead_letter.correlation_id,
         traceparent=dead_letter.traceparent,

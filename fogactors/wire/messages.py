@@ -218,6 +218,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
         see: The ID of the task or flow that `code` refers to.
         error: The error, if the task did not succeed.
         attempts: The number of times the task ran.
+        submission: The task's `submission`, if it has one.
         result_ttl: How long the result is kept, in seconds, if the task specified it.
     """
 
@@ -239,6 +240,7 @@ class TaskResult(Struct, kw_only=True, omit_defaults=True):
     finished: UTC
     correlation_id: Text | None = None
     traceparent: Text | None = None
+    submission: Text | None = None
     result_ttl: Seconds | None = None  # This field must be last, because `store.holds` reads it from the end.
 
 

@@ -220,6 +220,28 @@ async def test_claim_tells_a_dead_worker_from_a_disconnected_one(store):
     assert await claim(store, start="n2:b") == ("detached", 0)
 
 
+@pytest.mark.parametrize("generation", [0, 1])
+async def test_result_of_another_submission_does_not_finish_an_interrupted_one(store, generation):
+    await claim(store, start="n1:a")
+    await store.release_start(replace(COPY, start="n1:a"))
+    await store.record(result(generation=generation, submission="other"), finishes_claim=True)
+    assert await claim(store, start="n2:b") == ("detached", 0)
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["own-first", "own-last"])
+async def test_submission_stays_finished_despite_a_later_result(store, order):
+    await claim(store, start="n1:a")
+    for each in [result(submission=COPY.mark), result(generation=1, submission="other")][::order]:
+        await store.record(each, finishes_claim=True)
+    assert await claim(store, start="n2:b") == ("finished", 0)
+
+
+async def test_result_from_the_reaper_finishes_its_submission(store):
+    await claim(store, start="n1:a")
+    await store.record(result(submission=COPY.mark))
+    assert await claim(store, start="n2:b") == ("finished", 0)
+
+
 async def test_revoked_claim_allows_another_start(store):
     await claim(store, start="n1:a")
     await store.release_start(replace(COPY, start="n1:a", is_revocable=True))

@@ -107,7 +107,14 @@ value = one(b"1", b'{"a":[null,1.5,"\\u00e9"]}', b"9" * 400, b"1e999", b"[" * 60
 
 def results(ids, *states):
     return st.builds(
-        TaskResult, task_id=ids, name=one("n"), state=one(*states), generation=one(0, 1), value=value, finished=one(AT)
+        TaskResult,
+        task_id=ids,
+        name=one("n"),
+        state=one(*states),
+        generation=one(0, 1),
+        value=value,
+        finished=one(AT),
+        submission=one(None, "m"),
     )
 
 
@@ -195,7 +202,7 @@ FAULTS = [
 ]
 FEATURES = [
     [
-        call("record", result, ttl_s=seconds, can_wait=st.booleans()),
+        call("record", result, ttl_s=seconds, can_wait=st.booleans(), finishes_claim=st.booleans()),
         call("holds.hold", name, st.lists(task, max_size=2), seconds),
         call("holds.release", name, seconds),
         call("budget.usage"),

@@ -417,6 +417,7 @@ class Settler:
             traceparent=task.traceparent,
             result_ttl=task.result_ttl,
         )
+        result.submission = task.submission
         if done is not None and done.flow_id:
             result.code, result.see = "returned_flow", done.flow_id
         return result

@@ -13,15 +13,15 @@ if not known_mark and finished >= generation and result.state ~= 'cancelled' the
   return {'taken', math.max(finished, generation + 1)}
 end
 known_attempt = tonumber(known_attempt) or 0
-if known_attempt > attempt or finished == generation or (finished > generation and known_mark == nil) then
-  return {'finished', generation}
+if known_attempt > attempt then return {'finished', generation} end
+if finished == generation or (finished > generation and known_mark == nil) then
+  -- A submission that fails before its claim stores its result in a generation that may belong to another one.
+  if result.submission == mark or result.state == 'cancelled' then return {'finished', generation} end
 end
 if known_attempt == attempt then
   local starts = redis.call('TYPE', starts_key).ok == 'set' and redis.call('SCARD', starts_key) or 0
   -- The client may have repeated its request.
   if starts > 0 and redis.call('SISMEMBER', starts_key, start) == 1 then return {'claimed', generation} end
-  -- Recording a result removes the starts. A later submission's result may have replaced this submission's result.
-  if starts == 0 and finished > generation then return {'finished', generation} end
   local is_within_limit = redis.call('PTTL', attempt_key) > ttl_ms - limit_ms
   return {starts == 0 and is_within_limit and 'detached' or 'started', generation}
 end

@@ -7,7 +7,17 @@
 --- @include results/_recording
 --- @import fogactors.store.results: FLOW_MUST_WAIT
 --- @keys result_key, attempt_key, starts_key
---- @args body, generation:number, ttl_ms, notification, task_id, can_wait:boolean, is_provisional:boolean, chunks:list
+--- @args body, generation:number, ttl_ms, notification, task_id, can_wait:boolean, is_provisional:boolean
+--- @args mark, chunks:list
+
+-- Another submission's result may replace this one, so the attempt record must also show that the submission has
+-- finished. It then names an attempt that is later than any real one.
+local function finish_claim()
+  local claim = mark ~= '' and redis.pcall('GET', attempt_key)
+  if type(claim) == 'string' and string.match(claim, '^%d+ %d+ (.*)$') == mark then
+    redis.pcall('SET', attempt_key, '999999999 0 ' .. mark, 'KEEPTTL')
+  end
+end
 
 local known = redis.pcall('GET', result_key)
 if type(known) == 'string' then -- Anything that is not a result is replaced.
@@ -19,6 +29,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
     local rest = redis.call('PTTL', result_key)
     if rest > 0 then redis.call('PEXPIRE', attempt_key, rest) end
     add_finished(chunks)
+    finish_claim()
     -- Redis has no rollback, and an earlier call may have failed after its SET.
     hooks.flow_on_recorded(result_key, known)
     hooks.unique_on_recorded(task_id, known)
@@ -38,6 +49,7 @@ end
 add_finished(chunks)
 redis.call('SET', result_key, body, 'PX', ttl_ms)
 redis.call('UNLINK', starts_key)
+finish_claim()
 if not is_provisional then retain(task_id, keys_of(result_key, attempt_key), #body, ttl_ms) end
 hooks.flow_on_recorded(result_key, body)
 hooks.unique_on_recorded(task_id, body)
