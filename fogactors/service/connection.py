@@ -45,7 +45,7 @@ class AsyncOnly(Generic[T]):
         return await self._manager.__aexit__(*exc_info)
 
     def __call__(self, function: F) -> F:
-        """Use the context manager as a decorator. It must have been created by `asynccontextmanager`."""
+        """Decorate `function` with the context manager, which must have been created by `asynccontextmanager`."""
         return cast("Callable[[F], F]", self._manager)(function)
 
     if not TYPE_CHECKING:  # Hide these methods so that type checkers still reject a synchronous `with`.

@@ -109,7 +109,7 @@ async def test_error_for_synchronous_with_suggests_fix(manager):
         pass
 
 
-async def test_test_kit_can_decorate_a_test():
+async def test_testing_can_be_used_as_a_decorator():
     @shop.testing()
     async def decorated():
         return await (await shout.submit("fog")).result(timeout=10)
