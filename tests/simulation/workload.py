@@ -662,6 +662,7 @@ class TimerAmongMessages(Operation):
         if not outages(self.node, ["store"], since, self.due):
             return False
         is_uneven = len({outages(node, ["store"], since, until) for node in workers}) > 1
+        is_uneven |= any(outages(node, ["store"], until, until) for node in workers)  # Another worker ran the timer.
         has_exited = any(since < each < until for each in self.system.worker_exits)
         return is_uneven or has_exited or any(outages(node, ["cpu", "broker"], since, until) for node in workers)
 
