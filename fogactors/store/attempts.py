@@ -2,7 +2,7 @@
 
 | Key | Type | Content |
 |---|---|---|
-| `fog:attempt:<generation>:<task id>` | string | The latest attempt that has started (see also `results/record.lua`) |
+| `fog:attempt:<generation>:<task id>` | string | The latest attempt that has started |
 | `fog:attempt:starts:<generation>:<task id>` | set | The unfinished starts of that attempt |
 | `fog:attempt:released:<task id>:<start>` | string | A marker for a start that was released before it arrived |
 """
@@ -66,7 +66,7 @@ class Starts(NamedTuple):
 ClaimState = Literal[
     "claimed",  # This is the attempt's first start.
     "taken",  # Another submission has used this generation.
-    "finished",  # The submission's result has been recorded, or a later attempt has started.
+    "finished",  # The attempt or its submission has finished, or a later attempt has started.
     "detached",  # The attempt has started in a worker that then lost its connection. It may still be running.
     "started",  # The attempt has started, and its worker is either connected or dead.
 ]

@@ -48,6 +48,8 @@ Recorded = Literal["recorded", "duplicate"]
 
 MUST_WAIT: Final = -1
 FLOW_MUST_WAIT: Final = -2
+FINISHED_HOPS: Final = 999_999_999
+"""The number of hops that marks a submission's attempt as finished. No copy of a message can supersede it."""
 
 _RECORD: Final = LuaScript("results/record")
 _RECORD_NEW: Final = LuaScript("results/record_new")
@@ -69,13 +71,7 @@ class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
 
     async def record(
-        self,
-        result: TaskResult,
-        *,
-        ttl_s: float = RESULT_TTL_S,
-        can_wait: bool = False,
-        is_provisional: bool = False,
-        finishes_claim: bool = False,
+        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False, is_provisional: bool = False
     ) -> Recorded:
         """Store a result and publish a notification on the task's `done_channel`.
 
@@ -86,8 +82,6 @@ class ResultOperations(Operations):
             ttl_s: How long to keep the result, in seconds, unless it has a `result_ttl`.
             can_wait: Whether the caller handles `Backpressure`. Such a caller also evicts older results.
             is_provisional: Whether the record describes an unfinished task. Such a record is never evicted.
-            finishes_claim: Whether to also mark the attempt of the result's `submission` as finished. Only workers have
-                permission to do this.
 
         Returns:
             `duplicate` if a different result was kept, otherwise `recorded`. Storing an identical result also returns
@@ -106,7 +100,7 @@ class ResultOperations(Operations):
             starts_key=starts_key(result.generation, task_id),
             can_wait=can_wait,
             is_provisional=is_provisional,
-            mark=(finishes_claim and result.submission) or "",
+            mark=result.submission or "",
             chunks=chunks_of([(task_id, result.generation)] if is_outcome else []),
             **_storing(result, result.result_ttl or ttl_s),
         )

@@ -41,13 +41,7 @@ class Storeless(Store):
         self._name = name
 
     async def record(
-        self,
-        result: TaskResult,
-        *,
-        ttl_s: float = RESULT_TTL_S,
-        can_wait: bool = False,
-        is_provisional: bool = False,
-        finishes_claim: bool = False,
+        self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False, is_provisional: bool = False
     ) -> Recorded:
         return "recorded"
 

@@ -222,7 +222,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             *_HEARTBEATS,
             *_EVICT,
             "~fog:budget:* +pexpire +pttl",
-            "~fog:attempt:* +get +scard +type",
+            "~fog:attempt:* +get +scard +set +type",
             "~fog:budget:ledger +zrange",
             "~fog:cancelled +zcard +zrange +zrem",
             "~fog:history:limits +hset",

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from fogactors.store import AttemptStart
 from fogactors.store.attempts import Starts
+from fogactors.store.results import FINISHED_HOPS
 from tests.store.test_contract import result
 
 pytestmark = pytest.mark.asyncio
@@ -221,10 +222,10 @@ async def test_claim_tells_a_dead_worker_from_a_disconnected_one(store):
 
 
 @pytest.mark.parametrize("generation", [0, 1])
-async def test_result_of_another_submission_does_not_finish_an_interrupted_one(store, generation):
+async def test_interrupted_submission_ignores_result_of_another_submission(store, generation):
     await claim(store, start="n1:a")
     await store.release_start(replace(COPY, start="n1:a"))
-    await store.record(result(generation=generation, submission="other"), finishes_claim=True)
+    await store.record(result(generation=generation, submission="other"))
     assert await claim(store, start="n2:b") == ("detached", 0)
 
 
@@ -232,14 +233,15 @@ async def test_result_of_another_submission_does_not_finish_an_interrupted_one(s
 async def test_submission_stays_finished_despite_a_later_result(store, order):
     await claim(store, start="n1:a")
     for each in [result(submission=COPY.mark), result(generation=1, submission="other")][::order]:
-        await store.record(each, finishes_claim=True)
+        await store.record(each)
     assert await claim(store, start="n2:b") == ("finished", 0)
 
 
-async def test_result_from_the_reaper_finishes_its_submission(store):
+async def test_only_a_later_attempt_can_follow_a_finished_one(store):
     await claim(store, start="n1:a")
-    await store.record(result(submission=COPY.mark))
+    await store.start_attempt(replace(COPY, hops=FINISHED_HOPS), ttl_s=60)
     assert await claim(store, start="n2:b") == ("finished", 0)
+    assert await claim(store, start="n2:c", attempt=COPY.attempt + 1) == ("claimed", 0)
 
 
 async def test_revoked_claim_allows_another_start(store):

@@ -202,7 +202,7 @@ FAULTS = [
 ]
 FEATURES = [
     [
-        call("record", result, ttl_s=seconds, can_wait=st.booleans(), finishes_claim=st.booleans()),
+        call("record", result, ttl_s=seconds, can_wait=st.booleans()),
         call("holds.hold", name, st.lists(task, max_size=2), seconds),
         call("holds.release", name, seconds),
         call("budget.usage"),

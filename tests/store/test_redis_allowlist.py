@@ -48,7 +48,7 @@ ALLOWED = {
     "fog:attempt:0:a": {
         RECORDERS: "pexpire pttl unlink",
         EXECUTORS: "del get sadd scard set sismember srem type",
-        "dlq-reaper": "get scard type",
+        "dlq-reaper": "get scard set type",
     },
     "fog:cancelled": {
         f"{SUBMITTERS} task-worker": "del type zadd zcard zrange zrem",

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from fogactors.entropy import random_hex
 from fogactors.store import UNCOUNTED, AttemptStart
 from fogactors.store.attempts import ClaimState
+from fogactors.store.results import FINISHED_HOPS
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.invoke import TimeLimits
@@ -162,6 +163,10 @@ class CrashCounter:
         """Remove the claim of an attempt that has not run, before another worker receives its message."""
         if (start := self._registered.pop(held, None)) is not None and not await self._store.release_start(start):
             self._to_release[start] = None
+
+    async def finish(self, held: HeldTask) -> None:
+        """Mark an attempt that records no result as finished, so that a redelivery does not count as interrupted."""
+        await self._store.start_attempt(replace(self._start_of(held), hops=FINISHED_HOPS), held.limit_s)
 
     def is_registered(self, held: HeldTask) -> bool:
         return held in self._registered

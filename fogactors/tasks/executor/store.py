@@ -88,7 +88,7 @@ class GuardedStore:
 
         async def write() -> Recorded | None:
             try:
-                return await self._store.record(result, ttl_s=self._result_ttl_s, can_wait=True, finishes_claim=True)
+                return await self._store.record(result, ttl_s=self._result_ttl_s, can_wait=True)
             except FlowBackpressure:  # Waiting here would block the delivery of the steps that free the memory.
                 self._warn_of_delay()
                 return None

@@ -31,6 +31,7 @@ from fogactors.tasks.executor.outcomes import (
     NotRun,
     Outcome,
     Postponed,
+    RetryLater,
     Returned,
 )
 from fogactors.tasks.interception import REPORT_S
@@ -108,6 +109,8 @@ class Submissions(ExecutorHooks):
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
         if held.started is None or (isinstance(outcome, NotRun) and not outcome.may_have_run):
             await self._executor.crashes.revoke(held)
+        elif isinstance(outcome, RetryLater) and outcome.is_published:
+            await self._executor.crashes.finish(held)
         if isinstance(outcome, Cancelled | FailedPermanently) and held not in self._reported:
             self._reported.add(held)
             error, reason = (None, "cancelled") if isinstance(outcome, Cancelled) else (outcome.error, outcome.reason)

@@ -5,17 +5,17 @@
 -- treated as a duplicate.
 
 --- @include results/_recording
---- @import fogactors.store.results: FLOW_MUST_WAIT
+--- @import fogactors.store.results: FINISHED_HOPS, FLOW_MUST_WAIT
 --- @keys result_key, attempt_key, starts_key
 --- @args body, generation:number, ttl_ms, notification, task_id, can_wait:boolean, is_provisional:boolean
 --- @args mark, chunks:list
 
--- Another submission's result may replace this one, so the attempt record must also show that the submission has
--- finished. It then names an attempt that is later than any real one.
+-- Marks a submission's attempt as finished, because another submission's result may replace this result.
 local function finish_claim()
   local claim = mark ~= '' and redis.pcall('GET', attempt_key)
-  if type(claim) == 'string' and string.match(claim, '^%d+ %d+ (.*)$') == mark then
-    redis.pcall('SET', attempt_key, '999999999 0 ' .. mark, 'KEEPTTL')
+  local attempt, known_mark = string.match(type(claim) == 'string' and claim or '', '^(%d+) %d+ (.*)$')
+  if known_mark == mark then
+    redis.pcall('SET', attempt_key, attempt .. ' ' .. FINISHED_HOPS .. ' ' .. mark, 'KEEPTTL')
   end
 end
 
