@@ -300,3 +300,17 @@ async def test_store_provides_task_status_during_broker_outage():
         it.store.unavailable = True
         with anyio.fail_after(4), pytest.raises(BusUnavailable):
             await it.tracker.where("a-2")
+
+
+async def test_cancel_reports_task_that_stopped_before_the_command_arrived():
+    async with listening() as system:
+        handle = await system.submit(tasks.hold, "a")
+
+        async def open_slowly():
+            await system.recorder.wait_for(TaskFinished, timeout=120)
+
+        tracker = Tracker(system.bus, local_store(system.store), CLIENT_HOOKS, open_bus=open_slowly)
+        assert (await tracker.where(handle.id)).state == "running"
+        cancellation = await tracker.cancel(handle.id)
+        assert (cancellation.found, cancellation.worker) == ("running", WORKER)
+        assert (await tracker.cancel(handle.id)).found == "not held"

@@ -300,7 +300,8 @@ class TierExecutor(Actor[Any]):
                     hooks.cancelled(task_id)
                 self._loss.touch()
                 self._cancel(lambda task: task_id in (task.id, flow_of(task)))
-                return status
+                remembered = self._inspector.pop_cancelled(task_id)
+                return status or remembered
             case Refresh():
                 self._jobs.start(self._cancelled.catch_up())
                 self._paused_queues.refresh()
@@ -600,6 +601,7 @@ class TierExecutor(Actor[Any]):
 
     def _cancel(self, which: Callable[[TaskMessage], bool]) -> None:
         for held in [held for held in self._state.tasks if which(held.task)]:
+            self._inspector.remember_cancelled(held)
             self._stop(held, Cancelled(with_flow=self._cancelled.has_flow_of(held.task)))
 
     def _stop(self, held: HeldTask, outcome: Outcome) -> None:

@@ -18,7 +18,7 @@ from fogactors.tasks.context import progress_of
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.passed_on import PassedOn
-from fogactors.tasks.executor.state import WAITING, WorkerState
+from fogactors.tasks.executor.state import STARTED, WAITING, WorkerState
 from fogactors.tasks.history import JSON_BYTES
 from fogactors.tasks.requests import Activity, HeldTaskStatus
 from fogactors.tasks.task import TaskDef
@@ -55,6 +55,7 @@ class Inspector:
         self._store = executor.guarded
         self._passed_on = passed_on
         self._clock = clock
+        self._cancelled: dict[str, HeldTaskStatus] = {}
 
     @property
     def has_tasks(self) -> bool:
@@ -94,6 +95,19 @@ class Inspector:
         copies = [held for held in self._state.tasks | self._state.stuck if held.task.id == task_id]
         held = next(filter(_is_running, copies), None) or next((each for each in copies if not each.outcome), None)
         return self._passed_on.status_of(task_id, self._clock()) if held is None else self._status(held)
+
+    def remember_cancelled(self, held: HeldTask) -> None:
+        """Keep the status of a task that is being interrupted, because the `cancel` command may arrive after it stops.
+
+        This happens if the executor has read the cancellation from the store.
+        """
+        if held.stage in STARTED and held.outcome is None:
+            self._cancelled[held.task.id] = self._status(held)
+            if len(self._cancelled) > MAX_REPORTED_RUNNING:
+                del self._cancelled[next(iter(self._cancelled))]
+
+    def pop_cancelled(self, task_id: str) -> HeldTaskStatus | None:
+        return self._cancelled.pop(task_id, None)
 
     async def examine(self, task_id: str, stack_of: Callable[[HeldTask], Awaitable[str]] | None) -> Activity | None:
         """Return what a task is doing, or `None` if it is not running here."""
