@@ -49,7 +49,7 @@ Recorded = Literal["recorded", "duplicate"]
 MUST_WAIT: Final = -1
 FLOW_MUST_WAIT: Final = -2
 FINISHED_HOPS: Final = 999_999_999
-"""The number of hops that marks a submission's attempt as finished. No copy of a message can supersede it."""
+"""The sentinel hop count that marks an attempt as finished. It exceeds the hop count of any real message."""
 
 _RECORD: Final = LuaScript("results/record")
 _RECORD_NEW: Final = LuaScript("results/record_new")

@@ -165,7 +165,7 @@ class CrashCounter:
             self._to_release[start] = None
 
     async def finish(self, held: HeldTask) -> None:
-        """Mark an attempt that records no result as finished, so that a redelivery does not count as interrupted."""
+        """Mark an attempt as finished without a result, so that a redelivery is treated as a duplicate."""
         await self._store.start_attempt(replace(self._start_of(held), hops=FINISHED_HOPS), held.limit_s)
 
     def is_registered(self, held: HeldTask) -> bool:

@@ -97,9 +97,9 @@ class Inspector:
         return self._passed_on.status_of(task_id, self._clock()) if held is None else self._status(held)
 
     def remember_cancelled(self, held: HeldTask) -> None:
-        """Keep the status of a task that is being interrupted, because the `cancel` command may arrive after it stops.
+        """Save the status of a started task for the reply to a later `cancel` command.
 
-        This happens if the executor has read the cancellation from the store.
+        If the executor reads the cancellation from the store first, the task may stop before the command arrives.
         """
         if held.stage in STARTED and held.outcome is None:
             self._cancelled[held.task.id] = self._status(held)

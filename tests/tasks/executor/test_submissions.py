@@ -1,4 +1,4 @@
-"""Tasks that have a `submission` may share their ID, as Celery's tasks do."""
+"""Tests for tasks that have a `submission`. Like Celery tasks, several of them may share a task ID."""
 
 from fogactors import task
 from fogactors.tasks.events import DuplicateResult, TaskStarted

@@ -10,7 +10,7 @@
 --- @args body, generation:number, ttl_ms, notification, task_id, can_wait:boolean, is_provisional:boolean
 --- @args mark, chunks:list
 
--- Marks a submission's attempt as finished, because another submission's result may replace this result.
+-- Marks the submission's attempt as finished, because another submission may later replace the stored result.
 local function finish_claim()
   local claim = mark ~= '' and redis.pcall('GET', attempt_key)
   local attempt, known_mark = string.match(type(claim) == 'string' and claim or '', '^(%d+) %d+ (.*)$')
