@@ -63,6 +63,7 @@ class Order:
     cents: int
 
 
+@pytest.mark.system
 @pytest.mark.asyncio
 async def test_tasks_steps_and_flows_resolve_forward_references():
     async with shop.testing():
