@@ -60,6 +60,7 @@ FATAL_CODES: Final = (2, 3, 4)
 BACKOFF: Final = Backoff(first_s=0.2, max_s=10.0)
 
 _SERVER: Final = "FOGACTORS_FORK_SERVER"
+_TMPFS: Final = "/dev/shm"  # noqa: S108
 
 
 class ForkServer:
@@ -134,8 +135,10 @@ async def load(server: ForkServer) -> tuple[ForkedProcess, Manifest | None]:
 
 
 def _shared_memory(size: int) -> BinaryIO:
-    # A container may have no writable directory.
-    file = os.fdopen(os.memfd_create("fogactors"), "wb") if sys.platform == "linux" else TemporaryFile()  # noqa: SIM115
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):  # This works without a writable directory.
+        file = os.fdopen(os.memfd_create("fogactors"), "wb")
+    else:  # conda's Python lacks that function. Prefer a tmpfs, because the kernel would write a mapped file to disk.
+        file = TemporaryFile(dir=_TMPFS if os.access(_TMPFS, os.W_OK) else None)  # noqa: SIM115
     file.truncate(size)
     return file
 

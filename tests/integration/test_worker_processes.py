@@ -193,6 +193,13 @@ async def test_concurrency_holds_for_all_processes_together(app: App):
     assert (len({run[0] for run in runs}), peak(runs, [1] * 24)) == (2, 3)
 
 
+async def test_worker_runs_on_python_without_memfd_create(app: App):
+    (app.fog.folder / "sitecustomize.py").write_text("import os\nvars(os).pop('memfd_create', None)")
+    worker = app.fog.start("worker", "app:app", "--processes", "1", via=("env", f"PYTHONPATH={app.fog.folder}"))
+    await worker.line(" is up ")
+    assert len(await app.pids(1)) == 1
+
+
 async def test_task_as_large_as_the_machine_runs_alone(app: App):
     await app.worker("--processes", "2", "--cpu", "2")
     handles = [*await app.naps(8, 0.2, cpu=0.5), *await app.naps(2, 0.2, cpu=2.0), *await app.naps(8, 0.2, cpu=0.5)]
