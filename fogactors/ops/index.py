@@ -108,10 +108,11 @@ SELECT id FROM tasks AS flow WHERE rank < 2 AND state IN ('running', 'unknown') 
     AND EXISTS (SELECT 1 FROM tasks WHERE parent = flow.id AND state != 'unknown' AND (rank < 2 OR at >= ?))
 """
 # The steps and error handlers of a flow. A handler's number is 0.
+# The parameters are the current time and the ID. Python 3.12.0 to 3.12.3 warn about numbered parameters.
 _OF_FLOW: Final = """(
 SELECT *, CAST(substr(id, length(parent) + 2) AS INTEGER) AS number,
-    CASE state WHEN 'running' THEN ?2 ELSE at END - started AS run_s
-FROM tasks WHERE parent = ?1 AND substr(id, 1, length(parent) + 1) = parent || '.'
+    CASE state WHEN 'running' THEN ? ELSE at END - started AS run_s
+FROM tasks WHERE parent = ? AND substr(id, 1, length(parent) + 1) = parent || '.'
 )"""
 _STEP_GROUPS: Final = f"""
 SELECT name, count(*) AS steps, total(state = 'succeeded') AS succeeded, total(state IN {FAILURES}) AS failed,
@@ -341,26 +342,26 @@ class Index:
     async def steps(self, wanted: StepFilter, now: float) -> list[Row]:
         """Return one page of a flow's steps."""
         if numbers := wanted.numbers:
-            query = f"SELECT * FROM {_OF_FLOW} WHERE number BETWEEN ?3 AND ?4 ORDER BY number"
-            return await self._rows(query, wanted.id, now, numbers[0], numbers[-1])
-        where, order = "number > 0 AND ?3 IN ('', name) AND ?4 IN ('', state)", "run_s DESC," if wanted.sort else ""
-        query = f"SELECT * FROM {_OF_FLOW} WHERE {where} ORDER BY {order} number LIMIT {ROWS} OFFSET ?5"
-        return await self._rows(query, wanted.id, now, wanted.name, wanted.state, (wanted.page - 1) * ROWS)
+            query = f"SELECT * FROM {_OF_FLOW} WHERE number BETWEEN ? AND ? ORDER BY number"
+            return await self._rows(query, now, wanted.id, numbers[0], numbers[-1])
+        where, order = "number > 0 AND ? IN ('', name) AND ? IN ('', state)", "run_s DESC," if wanted.sort else ""
+        query = f"SELECT * FROM {_OF_FLOW} WHERE {where} ORDER BY {order} number LIMIT {ROWS} OFFSET ?"
+        return await self._rows(query, now, wanted.id, wanted.name, wanted.state, (wanted.page - 1) * ROWS)
 
     async def step_counts(self, wanted: StepFilter, now: float) -> dict[str, int]:
         """Return the number of a flow's matching steps in each state, ignoring any state given in the filter."""
-        query = f"SELECT state, count(*) FROM {_OF_FLOW} WHERE number > 0 AND ?3 IN ('', name) GROUP BY state"
-        rows = await self._rows(query, wanted.id, now, wanted.name)
+        query = f"SELECT state, count(*) FROM {_OF_FLOW} WHERE number > 0 AND ? IN ('', name) GROUP BY state"
+        rows = await self._rows(query, now, wanted.id, wanted.name)
         return {row[0]: row[1] for row in sorted(rows, key=lambda row: STATES.index(row[0]))}
 
     async def step_groups(self, flow_id: str, now: float) -> list[Row]:
         """Return the counts and times of a flow's steps for each task, earliest first."""
-        return await self._rows(_STEP_GROUPS, flow_id, now)
+        return await self._rows(_STEP_GROUPS, now, flow_id)
 
     async def handlers(self, flow_id: str, now: float) -> list[Row]:
         """Return the latest runs of a flow's error handlers, oldest first."""
         query = f"SELECT * FROM {_OF_FLOW} WHERE number = 0 ORDER BY created DESC LIMIT {ROWS}"
-        return (await self._rows(query, flow_id, now))[::-1]
+        return (await self._rows(query, now, flow_id))[::-1]
 
     async def totals(self, since: float, *, by: Literal["name", "tier", "NULL"] = "NULL", step_s: int = 0) -> list[Row]:
         """Return counts, wait times and run times, grouped by the column `by` and by intervals of `step_s` seconds."""
