@@ -24,6 +24,7 @@ from fogactors.store import Store
 from fogactors.store.connect import create_store
 from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
+from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.testing.kit import Fog, fog
 from fogactors.util.role_config import MetricsConfig
 from fogactors.wire.codec import decode
@@ -96,7 +97,7 @@ async def flood(bus: Bus, queue: str, count: int) -> list[tuple[str | None, byte
 
 
 async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) -> None:
-    """Check that every message of a flood produced a result or a dead letter, and that no actor restarted."""
+    """Check that each message has a result, a dead letter or a reason to wait, and that no actor restarted."""
     letters, deadline_s = Letters(), DEADLINE_S + EACH_S * count
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(letters.read, bus)
@@ -105,8 +106,10 @@ async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) 
         async def is_done(id_: str | None, body: bytes) -> bool:
             if body in letters.bodies or id_ in letters.ids:
                 return True
+            if id_ is None:
+                return False
             # A message can set a `result_ttl` so short that its result expires before this check.
-            return id_ is not None and (await store.result(id_) is not None or bool(await store.expired([id_])))
+            return bool(await store.result(id_) or await store.expired([id_])) or await is_too_large(store, id_)
 
         if queue in KEPT:
             with anyio.move_on_after(deadline_s):
@@ -127,6 +130,12 @@ async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) 
             await eventually(lambda: in_index(store, "good"), "the index goes on", deadline_s)
         tasks.cancel_scope.cancel()
     assert [each for each in system.recorder.of(ActorExited) if each.exit.is_failure] == []
+
+
+async def is_too_large(store: Store, id_: str) -> bool:
+    """Return whether a task's status shows that it is waiting for a larger worker."""
+    status = await store.statuses.get(id_)
+    return status is not None and "but this worker has only" in (decode(status, HeldTaskStatus).note or "")
 
 
 async def drained(bus: Bus, queue: str) -> bool:
