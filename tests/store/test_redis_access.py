@@ -289,3 +289,13 @@ async def test_role_that_records_a_failure_releases_the_unique_key(walled: AclRe
             await UniqueStore(recorder).renew(key, task_id, 0, 60, 60, may_acquire=True)
         await recorder.record(replace(RESULT, task_id=task_id, state="failed"))
         assert (await submitter.claim(key, "next", ttl_s=60)).task_id == "next"
+
+
+@pytest.mark.parametrize("role", ["tier-executor", "task-worker", "dlq-reaper"])
+async def test_role_that_records_a_result_finishes_the_submission(walled: AclRedis, role):
+    start = AttemptStart(f"submission-{role}", 0, 1, "mine", 0, "n:a")
+    async with client(walled.url_of("task-worker")) as worker, client(walled.url_of(role)) as recorder:
+        await worker.claim_attempt(start, ttl_s=60, limit_s=30)
+        await recorder.record(replace(RESULT, task_id=start.task_id, submission="mine"))
+        await worker.record(replace(RESULT, task_id=start.task_id, generation=1, submission="other"))
+        assert await worker.claim_attempt(replace(start, start="n:b"), ttl_s=60, limit_s=30) == ("finished", 0)
