@@ -27,6 +27,8 @@ from fogactors.wire.messages import AttemptCount, Count, Load, Number, Priority,
 _LIMITED: Final = "waiting for a limit permit"
 MAX_REPORTED_RUNNING: Final = 100
 """The maximum number of running tasks to list in an `Inspection`."""
+MAX_CANCELLED: Final = 1_000
+"""The maximum number of cancelled tasks whose statuses are kept for a later `cancel` command."""
 
 
 class Inspection(Struct, frozen=True):
@@ -103,7 +105,7 @@ class Inspector:
         """
         if held.stage in STARTED and held.outcome is None:
             self._cancelled[held.task.id] = self._status(held)
-            if len(self._cancelled) > MAX_REPORTED_RUNNING:
+            if len(self._cancelled) > MAX_CANCELLED:
                 del self._cancelled[next(iter(self._cancelled))]
 
     def pop_cancelled(self, task_id: str) -> HeldTaskStatus | None:
