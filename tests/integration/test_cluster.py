@@ -325,7 +325,8 @@ async def test_removed_node_archives_its_data_and_rejoins(brokers):
     marks = brokers.marks()
     node.kill9()
     await eventually(lambda: _lacks(peer.running, node.name), "its peers see that it is gone")
-    await peer.ctl.forget(node.name, via=peer.name)
+    with suppress(CtlFailed):  # If a stream has no leader yet, the command reports an error but still removes the node.
+        await peer.ctl.forget(node.name, via=peer.name)
     node.start()
     await brokers.wait_whole()
 

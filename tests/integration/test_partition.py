@@ -29,7 +29,6 @@ LANES = {"high_priority": "tasks.high_priority", "normal": "tasks.normal", "low_
 """Routing keys and their queues. Each node is the leader of roughly one queue."""
 CUT_S = 60.0
 """Twice `net_ticktime`, the time after which a broker considers a silent peer down."""
-HEALED_S = 30.0
 SILENT_S = 5.0
 
 
@@ -146,7 +145,7 @@ async def test_partitioned_node_stops_serving_and_later_rejoins(brokers, record_
             assert await others[0].running() == names
             await anyio.sleep(max(0.0, began + CUT_S - time.monotonic()))  # the duration of the partition
         healed = time.monotonic()
-        await brokers.wait_whole(HEALED_S)
+        await brokers.wait_whole()
         whole_s = time.monotonic() - healed
         silence_s = majority.silence_s(began, healed)
         record_property("one cluster after, s", round(whole_s, 1))
@@ -166,7 +165,7 @@ async def test_partition_that_heals_before_detection_changes_nothing(brokers):
     async with under_load(brokers, Load(brokers, "blip")):
         with brokers.lan.cut(brokers.nodes[0].host):
             await anyio.sleep(10)  # a third of the brokers' timeout
-        await brokers.wait_whole(HEALED_S)
+        await brokers.wait_whole()
     assert brokers.plans(marks) == set()
 
 
@@ -180,8 +179,8 @@ async def test_cluster_recovers_when_partition_heals_right_after_detection(broke
                 lambda: any(each.what == "node_down" and each.on for each in told), "one has noticed", CUT_S
             )
         healed = time.monotonic()
-        await eventually(lambda: not still_on(told), "all who told of something tell that it is over", 2 * HEALED_S)
-        await brokers.wait_whole(2 * HEALED_S)
+        await eventually(lambda: not still_on(told), "all who told of something tell that it is over", CUT_S)
+        await brokers.wait_whole()
         record_property("one cluster after, s", round(time.monotonic() - healed, 1))
     status = [await node.ctl.status() for node in brokers.nodes]
     assert [each.partitions for each in status] == [{}] * 3
