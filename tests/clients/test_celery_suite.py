@@ -106,12 +106,18 @@ def failures(results: dict[str, bool]) -> set[str]:
     return {name for name, has_passed in results.items() if not has_passed}
 
 
+def failing_again(suite: Path, services: Services, failed: set[str]) -> set[str]:
+    """Rerun failed tests, and return those that do not pass. Celery also reruns them, because of short timeouts."""
+    if not failed:
+        return set()
+    results = run_suite(suite, services, "fogactors", " or ".join(each.rpartition("::")[2] for each in failed))
+    return {name for name in failed if not results.get(name)}
+
+
 def test_subset_of_celerys_tests_passes(suite: Path, services: Services):
     results = run_suite(suite, services, "fogactors", SUBSET)
     assert len(results) > 70
-    if failed := failures(results):  # Celery reruns these tests too, because their timeouts are short.
-        results = run_suite(suite, services, "fogactors", " or ".join(each.rpartition("::")[2] for each in failed))
-    assert not failed & failures(results)
+    assert not failing_again(suite, services, failures(results))
 
 
 @pytest.mark.slow
@@ -121,4 +127,4 @@ def test_tests_that_pass_on_celerys_worker_pass_on_ours(suite: Path, services: S
     missed = expected - (ours.keys() - failures(ours))
     print(f"{len(expected) - len(missed)} of {len(expected)} pass; missed: {missed}")  # noqa: T201
     assert len(missed) <= 0.02 * len(expected)
-    assert missed <= documented_failures()
+    assert not failing_again(suite, services, missed - documented_failures())
