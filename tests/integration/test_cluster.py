@@ -325,8 +325,12 @@ async def test_removed_node_archives_its_data_and_rejoins(brokers):
     marks = brokers.marks()
     node.kill9()
     await eventually(lambda: _lacks(peer.running, node.name), "its peers see that it is gone")
-    with suppress(CtlFailed):  # If a stream has no leader yet, the command reports an error but still removes the node.
+    # If a stream has no leader yet, `forget_cluster_node` reports an error but still removes the node.
+    try:
         await peer.ctl.forget(node.name, via=peer.name)
+    except CtlFailed as error:
+        if "failed to shrink" not in error.output:
+            raise
     node.start()
     await brokers.wait_whole()
 

@@ -145,15 +145,14 @@ async def test_partitioned_node_stops_serving_and_later_rejoins(brokers, record_
             assert await others[0].running() == names
             await anyio.sleep(max(0.0, began + CUT_S - time.monotonic()))  # the duration of the partition
         healed = time.monotonic()
-        await brokers.wait_whole()
-        whole_s = time.monotonic() - healed
         silence_s = majority.silence_s(began, healed)
-        record_property("one cluster after, s", round(whole_s, 1))
         record_property("longest silence of a lane of the majority, s", round(silence_s, 1))
         await eventually(lambda: said("quorum_lost", alone, alone, on=False), "it is over", 30)
         for other in others:
             await eventually(lambda by=other: said("node_down", alone, by, on=False), "the others see it again", 30)
         await minority.flowing()
+        await brokers.wait_whole()  # On a busy machine, the stream replicas return much later than the node.
+        record_property("one cluster after, s", round(time.monotonic() - healed, 1))
 
     assert silence_s < SILENT_S
     assert brokers.plans(marks) == set()
