@@ -135,9 +135,12 @@ async def load(server: ForkServer) -> tuple[ForkedProcess, Manifest | None]:
 
 
 def _shared_memory(size: int) -> BinaryIO:
-    if sys.platform == "linux" and hasattr(os, "memfd_create"):  # This works without a writable directory.
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):
+        # Unlike a temporary file, this works in a container that has no writable directory.
         file = os.fdopen(os.memfd_create("fogactors"), "wb")
-    else:  # conda's Python lacks that function. Prefer a tmpfs, because the kernel would write a mapped file to disk.
+    else:
+        # Some Python builds, such as conda's, lack `os.memfd_create` even on Linux. Prefer a tmpfs, because the kernel
+        # would otherwise write the memory-mapped file to disk.
         file = TemporaryFile(dir=_TMPFS if os.access(_TMPFS, os.W_OK) else None)  # noqa: SIM115
     file.truncate(size)
     return file

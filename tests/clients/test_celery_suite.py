@@ -107,7 +107,10 @@ def failures(results: dict[str, bool]) -> set[str]:
 
 
 def failing_again(suite: Path, services: Services, failed: set[str]) -> set[str]:
-    """Rerun failed tests, and return those that do not pass. Celery also reruns them, because of short timeouts."""
+    """Rerun the failed tests and return the names of those that still do not pass.
+
+    Celery also reruns these tests, because their timeouts are short.
+    """
     if not failed:
         return set()
     results = run_suite(suite, services, "fogactors", " or ".join(each.rpartition("::")[2] for each in failed))

@@ -97,7 +97,10 @@ async def flood(bus: Bus, queue: str, count: int) -> list[tuple[str | None, byte
 
 
 async def survives(system: Fog, bus: Bus, store: Store, queue: str, count: int) -> None:
-    """Check that each message has a result, a dead letter or a reason to wait, and that no actor restarted."""
+    """Flood a queue, and check that no message is lost and no actor restarts.
+
+    For a queue in `KEPT`, each message must produce a result or a dead letter, or be waiting for a larger worker.
+    """
     letters, deadline_s = Letters(), DEADLINE_S + EACH_S * count
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(letters.read, bus)

@@ -292,7 +292,7 @@ async def test_role_that_records_a_failure_releases_the_unique_key(walled: AclRe
 
 
 @pytest.mark.parametrize("role", ["tier-executor", "task-worker", "dlq-reaper"])
-async def test_role_that_records_a_result_finishes_the_submission(walled: AclRedis, role):
+async def test_recording_role_can_mark_submission_as_finished(walled: AclRedis, role):
     start = AttemptStart(f"submission-{role}", 0, 1, "mine", 0, "n:a")
     async with client(walled.url_of("task-worker")) as worker, client(walled.url_of(role)) as recorder:
         await worker.claim_attempt(start, ttl_s=60, limit_s=30)
