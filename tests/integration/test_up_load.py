@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import anyio
 import psutil
 import pytest
 
@@ -37,24 +36,16 @@ def up(tmp_path: Path) -> Iterator[Instance]:
 
 
 async def test_hundred_calls_run_concurrently(up: Instance):
-    async with RPCServer(up.url, "slow", concurrency=100) as server, RPCClient(up.url) as client:
+    everyone = asyncio.Barrier(100)
+    async with RPCServer(up.url, "meet", concurrency=100) as server, RPCClient(up.url) as client:
 
         @server.handler
-        async def slow(number: int) -> int:
-            await anyio.sleep(0.1)
+        async def meet(number: int) -> int:
+            await everyone.wait()
             return number
 
         await server.start()
-
-        async def burst() -> float:
-            began = time.monotonic()
-            async with anyio.create_task_group() as calls:
-                for number in range(100):
-                    calls.start_soon(client.call, "slow", number)
-            return time.monotonic() - began
-
-        # Use the best of several runs, because other processes on the machine can slow down any single run.
-        assert min([await burst() for _ in range(5)]) < 0.5
+        assert await asyncio.gather(*(client.call("meet", number) for number in range(100))) == list(range(100))
 
 
 async def test_many_delayed_tasks_stay_on_disk_without_blocking_short_delays(up: Instance):
