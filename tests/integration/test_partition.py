@@ -178,7 +178,7 @@ async def test_cluster_recovers_when_partition_heals_right_after_detection(broke
                 lambda: any(each.what == "node_down" and each.on for each in told), "one has noticed", CUT_S
             )
         healed = time.monotonic()
-        await eventually(lambda: not still_on(told), "all who told of something tell that it is over", CUT_S)
+        await eventually(lambda: not still_on(told), "every reported problem is cleared", CUT_S)
         await brokers.wait_whole()
         record_property("one cluster after, s", round(time.monotonic() - healed, 1))
     status = [await node.ctl.status() for node in brokers.nodes]
