@@ -11,7 +11,6 @@ from pathlib import Path
 from fogactors import task
 
 GREED_MB = 1024
-GREED_S = 12.8
 
 
 @task(process=True)
@@ -24,15 +23,15 @@ def die(note: Path) -> None:
 
 @task(tier="heavy", memory_mb=200, process=True)
 def greed(note: Path) -> int:
-    """Allocate `GREED_MB` within `GREED_S`, and write a second line to `note` if not killed first."""
+    """Allocate `GREED_MB` gradually. Write the process ID to `note`, and then the total allocated after each step."""
     with note.open("a") as file:
         file.write(f"{os.getpid()}\n")
     kept: list[bytearray] = []
     for _ in range(GREED_MB // 8):
         kept.append(bytearray(b"x") * (8 << 20))
-        time.sleep(GREED_S * 8 / GREED_MB)
-    with note.open("a") as file:
-        file.write("done\n")
+        with note.open("a") as file:
+            file.write(f"{8 * len(kept)}\n")
+        time.sleep(0.1)
     return len(kept)
 
 

@@ -75,13 +75,13 @@ async def test_task_exceeding_memory_limit_is_killed_while_running(fog, tmp_path
         result = await handle.outcome(30)
         assert (result.state, result.error.type, result.attempts) == ("failed", "MemoryLimitExceeded", 1)
         assert result.error.message == Mentions(tasks.greed.name, 200)
-        assert (result.finished - result.started).total_seconds() < tasks.GREED_S / 2
         with raises(TaskFailed, type="MemoryLimitExceeded"):
             await handle.result(1)
         found = await letter(handle.id)
         assert (found.reason, found.origin) == ("memory_limit", "tasks.normal.heavy")
-        [pid] = note.read_text().split()
-        assert not psutil.pid_exists(int(pid))
+        pid, *_, allocated_mb = map(int, note.read_text().split())
+        assert allocated_mb < tasks.GREED_MB / 2
+        assert not psutil.pid_exists(pid)
         assert await (await submitter.submit(tasks.hold, 1, 0)).result(ON_TIME_S) == 1 << 20
     assert not executor.logged("WorkerCrashed")
     assert not executor.logged("ActorExited")
