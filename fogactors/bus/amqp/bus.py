@@ -172,7 +172,7 @@ class AmqpBus:
                 if publisher is None or publisher.close_reason is not None:
                     publisher = await self._open_publisher(pending)
                 if not publisher.connection.has_confirmed and not self._is_expendable(message):
-                    self._connector.require_first_confirm(publisher.upload)
+                    self._connector.require_first_confirm(publisher.upload, pending)
                 if await publisher.publish(pending):
                     break
         except TimeoutError:

@@ -9,7 +9,6 @@ queues either, because an exclusive queue belongs to the connection that declare
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
 from typing import Final
 
@@ -17,6 +16,7 @@ import anyio
 
 from fogactors.bus.amqp.connection import BY_CLIENT, AmqpConnection, start_timeout
 from fogactors.bus.amqp.login import connect, connect_any
+from fogactors.bus.amqp.publisher import Publish
 from fogactors.bus.amqp.upload import Upload
 from fogactors.bus.hosts import parse_hosts
 from fogactors.clock import loop_time
@@ -168,20 +168,25 @@ class Connector:
         self._last_host = index
         return ConnectionPair(opened[0], opened[-1])
 
-    def require_first_confirm(self, upload: Upload) -> None:
+    def require_first_confirm(self, upload: Upload, first: Publish) -> None:
         """After a reconnect, abort the connection if no publisher confirm arrives within `FIRST_CONFIRM_S` seconds.
 
-        While queues are electing new leaders after a node failure, a broker may accept a connection but not read from
-        it. The stall lasts until the broker marks the failed node as down, which takes up to 14 s. Reconnecting avoids
-        this wait, because a newer connection is served immediately. If the newer connection is also unresponsive, the
-        problem has a different cause, so that connection is not aborted. A connection is also kept open while its
-        upload is making progress.
+        When a channel first publishes to a queue, the broker blocks the channel until the queue's leader replies. If
+        that leader has just failed, the stall lasts until the broker marks its node as down, which takes about 30 s.
+        Reconnecting avoids this wait, because a newer channel finds the new leader. If the newer connection is also
+        unresponsive, the problem has a different cause, so that connection is not aborted.
+
+        The timeout restarts while the broker is reading the `first` message. Progress on later messages does not count,
+        because the broker keeps reading from a connection whose channel is blocked.
         """
         connection = upload.connection
 
         def check_confirmed() -> None:
-            is_reading = math.isfinite(upload.progressed_at())
-            if not (is_reading or connection.has_confirmed or connection.is_blocked or connection.close_reason):
+            if connection.has_confirmed or connection.is_blocked or connection.close_reason:
+                return
+            if (due := upload.progressed_at(first.checkpoint) + FIRST_CONFIRM_S) > connection.loop.time():
+                start_timeout(due, check_confirmed)
+            else:
                 self._dropped_unresponsive = True
                 connection.abort(f"the broker did not confirm any message within {FIRST_CONFIRM_S:g} s")
 

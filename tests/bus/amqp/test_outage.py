@@ -17,10 +17,12 @@ from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.amqp.connector import FIRST_CONFIRM_S
 from fogactors.bus.amqp.publisher import UNCONFIRMED_MAX
+from fogactors.bus.amqp.upload import CHECKPOINT_BYTES
 from fogactors.errors import BusUnavailable, Unroutable
 from tests.bus.amqp.support import each_fails, failing, far, quiet, through, work
 from tests.bus.support import DEADLINE_S, Inbox, Names, send
 from tests.services import RabbitMQ
+from tests.services.rabbitmq import VHOST
 from tests.support.errors import Mentions
 from tests.support.polling import eventually
 from tests.support.proxy import TcpProxy
@@ -269,6 +271,26 @@ async def test_unconfirmed_first_publish_triggers_failover_but_not_twice_in_a_ro
                 await send(bus, n, b"between")
         await send(bus, n, b"after")
         await bus.close()
+
+
+async def test_busy_publisher_fails_over_if_queue_leader_blocks_its_new_channel(rabbit: RabbitMQ, n: Names):
+    """The broker keeps reading and answers the checkpoints, which must not be mistaken for a slow upload."""
+    name = f'rabbit_misc:r(<<"{VHOST}">>, queue, <<"{n("q")}">>)'
+    leader = f"amqqueue:get_pid(element(2, rabbit_amqqueue:lookup({name})))"
+    message = Message(bytes(CHECKPOINT_BYTES // 4))
+    async with far(rabbit, n) as it:
+        it.proxy.cut()
+        await it.bus.wait_lost()
+        await it.bus.open()
+        await rabbit.ctl("eval", f"sys:suspend({leader}).")
+        try:
+            async with anyio.create_task_group() as tasks:
+                for _ in range(20):
+                    tasks.start_soon(failing, it.bus.publish(n("x"), "k", message, timeout=2 * FIRST_CONFIRM_S))
+        finally:
+            await rabbit.ctl("eval", f"sys:resume({leader}).")
+        assert not it.bus.is_open
+        assert await it.bus.wait_lost() == Mentions("confirm", 5)
 
 
 async def test_late_confirm_of_expendable_message_keeps_shared_connections(rabbit: RabbitMQ, n: Names):
