@@ -81,11 +81,13 @@ class Mixed:
             self._flows.append({"id": handle.id, "number": number, "confirmed": time.time()})
 
     async def _scheduled_run(self, due: int) -> None:
-        """Record the first outcome that a client sees for a due time."""
+        """Record the first outcome that a client sees for a due time, or why it saw none."""
         task_id = run_id(self._schedule, datetime.fromtimestamp(due, UTC))
         self._runs[due] = {"due": due, "id": task_id, "first": None}
-        with suppress(FogError):
+        try:
             self._runs[due]["first"] = str((await mixed.wait(task_id, SETTLE_S)).finished)
+        except FogError as error:
+            self._runs[due]["error"] = repr(error)
 
     async def _check_flow(self, flow: dict[str, Any]) -> None:
         try:
