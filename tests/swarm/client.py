@@ -80,7 +80,7 @@ def edge_site(stack: Stack, name: str) -> Iterator[None]:
 class LoadRun:
     """A load generator in a container on the stack's network: `with LoadRun(stack, folder, rate=500) as load`.
 
-    `module` selects the generator. `rate` and `again` are options of the default one.
+    `module` selects the generator. `rate`, `again` and `result_ttl` are options of the default one.
     """
 
     def __init__(
@@ -91,13 +91,15 @@ class LoadRun:
         module: str = "load",
         rate: float = 0,
         again: bool = False,
+        result_ttl: float | None = None,
         host: str = "worker1",
     ) -> None:
         self._stack = stack
         self._engine = stack.bed.hosts[host]
         self.folder = folder
         self._module = f"tests.swarm.{module}"
-        self._options = (*(("--rate", str(rate)) if rate else ()), *(("--again",) if again else ()))
+        options = {f"--rate={rate}": rate, "--again": again, f"--result-ttl={result_ttl}": result_ttl}
+        self._options = [option for option, value in options.items() if value]
         self._id = ""
 
     def __enter__(self) -> "LoadRun":

@@ -50,10 +50,18 @@ class Load:
     """A load on the task queues, of which there is one for each tier and priority.
 
     `tiers` is ordered from smallest to largest. If `again` is true, a failed publish is retried once with the same ID.
+    `result_ttl` is in seconds.
     """
 
     def __init__(
-        self, folder: Path, submitter: Submitter, tiers: tuple[str, ...], rate: float, *, again: bool = False
+        self,
+        folder: Path,
+        submitter: Submitter,
+        tiers: tuple[str, ...],
+        rate: float,
+        *,
+        again: bool = False,
+        result_ttl: float | None = None,
     ) -> None:
         self._again = again
         self._repeated = 0
@@ -67,7 +75,7 @@ class Load:
         self._last_error = ""
         self.refusals = Refusals()
         self.queues: dict[str, TaskDef[[str, int], int]] = {
-            task_queue(priority, tier, tiers[0]): touch.options(priority=priority, tier=tier)
+            task_queue(priority, tier, tiers[0]): touch.options(priority=priority, tier=tier, result_ttl=result_ttl)
             for tier in tiers
             for priority in PRIORITIES
         }
@@ -212,10 +220,11 @@ async def run(
     settle: float,
     *,
     again: bool = False,
+    result_ttl: float | None = None,
     servers: Sequence[tuple[str, int]] = (),
 ) -> None:
     """Generate the load, check the outcomes and write the report. `servers` are probed if the check stalls."""
-    work = Load(folder, submitter, tiers, rate, again=again)
+    work = Load(folder, submitter, tiers, rate, again=again, result_ttl=result_ttl)
     began = time.time()
     await work.run()
     published_s = time.time() - began
@@ -253,8 +262,12 @@ def write_json(path: Path, value: object) -> None:
 async def _main(options: argparse.Namespace, settings: Settings) -> None:
     async with Program.start(settings, (), needs=("submitter",)) as program, program.submitter() as submitter:
         store, tiers = program.clients.store, program.context.tiers.names
-        folder, servers = options.folder, _servers(settings)
-        await run(folder, submitter, store, tiers, options.rate, options.settle, again=options.again, servers=servers)
+        keywords: dict[str, Any] = {
+            "again": options.again,
+            "result_ttl": options.result_ttl,
+            "servers": _servers(settings),
+        }
+        await run(options.folder, submitter, store, tiers, options.rate, options.settle, **keywords)
 
 
 def _servers(settings: Settings) -> list[tuple[str, int]]:
@@ -273,4 +286,5 @@ if __name__ == "__main__":
     parser.add_argument("--rate", type=float, default=500.0)
     parser.add_argument("--settle", type=float, default=180.0)
     parser.add_argument("--again", action="store_true")
+    parser.add_argument("--result-ttl", type=float)
     anyio.run(_main, parser.parse_args(), load(None, os.environ, default_ok=True))

@@ -17,6 +17,7 @@ from tests.swarm.faults import kill_container
 from tests.swarm.ledger import read, runs_of, silences
 from tests.swarm.shell import SwarmFailed, wait_for
 from tests.swarm.stack import BROKERS, TASK_QUEUES, Stack
+from tests.swarm.work import LONG_TTL_S
 
 RATE = float(os.environ.get("FOG_SWARM_RATE", "500"))
 """Tasks per second."""
@@ -58,17 +59,24 @@ class Scenario:
 
 @contextmanager
 def scenario(
-    stack: Stack, name: str, rate: float = RATE, *, again: bool = False, must: Mapping[str, float] | None = None
+    stack: Stack,
+    name: str,
+    rate: float = RATE,
+    *,
+    again: bool = False,
+    is_long: bool = False,
+    must: Mapping[str, float] | None = None,
 ) -> Iterator[Scenario]:
     """Run a load before, during and after the block, then assert that no confirmed task was lost.
 
     `must` gives exclusive upper limits for measurements. If `again` is true, failed publishes are retried, as an
-    application would retry them.
+    application would retry them. Set `is_long` if the scenario may outlast the default result TTL.
     """
     stack.wait_settled(180)
     stack.wait_whole(120)
     folder = re.sub(r"[^a-z0-9]+", "-", f"{name} {stack.tag}".lower())
-    with LoadRun(stack, stack.bed.folder / f"load-{folder}", rate=rate, again=again) as load:
+    result_ttl = LONG_TTL_S if is_long else None
+    with LoadRun(stack, stack.bed.folder / f"load-{folder}", rate=rate, again=again, result_ttl=result_ttl) as load:
         load.wait_confirmed(int(5 * min(rate, 100)), timeout=90)
         it = Scenario(stack, load)
         yield it

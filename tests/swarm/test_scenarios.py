@@ -372,7 +372,7 @@ def test_rolling_update_causes_no_failures(stack: Stack) -> None:
     tag = f"{stack.tag}-next"
     retag(stack.bed, stack.tag, tag)
     stack.pull(tag)
-    with scenario(stack, "rolling update of the whole stack", again=True, must={HIGH_WAIT: 10}) as it:
+    with scenario(stack, "rolling update of the whole stack", again=True, is_long=True, must={HIGH_WAIT: 10}) as it:
         it.strike()
         stack.update(tag)
         it.figures["updated, s"] = round(time.time() - it.at, 1)
@@ -391,7 +391,7 @@ def test_simultaneous_update_loses_no_tasks(stack: Stack) -> None:
     tag = f"{stack.tag}-raw"
     retag(stack.bed, stack.tag, tag)
     stack.pull(tag)
-    with scenario(stack, "all services changed by one docker stack deploy", again=True) as it:
+    with scenario(stack, "all services changed by one docker stack deploy", again=True, is_long=True) as it:
         it.strike()
         stack.deploy(tag)
         wait_for("the tasks of the new images", lambda: stack.runs(tag), timeout=900)
@@ -411,7 +411,7 @@ def stop_of(stack: Stack, broker: str, since: float) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_password_rotation_applies_without_losing_tasks(stack: Stack) -> None:
-    with scenario(stack, "new passwords by an update", again=True) as it:
+    with scenario(stack, "new passwords by an update", again=True, is_long=True) as it:
         it.strike()
         stack.renew("MQ_NODE1_PASS", "MQ_NODE3_PASS", "FOG_SENTINEL_PASS", "FOG_REAPER_PASS", "FOG_METRICS_PASS")
         it.figures["updated, s"] = round(time.time() - it.at, 1)

@@ -90,11 +90,13 @@ def is_single_run(run: dict[str, Any]) -> bool:
 
 
 @contextmanager
-def store_scenario(stack: Stack, name: str, must: dict[str, float]) -> Iterator[tuple[Scenario, LoadRun]]:
+def store_scenario(
+    stack: Stack, name: str, must: dict[str, float], *, is_long: bool = False
+) -> Iterator[tuple[Scenario, LoadRun]]:
     """Run the mixed workload around the block, and assert that nothing that was confirmed is lost."""
     report: dict[str, Any] = {}
     loss_before = data_loss(stack)
-    with scenario(stack, name, must=must, again=True) as it:
+    with scenario(stack, name, must=must, again=True, is_long=is_long) as it:
         with mixed_load(stack, name, report) as load:
             yield it, load
         it.wait_whole(240)
@@ -153,7 +155,7 @@ def test_store_survives_partition_of_primary(stack: Stack, time_of_five: int) ->
 
 def test_rolling_update_replaces_password_of_members_without_losing_writes(stack: Stack) -> None:
     wait_primary(stack)
-    with store_scenario(stack, "Redis members updated", MUST) as (it, _):
+    with store_scenario(stack, "Redis members updated", MUST, is_long=True) as (it, _):
         it.strike()
         stack.renew("FOG_REDIS_PEER_PASS")
         it.figures["updated, s"] = round(time.time() - it.at, 1)

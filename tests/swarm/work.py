@@ -12,6 +12,8 @@ from fogactors import Context, Service, task
 
 TRACE = "ran"
 """The prefix of a trace line, which is followed by the load's name and the task's number."""
+LONG_TTL_S = 3600.0
+"""A result TTL that outlasts any test. Results are checked at the end, and an update can outlast the default TTL."""
 
 
 @task(name="swarm.touch")
@@ -44,12 +46,12 @@ async def increment(number: int) -> int:
     return number + 1
 
 
-@mixed.task
+@mixed.task(result_ttl=LONG_TTL_S)
 async def total(numbers: list[int]) -> int:
     return sum(numbers)
 
 
-@mixed.task
+@mixed.task(result_ttl=LONG_TTL_S)
 async def tick(load: str, ctx: Context = Context()) -> None:
     """Write the due time and the task ID of a scheduled run to standard output."""
     assert ctx.due is not None
