@@ -19,7 +19,7 @@ _HEAD = """# Failover measurements
 
 This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
 once the broker has accepted it. **No confirmed task was lost in any run in the tables.** [Method](#method) describes
-four other runs whose results could not be verified.
+five other runs whose results could not be verified.
 
 ## Summary
 
@@ -34,7 +34,7 @@ was close to saturation.
 | A broker loses its volume | Less than 1 s, or about 36 s if a second broker is also down | Delayed by up to 6 s, or 44 s if a second broker is also down; publishes may raise `BusUnavailable` |
 | The host that runs a broker and Redis fails | Up to about 2 s with 0.3.0 (eleven runs); 16 s in one run with 0.2.0 that the tables do not include | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
-| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned (measured with 0.2.0) | Up to about 5 s, although some tasks can wait for 55 s; the store accepts writes again within 7 s | Delayed by up to 5 s; some publishes need a retry |
+| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned (measured at 50 tasks per second) | Up to about 6 s, although some tasks can wait for 70 s; the store accepts writes again within about 7 s | Delayed by up to 3 s; some publishes need a retry |
 | `make update` performs a rolling update (measured at 50 tasks per second) | Less than 1 s, or about 2 s if it changes passwords | Delayed; a few publishes may need a retry |
 | `make up` changes all services at once | About 35 s | May raise `BusUnavailable` during the pause |
 
@@ -52,13 +52,16 @@ about eight such commands in sequence. On a day when the machine was faster, a k
 (five runs of 0.3.0 that the tables do not include). A load of 500 tasks per second saturates the machine, so tasks
 accumulate in the queues and wait much longer.
 
-The tables omit four runs because their results could not be verified:
+The tables omit five runs because their results could not be verified:
 
 - **At 100 tasks per second, a rolling update and a password rotation with 0.3.0 both exceeded the test's timeout, which
   was then 15 minutes.** They waited for up to 160 s between cluster checks. That interval is now limited to 15 s. A
   second rotation was stopped after 11 minutes, while it was updating the third broker. Until Redis is updated, the
   management API rejects a sentinel's new password, so the sentinels run RabbitMQ commands instead. Both scenarios pass
   at 50 tasks per second.
+- **Replacing the password of the replicated Redis took 17 minutes at 50 tasks per second.** By then, the oldest results
+  had expired, so the test could not check them. None of the 3,745 confirmed writes was lost, and no publish failed. The
+  test now uses a result TTL of one hour, but the run has not been repeated.
 - **In one earlier run of the host failure, every task ran, but the client read none of the results within three
   minutes.** The cause is unknown, and eleven later runs did not reproduce it. If it recurs, the test prints the
   client's stacks and connections, and the state of the overlay network. The tables include only the last of those runs.
@@ -83,8 +86,17 @@ The tables below have one row per run. A value in parentheses is the target for 
 | Publish retries | Failed publishes that were retried with the same task ID. Only the update and replicated Redis scenarios retry. |
 
 The scenarios for the [replicated Redis](swarm.md#replicate-redis) add two flows and four idempotency keys per second, and
-a schedule that is due every two seconds. The machine is close to saturation at that load, so in some runs a backlog
-builds up while the broker restarts, and the p99 wait is much longer than the outage. The tables have these additional columns:
+a schedule that is due every two seconds. Even at 50 tasks per second, the machine is saturated while the broker
+restarts. In some runs, a backlog therefore builds up, and the p99 wait is much longer than the outage.
+
+The second run at 100 tasks per second failed. Two of its due times count as missed. Both scheduled tasks ran once and
+succeeded, but the test's client did not receive their results within its timeout (up to 90 s). The tasks finished while
+store requests were timing out, so their results were probably delayed in the reaper's backlog.
+
+The 47 s publish pause in that run led to a fix: a busy publisher now reconnects if a failed queue leader blocks the
+publisher's new channel. The runs at 50 tasks per second include this fix.
+
+The tables for the replicated Redis have these additional columns:
 
 | Column | Meaning |
 |---|---|
