@@ -23,7 +23,7 @@ def die(note: Path) -> None:
 
 @task(tier="heavy", memory_mb=200, process=True)
 def greed(note: Path) -> int:
-    """Allocate `GREED_MB` gradually. Write the process ID to `note`, and then the total allocated after each step."""
+    """Allocate `GREED_MB` gradually. Write the process ID to `note`, then append the total after each allocation."""
     with note.open("a") as file:
         file.write(f"{os.getpid()}\n")
     kept: list[bytearray] = []

@@ -81,7 +81,7 @@ class Mixed:
             self._flows.append({"id": handle.id, "number": number, "confirmed": time.time()})
 
     async def _scheduled_run(self, due: int) -> None:
-        """Record the first outcome that a client sees for a due time, or why it saw none."""
+        """Record the first outcome that a client sees for a due time, or the error if the wait fails."""
         task_id = run_id(self._schedule, datetime.fromtimestamp(due, UTC))
         self._runs[due] = {"due": due, "id": task_id, "first": None}
         try:

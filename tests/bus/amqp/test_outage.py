@@ -274,7 +274,7 @@ async def test_unconfirmed_first_publish_triggers_failover_but_not_twice_in_a_ro
 
 
 async def test_busy_publisher_fails_over_if_queue_leader_blocks_its_new_channel(rabbit: RabbitMQ, n: Names):
-    """The broker keeps reading and answers the checkpoints, which must not be mistaken for a slow upload."""
+    """The broker keeps reading and replies to checkpoints, but the stall must not be mistaken for a slow upload."""
     name = f'rabbit_misc:r(<<"{VHOST}">>, queue, <<"{n("q")}">>)'
     leader = f"amqqueue:get_pid(element(2, rabbit_amqqueue:lookup({name})))"
     message = Message(bytes(CHECKPOINT_BYTES // 4))
