@@ -315,6 +315,17 @@ def test_revoked_task_does_not_start(shop: Shop):
     assert (shop.outcome(result.id).state, shop.lines("never")) == ("cancelled", [])
 
 
+def test_revoking_a_stamp_spares_another_task_with_the_same_id(shop: Shop):
+    task_id = str(uuid4())
+    shop.code.app.control.revoke_by_stamped_headers({"batch": task_id})
+    (stamped := shop.code.note.s("stamped")).stamp(batch=task_id)
+    stamped.apply_async(task_id=task_id, countdown=2)
+    assert shop.outcome(task_id).state == "cancelled"
+    shop.code.note.apply_async(["unstamped"], task_id=task_id)
+    until(lambda: shop.lines("unstamped"))
+    assert not shop.lines("stamped")
+
+
 def test_revoke_lets_a_running_task_finish(shop: Shop):
     result, name = shop.hold()
     result.revoke()

@@ -221,11 +221,12 @@ async def test_claim_tells_a_dead_worker_from_a_disconnected_one(store):
     assert await claim(store, start="n2:b") == ("detached", 0)
 
 
+@pytest.mark.parametrize("state", ["succeeded", "cancelled"])
 @pytest.mark.parametrize("generation", [0, 1])
-async def test_interrupted_submission_ignores_result_of_another_submission(store, generation):
+async def test_interrupted_submission_ignores_result_of_another_submission(store, generation, state):
     await claim(store, start="n1:a")
     await store.release_start(replace(COPY, start="n1:a"))
-    await store.record(result(generation=generation, submission="other"))
+    await store.record(result(generation=generation, submission="other", state=state))
     assert await claim(store, start="n2:b") == ("detached", 0)
 
 
@@ -242,6 +243,14 @@ async def test_only_a_later_attempt_can_follow_a_finished_one(store):
     await store.start_attempt(replace(COPY, hops=FINISHED_HOPS), ttl_s=60)
     assert await claim(store, start="n2:b") == ("finished", 0)
     assert await claim(store, start="n2:c", attempt=COPY.attempt + 1) == ("claimed", 0)
+
+
+@pytest.mark.parametrize(
+    ("cancelled", "reply"), [(None, ("finished", 0)), (COPY.mark, ("finished", 0)), ("other", ("taken", 1))]
+)
+async def test_cancellation_applies_unless_it_names_another_submission(store, cancelled, reply):
+    await store.record(result(state="cancelled", submission=cancelled))
+    assert await claim(store, start="n1:a") == reply
 
 
 async def test_revoked_claim_allows_another_start(store):

@@ -127,13 +127,15 @@ class GuardedStore:
         """Return `Cancelled` or `Duplicate` if the task has a stored result from the same or a newer generation.
 
         Return `None` if there is no result, or if the store does not reply. The task may then run twice, but only one
-        result is recorded. For a task with a `submission`, only a cancellation counts, because any other result may
-        belong to another submission.
+        result is recorded. For a task with a `submission`, only a cancellation of its ID or of that submission counts,
+        because any other result may belong to another submission.
         """
         result = await self.read(lambda: self._store.result(task.id))
         if result is None or result.generation < task.generation or holder_of(result):
             return None
-        return Cancelled() if result.state == "cancelled" else None if task.submission else Duplicate()
+        if result.state == "cancelled" and result.submission in (None, task.submission):
+            return Cancelled()
+        return None if task.submission else Duplicate()
 
     async def count_starts(self, start: AttemptStart) -> Starts | None:
         """Look up the earlier starts of a task. Return `None` if the store does not reply."""

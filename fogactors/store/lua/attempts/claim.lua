@@ -9,15 +9,18 @@ local function read(key) return redis.call('TYPE', key).ok == 'string' and redis
 local known_attempt, known_hops, known_mark = string.match(read(attempt_key), '^(%d+) (%d+) (.*)$')
 local is_readable, result = pcall(cjson.decode, read(result_key))
 local finished = is_readable and type(result) == 'table' and (tonumber(result.generation) or 0) or -1
+-- A cancellation by ID names no submission, and applies to all of them.
+local is_other = finished >= 0 and type(result.submission) == 'string' and result.submission ~= mark
+local is_cancelled = finished >= 0 and result.state == 'cancelled' and not is_other
 if known_mark and known_mark ~= mark then return {'taken', generation + 1} end
-if not known_mark and finished >= generation and result.state ~= 'cancelled' then
+if not known_mark and finished >= generation and not is_cancelled then
   return {'taken', math.max(finished, generation + 1)}
 end
 known_attempt = tonumber(known_attempt) or 0
 if known_attempt > attempt then return {'finished', generation} end
 if finished == generation or (finished > generation and known_mark == nil) then
   -- The result may belong to another submission that failed before it claimed a generation.
-  if result.submission == mark or result.state == 'cancelled' then return {'finished', generation} end
+  if result.submission == mark or is_cancelled then return {'finished', generation} end
 end
 if known_attempt == attempt then
   if tonumber(known_hops) == FINISHED_HOPS then return {'finished', generation} end
