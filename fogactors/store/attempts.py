@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
@@ -88,7 +89,23 @@ class AttemptOperations(Operations):
             Otherwise, the number of times this copy has been started without finishing, including the current start.
             Each earlier start was recorded by a process that either crashed or has not yet called `release_start`.
         """
-        return int(await _START.run(self.transport, "start an attempt", **_record_of(start, ttl_s)))
+        return (await self.start_attempts([start], ttl_s=ttl_s))[0]
+
+    async def start_attempts(
+        self, starts: Sequence[AttemptStart], *, ttl_s: float, unless_finished: bool = False
+    ) -> list[int]:
+        """Record several starts in one request, and return a count for each, as `start_attempt` does.
+
+        With `unless_finished`, a task that has a result of any generation is skipped, and its count is 0.
+        """
+        return await _START.run(
+            self.transport,
+            "start an attempt",
+            keys=[key for each in starts for key in _keys_of(each).values()],
+            starts=starts,
+            ttl_ms=ttl_ms(ttl_s),
+            unless_finished=unless_finished,
+        )
 
     async def claim_attempt(self, start: AttemptStart, *, ttl_s: float, limit_s: float) -> tuple[ClaimState, int]:
         """Record an attempt's start, unless the attempt has already started. `start.mark` identifies the submission.
@@ -101,8 +118,18 @@ class AttemptOperations(Operations):
         Returns:
             The state of the attempt, and the generation to try next if this one is `taken`.
         """
-        arguments: dict[str, Any] = {**_record_of(start, ttl_s), "limit_ms": ttl_ms(limit_s)}
-        state, generation = await _CLAIM.run(self.transport, "claim an attempt", **arguments)
+        state, generation = await _CLAIM.run(
+            self.transport,
+            "claim an attempt",
+            attempt=start.attempt,
+            mark=start.mark,
+            hops=start.hops,
+            generation=start.generation,
+            start=start.start,
+            ttl_ms=ttl_ms(ttl_s),
+            limit_ms=ttl_ms(limit_s),
+            **_keys_of(start),
+        )
         return state.decode(), int(generation)
 
     async def count_starts(self, start: AttemptStart) -> Starts:
@@ -134,19 +161,13 @@ class AttemptOperations(Operations):
         )
 
 
-def _record_of(start: AttemptStart, ttl_s: float) -> dict[str, Any]:
-    """Return the keys and arguments of the scripts that record a start."""
+def _keys_of(start: AttemptStart) -> dict[str, Any]:
+    """Return the keys of the scripts that record a start, in the order in which `attempts/start` expects them."""
     return {
         "attempt_key": attempt_key(start.generation, start.task_id),
         "result_key": result_key(start.task_id),
         "starts_key": _starts_key(start),
         "released_key": _released_key(start),
-        "attempt": start.attempt,
-        "mark": start.mark,
-        "hops": start.hops,
-        "ttl_ms": ttl_ms(ttl_s),
-        "generation": start.generation,
-        "start": start.start,
     }
 
 

@@ -50,8 +50,10 @@ class Storeless(Store):
     ) -> list[int]:
         return []
 
-    async def start_attempt(self, start: AttemptStart, *, ttl_s: float) -> int:
-        return UNCOUNTED
+    async def start_attempts(
+        self, starts: Sequence[AttemptStart], *, ttl_s: float, unless_finished: bool = False
+    ) -> list[int]:
+        return [UNCOUNTED] * len(starts)
 
     async def release_start(self, start: AttemptStart) -> None:
         pass

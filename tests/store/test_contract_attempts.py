@@ -201,6 +201,18 @@ async def test_start_count_expires_together_with_the_task_result(store, harness)
     assert await store.start_attempt(start("n2:b", AGAIN), ttl_s=60) == 1
 
 
+async def test_batch_counts_each_start_separately(store):
+    other_task = replace(COPY, task_id="me-2")
+    starts = [start("n1:a"), start("n1:b", other_task), start("n1:c"), start("n1:d", replace(COPY, hops=0))]
+    assert await store.start_attempts(starts, ttl_s=60) == [1, 1, 2, 0]
+
+
+async def test_batch_can_skip_finished_tasks(store):
+    await store.record(result())
+    assert await store.start_attempts([COPY, replace(COPY, task_id="me-2")], ttl_s=60, unless_finished=True) == [0, 1]
+    assert not (await store.count_starts(COPY)).has_started
+
+
 async def claim(store, **changes):
     return await store.claim_attempt(replace(COPY, **changes), ttl_s=60, limit_s=30)
 

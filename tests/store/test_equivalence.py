@@ -219,6 +219,7 @@ FEATURES = [
         call("has_cancelled", st.lists(st.tuples(task, small), max_size=3)),
         call("restore_cancelled", st.dictionaries(task, small)),
         call("start_attempt", start, ttl_s=seconds),
+        call("start_attempts", st.lists(start, max_size=3), ttl_s=seconds, unless_finished=st.booleans()),
         call("claim_attempt", start, ttl_s=seconds, limit_s=seconds),
         call("count_starts", start),
         call("release_start", start),

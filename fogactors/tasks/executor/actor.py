@@ -530,7 +530,11 @@ class TierExecutor(Actor[Any]):
 
     def _start_settling(self, held: HeldTask) -> None:
         outcome = held.outcome
-        if not isinstance(outcome, Succeeded) or held.needs_preparation or held.result is not None:
+        # A batch does not recount crashes, and updates only the attempt records that this worker still holds.
+        can_batch = not held.needs_preparation or (
+            held.is_batchable and held.crashes == held.task.crashes and self._crashes.is_registered(held)
+        )
+        if not isinstance(outcome, Succeeded) or not can_batch or held.result is not None:
             self._jobs.start(self._settle(held))
             return
         self._succeeded.append((held, outcome))

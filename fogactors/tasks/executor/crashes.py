@@ -115,17 +115,19 @@ class CrashCounter:
         """Return the registrations, except the one for the attempt that runs in the asyncio task `cause`."""
         return [*self._to_release, *(start for held, start in self._registered.items() if held.job is not cause)]
 
-    async def register(self, held: HeldTask) -> bool:
+    async def register(self, held: HeldTask, *, unless_finished: bool = False) -> bool:
         """Register an attempt that is about to start, and update `held.crashes` if the store replies.
 
         Returns:
             False if the attempt must not run, because a later attempt or a newer copy of the message has started.
+            With `unless_finished`, also false if the task has any result.
         """
         start, has_deadline = self._start_of(held), held.task.deadline is not None and held.task.attempt == 1
         if has_deadline and not await self.has_started_before(held):
             start = replace(start, is_revocable=True)  # The executor may still have to requeue the task unstarted.
         start = self._registered.setdefault(held, start)
-        starts = await self._store.start_attempt(start, held.limit_s)
+        send = self._store.start_unfinished if unless_finished else self._store.start_attempt
+        starts = await send(start, held.limit_s)
         _update(held, starts)
         if starts is not None and starts > 1 and possible_crashes(held) > CRASHES_ALLOWED:
             held.crashes = None

@@ -80,6 +80,11 @@ class HeldTask(Entry, kw_only=True):
         return task.id, task.generation, task.attempt, task.submission
 
     @property
+    def is_batchable(self) -> bool:
+        """Whether the task can share store requests with others, because no feature prepares or settles it."""
+        return not any(each.prepares for each in self.hooks)
+
+    @property
     def may_have_run(self) -> bool:
         """Whether the task may already have a result. A first delivery needs no lookup in the store."""
         return self.delivery.redelivered or self.task.attempt > 1 or self.task.hops > 0

@@ -32,6 +32,10 @@ class Preparer:
 
     async def prepare(self, held: HeldTask) -> Verdict | Outcome:
         """Return what should happen to a task next, or its outcome if it must not run."""
+        # Most retried, delayed and redelivered tasks need only this request, which also checks for a result.
+        is_simple = held.is_batchable and held.task.deadline is None
+        if is_simple and await self._crashes.register(held, unless_finished=True):
+            return _check_crashes(held) or await self._start_or_isolate(held)
         postpones = any(each.postpones for each in held.hooks)
         if (not postpones or held.delivery.redelivered or not held.task.hops) and (done := await self._finished(held)):
             return done
@@ -47,8 +51,9 @@ class Preparer:
             return done
         if not _needs_lookup(held):
             return await self._start(held)
-        if outcome := await self._register(held):
-            return outcome
+        return await self._register(held) or await self._start_or_isolate(held)
+
+    async def _start_or_isolate(self, held: HeldTask) -> Verdict | Outcome:
         if is_suspect(held):
             self._crashes.release(held)  # Another task may crash the worker while this one waits to run alone.
             return "isolate"
@@ -70,14 +75,17 @@ class Preparer:
         return await self._store.earlier_outcome(held.task) if _needs_lookup(held) else None
 
     async def _register(self, held: HeldTask) -> Outcome | None:
-        if not await self._crashes.register(held):
-            return Duplicate()
-        if held.crashes is None and held.task.must_register:
-            return NotRun("the store could not record its start", may_have_run=False)
-        if held.crashes is not None and (crashes := possible_crashes(held)) > CRASHES_ALLOWED:
-            held.crashes = crashes
-            return FailedPermanently("worker_lost", error_info(WorkerLost(DIED)))
-        return None
+        return _check_crashes(held) if await self._crashes.register(held) else Duplicate()
+
+
+def _check_crashes(held: HeldTask) -> Outcome | None:
+    """Return an outcome if a task has crashed too often, or if its start had to be recorded and was not."""
+    if held.crashes is None and held.task.must_register:
+        return NotRun("the store could not record its start", may_have_run=False)
+    if held.crashes is not None and (crashes := possible_crashes(held)) > CRASHES_ALLOWED:
+        held.crashes = crashes
+        return FailedPermanently("worker_lost", error_info(WorkerLost(DIED)))
+    return None
 
 
 async def check_deadline(now: datetime, store: GuardedStore, crashes: CrashCounter, held: HeldTask) -> Outcome | None:

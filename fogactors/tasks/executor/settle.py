@@ -108,7 +108,7 @@ class Settler:
     async def settle_successes(
         self, batch: Sequence[tuple[HeldTask, Succeeded]], on_settled: Callable[[HeldTask], None]
     ) -> None:
-        """Store the results of first deliveries in one request, and then acknowledge the deliveries.
+        """Store the results of successful attempts in one request, and then acknowledge the deliveries.
 
         `on_settled` is not called for a task if the store rejected its result or already had one. Pass such a task to
         `settle`.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
 import anyio
+from msgspec import Struct, field
 
 from fogactors.clock import loop_time
 from fogactors.errors import StoreError
@@ -27,6 +29,8 @@ from fogactors.wire.messages import TaskMessage, TaskResult
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)
 """A dummy attempt that is written to test whether the store accepts writes."""
 
+START_BATCH: Final = 100
+"""The maximum number of attempts to register in one request, so that no request blocks the store for long."""
 WARN_EVERY_S: Final = 60.0
 BACKPRESSURE_POLL_S: Final = 0.1
 BACKPRESSURE_S: Final = MIN_RETENTION_S + 10
@@ -36,6 +40,14 @@ The wait must fit in the margin between a task's time limit and the broker's con
 """
 
 T = TypeVar("T")
+
+
+class _StartBatch(Struct):
+    """Attempts that are registered in one request. `counts` is `None` unless the store has replied."""
+
+    starts: list[AttemptStart] = field(default_factory=list[AttemptStart])
+    counts: list[int] | None = None
+    done: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class GuardedStore:
@@ -57,6 +69,8 @@ class GuardedStore:
             config.timings.store_timeout_s, config.timings.retry_s, outage.update, round_trip=store.round_trip
         )
         self._waiting_line = anyio.Lock()
+        self._batches: dict[float, _StartBatch] = {}
+        """The batches that can still accept attempts, keyed by time limit."""
         self._warn_at = -math.inf
         self.unrecorded = 0
         self.is_draining = False
@@ -149,6 +163,31 @@ class GuardedStore:
         return await self._breaker.try_call(
             lambda: self._store.start_attempt(start, ttl_s=self._result_ttl_s + limit_s)
         )
+
+    async def start_unfinished(self, start: AttemptStart, limit_s: float) -> int | None:
+        """Register an attempt like `start_attempt`, but return 0 without registering it if its task has a result.
+
+        The calls in one iteration of the event loop share a request, which the first caller sends. The executor never
+        cancels one of these callers without cancelling all of them.
+        """
+        batch = self._batches.setdefault(limit_s, _StartBatch())
+        batch.starts.append(start)
+        if (size := len(batch.starts)) == START_BATCH:
+            del self._batches[limit_s]
+        await (self._send_starts(batch, limit_s) if size == 1 else batch.done.wait())
+        return batch.counts[size - 1] if batch.counts else None
+
+    async def _send_starts(self, batch: _StartBatch, limit_s: float) -> None:
+        ttl_s = self._result_ttl_s + limit_s
+        try:
+            await asyncio.sleep(0)
+            if self._batches.get(limit_s) is batch:
+                del self._batches[limit_s]
+            batch.counts = await self.write(
+                lambda: self._store.start_attempts(batch.starts, ttl_s=ttl_s, unless_finished=True)
+            )
+        finally:
+            batch.done.set()
 
     async def claim_attempt(self, start: AttemptStart, limit_s: float) -> tuple[ClaimState, int] | None:
         """Call `Store.claim_attempt`. `limit_s` is the time limit. Return `None` if the store does not reply."""

@@ -105,7 +105,7 @@ async def test_drain_requeues_task_whose_result_lookup_hangs():
         stores = []
 
         def hanging(store):
-            stores.append(Hanging(store, "result"))
+            stores.append(Hanging(store, "start_attempts"))
             return stores[-1]
 
         async with fog(wrap_store=hanging, roles=("tier-executor",)) as system:

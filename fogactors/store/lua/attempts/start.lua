@@ -1,26 +1,37 @@
--- Registers the start of an attempt. Returns 0 if a later attempt or another copy has started, or else the number of
--- this copy's starts. If the task has a result, the attempt expires with it.
+-- Registers the starts of attempts. For each, returns 0 if a later attempt or another copy has started, or else the
+-- number of this copy's starts. If a task has a result, the attempt expires with it, or is rejected if
+-- `unless_finished` is set.
+--
+-- `keys` has four keys for each item of `starts`, which is a list of `AttemptStart`.
 
---- @keys attempt_key, result_key, starts_key, released_key
---- @args attempt:number, mark, hops:number, ttl_ms:number, generation:number, start
+--- @keys keys:list
+--- @args starts:json, ttl_ms:number, unless_finished:boolean
 
-local known = redis.call('TYPE', attempt_key).ok == 'string' and redis.call('GET', attempt_key) or ''
-local known_attempt, known_hops, known_mark = string.match(known, '^(%d+) (%d+) (.*)$')
-if known_attempt then
-  local is_other_copy = known_mark ~= mark or tonumber(known_hops) > hops
-  if tonumber(known_attempt) > attempt or (tonumber(known_attempt) == attempt and is_other_copy) then return 0 end
+local function register(new, attempt_key, result_key, starts_key, released_key)
+  local known = redis.call('TYPE', attempt_key).ok == 'string' and redis.call('GET', attempt_key) or ''
+  local known_attempt, known_hops, known_mark = string.match(known, '^(%d+) (%d+) (.*)$')
+  known_attempt = tonumber(known_attempt)
+  if known_attempt then
+    local is_other_copy = known_mark ~= new.mark or tonumber(known_hops) > new.hops
+    if known_attempt > new.attempt or (known_attempt == new.attempt and is_other_copy) then return 0 end
+  end
+  local ttl = ttl_ms
+  if redis.call('TYPE', result_key).ok == 'string' then
+    if unless_finished then return 0 end
+    local readable, result = pcall(cjson.decode, redis.call('GET', result_key))
+    local rest = redis.call('PTTL', result_key)
+    if readable and rest > 0 and (result['generation'] or 0) >= new.generation then ttl = rest end
+  end
+  local copy = new.attempt .. ' ' .. new.hops .. ' ' .. new.mark
+  redis.call('SET', attempt_key, copy, 'PX', ttl)
+  if known ~= copy or redis.call('TYPE', starts_key).ok ~= 'set' then redis.call('DEL', starts_key) end
+  redis.call('SADD', starts_key, new.start)
+  redis.call('PEXPIRE', starts_key, ttl)
+  local count = redis.call('SCARD', starts_key)
+  if redis.call('TYPE', released_key).ok == 'string' then redis.call('SREM', starts_key, new.start) end
+  return count
 end
-local record = redis.call('TYPE', result_key).ok == 'string' and redis.call('GET', result_key)
-if record then
-  local readable, result = pcall(cjson.decode, record)
-  local rest = redis.call('PTTL', result_key)
-  if readable and rest > 0 and (result['generation'] or 0) >= generation then ttl_ms = rest end
-end
-local copy = attempt .. ' ' .. hops .. ' ' .. mark
-redis.call('SET', attempt_key, copy, 'PX', ttl_ms)
-if known ~= copy or redis.call('TYPE', starts_key).ok ~= 'set' then redis.call('DEL', starts_key) end
-redis.call('SADD', starts_key, start)
-redis.call('PEXPIRE', starts_key, ttl_ms)
-local count = redis.call('SCARD', starts_key)
-if redis.call('TYPE', released_key).ok == 'string' then redis.call('SREM', starts_key, start) end
-return count
+
+local counts = {}
+for i, new in ipairs(starts) do counts[i] = register(new, unpack(keys, 4 * i - 3, 4 * i)) end
+return counts
