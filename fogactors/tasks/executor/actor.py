@@ -530,10 +530,8 @@ class TierExecutor(Actor[Any]):
 
     def _start_settling(self, held: HeldTask) -> None:
         outcome = held.outcome
-        # A batch does not recount crashes, and updates only the attempt records that this worker still holds.
-        can_batch = not held.needs_preparation or (
-            held.is_batchable and held.crashes == held.task.crashes and self._crashes.is_registered(held)
-        )
+        has_no_new_crashes = held.crashes == held.task.crashes  # A batch does not recount them.
+        can_batch = not held.needs_preparation or (held.is_batchable and has_no_new_crashes)
         if not isinstance(outcome, Succeeded) or not can_batch or held.result is not None:
             self._jobs.start(self._settle(held))
             return

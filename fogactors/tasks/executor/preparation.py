@@ -33,6 +33,7 @@ class Preparer:
     async def prepare(self, held: HeldTask) -> Verdict | Outcome:
         """Return what should happen to a task next, or its outcome if it must not run."""
         # Most retried, delayed and redelivered tasks need only this request, which also checks for a result.
+        # If the request does not allow the start, the separate checks below decide.
         is_simple = held.is_batchable and held.task.deadline is None
         if is_simple and await self._crashes.register(held, unless_finished=True):
             return _check_crashes(held) or await self._start_or_isolate(held)

@@ -117,7 +117,12 @@ class Settler:
         for held, outcome in batch:
             held.result = self._result(held, "succeeded", outcome)
             results.append(held.result)
-        registered = [held.result for held, _ in batch if held.result and self._crashes.is_registered(held)]
+        # A lost connection releases a registration, but the attempt's record must still expire with the result.
+        registered = [
+            result
+            for (held, _), result in zip(batch, results, strict=True)
+            if held.needs_preparation or self._crashes.is_registered(held)
+        ]
         others = await self._store.record_new(results, registered)
         for at, (held, _) in enumerate(batch):
             if at not in others:

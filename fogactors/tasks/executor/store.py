@@ -164,8 +164,8 @@ class GuardedStore:
             lambda: self._store.start_attempt(start, ttl_s=self._result_ttl_s + limit_s)
         )
 
-    async def start_unfinished(self, start: AttemptStart, limit_s: float) -> int | None:
-        """Register an attempt like `start_attempt`, but return 0 without registering it if its task has a result.
+    async def start_unfinished(self, start: AttemptStart, limit_s: float) -> int:
+        """Register an attempt like `start_attempt`, but return 0 if its task has a result or the request fails.
 
         The calls in one iteration of the event loop share a request, which the first caller sends. The executor never
         cancels one of these callers without cancelling all of them.
@@ -175,17 +175,19 @@ class GuardedStore:
         if (size := len(batch.starts)) == START_BATCH:
             del self._batches[limit_s]
         await (self._send_starts(batch, limit_s) if size == 1 else batch.done.wait())
-        return batch.counts[size - 1] if batch.counts else None
+        return batch.counts[size - 1] if batch.counts else 0
 
     async def _send_starts(self, batch: _StartBatch, limit_s: float) -> None:
-        ttl_s = self._result_ttl_s + limit_s
+        async def send() -> None:
+            ttl_s = self._result_ttl_s + limit_s
+            with suppress(StoreError):  # A full store still serves reads, so keep the breaker closed for the lookups.
+                batch.counts = await self._store.start_attempts(batch.starts, ttl_s=ttl_s, unless_finished=True)
+
         try:
             await asyncio.sleep(0)
             if self._batches.get(limit_s) is batch:
                 del self._batches[limit_s]
-            batch.counts = await self.write(
-                lambda: self._store.start_attempts(batch.starts, ttl_s=ttl_s, unless_finished=True)
-            )
+            await self._breaker.try_call(send, can_close=False)
         finally:
             batch.done.set()
 

@@ -2,17 +2,22 @@
 
 from collections import Counter
 
+import anyio
 import pytest
 from msgspec import Raw
 
 from fogactors import Context, task
-from fogactors.tasks.events import DuplicateResult, TaskFinished
+from fogactors.store import Store
+from fogactors.store.results import attempt_key, result_key
+from fogactors.tasks.events import DuplicateResult, TaskFinished, TaskStarted
 from fogactors.tasks.executor.store import START_BATCH
 from fogactors.tasks.requests import Pause, Resume
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tier
 from fogactors.testing.kit import fog
-from tests.tasks.harness import Hanging, virtual
+from tests.support.timings import fast
+from tests.tasks.executor.connection import reconnect
+from tests.tasks.harness import Hanging, Refusing, virtual
 
 COUNT = START_BATCH + 20
 IDS = [f"task-{number}" for number in range(COUNT)]
@@ -54,9 +59,10 @@ async def test_backlog_needs_few_store_requests(fields):
     assert 0 < sum(each.asked for each in stores) < COUNT / 10
 
 
+@pytest.mark.parametrize("rejected", [(), ("start_attempt", "start_attempts")], ids=["writable", "full"])
 @virtual
-async def test_only_unfinished_tasks_in_a_batch_run():
-    async with wide_worker() as system:
+async def test_only_unfinished_tasks_in_a_batch_run(rejected):
+    async with wide_worker(wrap_store=lambda store: Refusing(store, *rejected)) as system:
         await deliver_together(system, finished := IDS[::7])
         await system.recorder.wait_for(TaskFinished, count=len(finished))
         await deliver_together(system, IDS, hops=1)
@@ -71,3 +77,27 @@ async def test_whole_batch_runs_if_its_registration_times_out():
         await deliver_together(system, IDS, hops=1)
         await system.recorder.wait_for(TaskFinished, count=COUNT)
     assert runs == Counter(IDS)
+
+
+@virtual
+async def test_attempt_expires_with_result_if_connection_is_lost_while_result_is_queued(monkeypatch):
+    """A leftover attempt would cause a later task with the same ID to be dropped as a duplicate."""
+    record_new, can_record = Store.record_new, anyio.Event()
+
+    async def record_later(*args, **options):
+        await can_record.wait()
+        return await record_new(*args, **options)
+
+    monkeypatch.setattr(Store, "record_new", record_later)
+    async with wide_worker(timings=fast(store_timeout_s=60.0)) as system:
+        for count, task_id in enumerate(["sent", "queued"], 1):
+            await deliver_together(system, [task_id], hops=1)
+            await system.recorder.wait_for(TaskStarted, count=count)
+            await anyio.sleep(0.1)
+        await reconnect(system)
+        can_record.set()
+        await system.recorder.wait_for(TaskFinished, count=2)
+        attempt, result = (
+            system.store.execute("PTTL", key) for key in (attempt_key(0, "queued"), result_key("queued"))
+        )
+        assert 0 < attempt <= result
