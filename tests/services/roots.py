@@ -134,6 +134,7 @@ async def _make(suite: Suite, target: Path, lock: int) -> Path:
 
 async def _step(name: str, command: tuple[str, ...], archive: Archive, log: Path, lock: int) -> None:
     environment = {**os.environ, **archive.environment, "DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C"}
+    environment.pop("TMPDIR", None)  # That directory does not exist inside the chroot.
     with log.open("ab") as output:
         done = await anyio.run_process(
             (*_NAMESPACES, *command), stdout=output, stderr=STDOUT, check=False, env=environment, pass_fds=(lock,)
