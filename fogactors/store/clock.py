@@ -90,6 +90,13 @@ class Clock:
         steady = boot_time() + (self._ahead_s or 0.0) if timeline is None else timeline.now()
         return datetime.fromtimestamp(steady + offset, UTC)
 
+    def knows(self, offset: float | None) -> bool:
+        """Return false if the store's clock must have changed to the given offset after it was last read.
+
+        If that change was a reboot with an unknown downtime, this clock is ahead of the store by that downtime.
+        """
+        return offset is None or (epochs := self.epochs) is None or any(offset == each.offset for each in epochs.items)
+
     @property
     def is_shared(self) -> bool:
         """Whether `now` is synchronized with the other machines."""

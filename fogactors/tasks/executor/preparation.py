@@ -91,10 +91,13 @@ def _check_crashes(held: HeldTask) -> Outcome | None:
 
 async def check_deadline(now: datetime, store: GuardedStore, crashes: CrashCounter, held: HeldTask) -> Outcome | None:
     """Return an outcome if a task missed the deadline for its first start, or if only the store could rule that out."""
-    if (expired := expired_outcome(held.task, now, store.clock)) is None:
+    task, clock = held.task, store.clock
+    if expired_outcome(task, now, clock) and not clock.knows(task.clock_offset):
+        await store.read_clock()
+    if (expired := expired_outcome(task, now, clock)) is None:
         return None
-    is_late = store.clock.is_shared and not await crashes.has_started_before(held)
-    if store.is_unavailable and (held.may_have_run or not is_late):
+    is_late = clock.is_shared and not await crashes.has_started_before(held)
+    if store.is_unavailable and (held.may_have_run or not is_late or not clock.knows(task.clock_offset)):
         return NotRun("its deadline may have passed, and the store is unavailable")
     return expired if is_late else None
 
