@@ -91,9 +91,9 @@ class Clock:
         return datetime.fromtimestamp(steady + offset, UTC)
 
     def knows(self, offset: float | None) -> bool:
-        """Return false if the store's clock must have changed to the given offset after it was last read.
+        """Return false if the given offset shows that the store's clock has changed since it was last read.
 
-        If that change was a reboot with an unknown downtime, this clock is ahead of the store by that downtime.
+        If the change was a reboot with an unknown downtime, this clock is ahead of the store's clock by that downtime.
         """
         return offset is None or (epochs := self.epochs) is None or any(offset == each.offset for each in epochs.items)
 

@@ -530,7 +530,7 @@ class TierExecutor(Actor[Any]):
 
     def _start_settling(self, held: HeldTask) -> None:
         outcome = held.outcome
-        has_no_new_crashes = held.crashes == held.task.crashes  # A batch does not recount them.
+        has_no_new_crashes = held.crashes == held.task.crashes  # A batch does not recount crashes.
         can_batch = not held.needs_preparation or (held.is_batchable and has_no_new_crashes)
         if not isinstance(outcome, Succeeded) or not can_batch or held.result is not None:
             self._jobs.start(self._settle(held))

@@ -177,7 +177,7 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
     """Return a task's remaining delay in seconds, or 0 if it may start now.
 
     The local clock may be wrong, so the delay is measured on the store's clock. If that clock has not been read yet,
-    or not since it changed, the elapsed time is taken from the delay queue that the task has just left.
+    or has changed since it was last read, the elapsed time is taken from the delay queue that the task has just left.
     """
     if task.not_before is not None and clock.is_shared and (not task.wait_s or clock.knows(task.clock_offset)):
         rest_s = (task.not_before - now_of(task, now, clock)).total_seconds() + clock.error_s

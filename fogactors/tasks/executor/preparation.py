@@ -33,7 +33,7 @@ class Preparer:
     async def prepare(self, held: HeldTask) -> Verdict | Outcome:
         """Return what should happen to a task next, or its outcome if it must not run."""
         # Most retried, delayed and redelivered tasks need only this request, which also checks for a result.
-        # If the request does not allow the start, the separate checks below decide.
+        # If the request does not allow the start, the separate checks below determine what happens next.
         is_simple = held.is_batchable and held.task.deadline is None
         if is_simple and await self._crashes.register(held, unless_finished=True):
             return _check_crashes(held) or await self._start_or_isolate(held)
@@ -80,7 +80,7 @@ class Preparer:
 
 
 def _check_crashes(held: HeldTask) -> Outcome | None:
-    """Return an outcome if a task has crashed too often, or if its start had to be recorded and was not."""
+    """Return an outcome if a task has crashed too often, or if it requires a recorded start and recording failed."""
     if held.crashes is None and held.task.must_register:
         return NotRun("the store could not record its start", may_have_run=False)
     if held.crashes is not None and (crashes := possible_crashes(held)) > CRASHES_ALLOWED:

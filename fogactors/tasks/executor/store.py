@@ -167,7 +167,7 @@ class GuardedStore:
     async def start_unfinished(self, start: AttemptStart, limit_s: float) -> int:
         """Register an attempt like `start_attempt`, but return 0 if its task has a result or the request fails.
 
-        The calls in one iteration of the event loop share a request, which the first caller sends. The executor never
+        Calls in the same iteration of the event loop share a request, which the first caller sends. The executor never
         cancels one of these callers without cancelling all of them.
         """
         batch = self._batches.setdefault(limit_s, _StartBatch())

@@ -1,6 +1,7 @@
-"""`fogactors up` has rebooted with a wrong clock, and a worker receives a new task before it rereads that clock.
+"""A worker receives a new task before it rereads the store's clock after a reboot.
 
-The downtime is unknown and counts as zero, so the worker's estimate of the store's time is ahead by the downtime.
+The host that runs `fogactors up` has rebooted with an incorrect clock. The downtime is unknown and counts as zero, so
+the worker's estimate of the store's time is ahead by the downtime.
 """
 
 from datetime import UTC, datetime, timedelta

@@ -9,7 +9,7 @@ local function read(key) return redis.call('TYPE', key).ok == 'string' and redis
 local known_attempt, known_hops, known_mark = string.match(read(attempt_key), '^(%d+) (%d+) (.*)$')
 local is_readable, result = pcall(cjson.decode, read(result_key))
 local finished = is_readable and type(result) == 'table' and (tonumber(result.generation) or 0) or -1
--- A cancellation by ID names no submission, and applies to all of them.
+-- A cancellation by ID does not specify a submission, so it applies to every submission of the task.
 local is_other = finished >= 0 and type(result.submission) == 'string' and result.submission ~= mark
 local is_cancelled = finished >= 0 and result.state == 'cancelled' and not is_other
 if known_mark and known_mark ~= mark then return {'taken', generation + 1} end

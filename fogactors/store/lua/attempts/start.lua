@@ -1,6 +1,6 @@
 -- Registers the starts of attempts. For each, returns 0 if a later attempt or another copy has started, or else the
--- number of this copy's starts. If a task has a result, the attempt expires with it. With `unless_finished`, such a
--- task is skipped and its count is 0.
+-- number of this copy's starts. If a task has a result, the attempt expires with it. With `unless_finished`, a task
+-- that has a result is skipped and its count is 0.
 --
 -- `keys` has four keys for each item of `starts`, which is a list of `AttemptStart`.
 
