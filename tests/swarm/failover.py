@@ -19,53 +19,49 @@ _HEAD = """# Failover measurements
 
 This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
 once the broker has accepted it. **No confirmed task was lost in any run in the tables.** [Method](#method) describes
-five other runs whose results could not be verified.
+the earlier runs that the tables omit.
 
 ## Summary
 
-Unless noted, these figures were measured with fogactors 0.3.0 at a load of 100 tasks per second, on a slow machine that
-was close to saturation.
+These figures were measured with fogactors 0.3.0 on RabbitMQ 4.3 without TLS, at a load of 100 tasks per second. Every
+one of these runs met its targets.
 
 | Event | Pause in task processing | Effect on publishing |
 |---|---|---|
-| One broker fails | Up to about 3 s | Delayed by up to 4 s; a few publishes may raise `BusUnavailable` |
-| All brokers fail at once | 29 to 37 s | Raises `BusUnavailable` during the outage |
-| Two of three brokers fail for a minute | Until about 30 s after one of them restarts | Raises `BusUnavailable` until about 35 s after that restart |
-| A broker loses its volume | Less than 1 s, or about 36 s if a second broker is also down | Delayed by up to 6 s, or 44 s if a second broker is also down; publishes may raise `BusUnavailable` |
-| The host that runs a broker and Redis fails | Up to about 2 s with 0.3.0 (eleven runs); 16 s in one run with 0.2.0 that the tables do not include | Delayed for the duration of the pause; publishes may raise `BusUnavailable` |
+| One broker is killed | Up to about 3 s; the broker rejoins within 30 s | Delayed by up to about 3 s; a few publishes may raise `BusUnavailable` |
+| All brokers fail at once | 16 to 23 s | Raises `BusUnavailable` during the outage |
+| Two of three brokers fail for a minute | Until about 20 s after one of them restarts | Raises `BusUnavailable` until about 23 s after that restart |
+| A broker loses its volume | Less than 1 s, or about 17 s if a second broker is also down | Delayed by less than 1 s, or 18 s if a second broker is also down; publishes may raise `BusUnavailable` |
+| The host that runs a broker and Redis fails | Up to about 2 s, although some tasks can wait for 41 s or more | Delayed by up to about 2 s |
 | Redis fails | Less than 1 s | Continues |
-| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned (measured at 50 tasks per second) | Up to about 6 s, although some tasks can wait for 70 s; the store accepts writes again within about 7 s | Delayed by up to 3 s; some publishes need a retry |
-| `make update` performs a rolling update (measured at 50 tasks per second) | Less than 1 s, or about 2 s if it changes passwords | Delayed; a few publishes may need a retry |
-| `make up` changes all services at once | About 35 s | May raise `BusUnavailable` during the pause |
+| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 6 s, although some tasks can wait for 38 s or more; the store accepts writes again within 7 s | Delayed by up to 4 s; some publishes need a retry |
+| `make update` performs a rolling update | Less than 1 s; while a replicated Redis was updated, store writes paused for 9 s and some tasks waited for 55 s or more | Delayed by up to 2 s; a few publishes may need a retry |
+| `make up` changes all services at once | About 33 s | Continued in this run, but may raise `BusUnavailable` if the brokers restart together |
 
 ## Method
 
 The tests deploy `swarm/stack.yml` on five Docker hosts that share one two-core machine, and continuously submit tasks
-for every tier and priority. Each row shows the version of fogactors that was tested. The rows for 0.3.0 come from
-several commits made shortly before the release. The two versions were tested on different days, and the speed of the
-machine varies by a factor of two, so their recovery times are not comparable.
+for every tier and priority. Each row shows the version of fogactors that was tested. During the runs in the summary, a
+background job with the lowest scheduling priority used the idle CPU time. The other runs took place on different days,
+some of them on a machine that was about half as fast, so their recovery times are not comparable.
 
-**Many runs miss their recovery targets.** A restarted broker must compete with the other four hosts for CPU time. In
-the runs of 0.3.0, a load of 100 tasks per second used most of the machine, and RabbitMQ took 25 to 45 s to boot. Each
-RabbitMQ command took 2 CPU seconds and typically 5 to 20 s of elapsed time. A broker that has lost its volume must run
-about eight such commands in sequence. On a day when the machine was faster, a killed broker recovered in 28 to 38 s
-(five runs of 0.3.0 that the tables do not include). A load of 500 tasks per second saturates the machine, so tasks
-accumulate in the queues and wait much longer.
+**Recovery is slower on a machine that is short of CPU time.** A restarted broker must compete with the other four
+hosts. On the slower machine, which also produced the 0.3.0 rows with TLS, 100 tasks per second used most of the CPU
+time. RabbitMQ took 25 to 45 s to boot, and each RabbitMQ command typically took 5 to 20 s. The following earlier runs
+of 0.3.0 on that machine missed their targets or could not be verified:
 
-The tables omit five runs because their results could not be verified:
+- A killed broker recovered in 43 to 66 s (target: 45 s), and a broker that lost its volume in 131 to 167 s (target:
+  90 or 120 s). A disconnected host recovered in 133 s (target: 120 s). After the Redis host failed, coordination
+  recovered in 37.5 s (target: 10 s).
+- Three updates were stopped or timed out, and a fourth took so long that its results expired before they were checked.
+  During a password rotation, the management API rejects a sentinel's new password until Redis is updated, so the
+  sentinels run the slower RabbitMQ commands instead.
+- In one failover of the replicated Redis, publishing paused for 47 s because of a bug that has since been fixed. Two
+  scheduled tasks ran and succeeded, but the client did not receive their results within 90 s.
 
-- **At 100 tasks per second, a rolling update and a password rotation with 0.3.0 both exceeded the test's timeout, which
-  was then 15 minutes.** They waited for up to 160 s between cluster checks. That interval is now limited to 15 s. A
-  second rotation was stopped after 11 minutes, while it was updating the third broker. Until Redis is updated, the
-  management API rejects a sentinel's new password, so the sentinels run RabbitMQ commands instead. Both scenarios pass
-  at 50 tasks per second.
-- **Replacing the password of the replicated Redis took 17 minutes at 50 tasks per second.** By then, the oldest results
-  had expired, so the test could not check them. None of the 3,745 confirmed writes was lost, and no publish failed. The
-  test now uses a result TTL of one hour, but the run has not been repeated.
-- **In one earlier run of the host failure, every task ran, but the client read none of the results within three
-  minutes.** The cause is unknown, and eleven later runs did not reproduce it. If it recurs, the test prints the
-  client's stacks and connections, and the state of the overlay network. The tables include only the last of those runs.
-  In two of the others, some high-priority tasks waited for up to 37 s.
+In one older run of the host failure scenario, every task ran, but the client read none of the results within three
+minutes. The cause is unknown, and fourteen later runs did not reproduce the problem. If it recurs, the test prints the
+client's stack traces and connections, and the state of the overlay network.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
 
@@ -85,18 +81,8 @@ The tables below have one row per run. A value in parentheses is the target for 
 | Publish errors | Publishes that raised an exception in the application. |
 | Publish retries | Failed publishes that were retried with the same task ID. Only the update and replicated Redis scenarios retry. |
 
-The scenarios for the [replicated Redis](swarm.md#replicate-redis) add two flows and four idempotency keys per second, and
-a schedule that is due every two seconds. Even at 50 tasks per second, the machine is saturated while the broker
-restarts. In some runs, a backlog therefore builds up, and the p99 wait is much longer than the outage.
-
-The second run at 100 tasks per second failed. Two of its due times count as missed. Both scheduled tasks ran once and
-succeeded, but the test's client did not receive their results within its timeout (up to 90 s). The tasks finished while
-store requests were timing out, so their results were probably delayed in the reaper's backlog.
-
-The 47 s publish pause in that run led to a fix: a busy publisher now reconnects if a failed queue leader blocks the
-publisher's new channel. The runs at 50 tasks per second include this fix.
-
-The tables for the replicated Redis have these additional columns:
+The scenarios for the [replicated Redis](swarm.md#replicate-redis) add two flows and four idempotency keys per second,
+and a schedule that is due every two seconds. Their tables have these additional columns:
 
 | Column | Meaning |
 |---|---|
