@@ -9,12 +9,12 @@ from msgspec import Raw
 from fogactors import Context, task
 from fogactors.store import Store
 from fogactors.store.results import attempt_key, result_key
-from fogactors.tasks.events import DuplicateResult, TaskFinished, TaskStarted
+from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.executor.store import START_BATCH
 from fogactors.tasks.requests import Pause, Resume
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tier
-from fogactors.testing.kit import fog
+from fogactors.testing.kit import eventually, fog
 from tests.support.timings import fast
 from tests.tasks.executor.connection import reconnect
 from tests.tasks.harness import Hanging, Refusing, virtual
@@ -82,18 +82,19 @@ async def test_whole_batch_runs_if_its_registration_times_out():
 @virtual
 async def test_attempt_expires_with_result_if_connection_is_lost_while_result_is_queued(monkeypatch):
     """A leftover attempt would cause a later task with the same ID to be dropped as a duplicate."""
-    record_new, can_record = Store.record_new, anyio.Event()
+    record_new, is_recording, can_record = Store.record_new, anyio.Event(), anyio.Event()
 
     async def record_later(*args, **options):
+        is_recording.set()
         await can_record.wait()
         return await record_new(*args, **options)
 
     monkeypatch.setattr(Store, "record_new", record_later)
     async with wide_worker(timings=fast(store_timeout_s=60.0)) as system:
-        for count, task_id in enumerate(["sent", "queued"], 1):
-            await deliver_together(system, [task_id], hops=1)
-            await system.recorder.wait_for(TaskStarted, count=count)
-            await anyio.sleep(0.1)
+        await deliver_together(system, ["sent"], hops=1)
+        await eventually(is_recording.is_set, "the request for the first result")
+        await deliver_together(system, ["queued"], hops=1)
+        await eventually(lambda: runs["queued"], "the second task")
         await reconnect(system)
         can_record.set()
         await system.recorder.wait_for(TaskFinished, count=2)

@@ -4,16 +4,17 @@ The host that runs `fogactors up` has rebooted with an incorrect clock. The down
 the worker's estimate of the store's time is ahead by the downtime.
 """
 
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 
-import anyio
-import pytest
 from msgspec import Raw
 
 from fogactors.clock import unix_time
 from fogactors.errors import StoreUnreachable
 from fogactors.store.clock import Clock
-from fogactors.tasks.events import TaskDeadLettered, TaskStarted
+from fogactors.store.outage import StoreOutageEnded
+from fogactors.tasks.events import TaskDeadLettered, TaskRequeued, TaskStarted
+from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.timeline import Epoch, Epochs
 from fogactors.wire import encode
 from fogactors.wire.messages import TaskMessage
@@ -54,25 +55,35 @@ async def submit(system, **times):
     await publish(system, encode(task))
 
 
-@pytest.mark.parametrize("wait_s", [0, 0.1], ids=["readable", "unreachable"])
-@virtual
-async def test_task_does_not_expire_before_its_deadline(wait_s):
+@asynccontextmanager
+async def stale_worker():
     store = RebootedStore()
     async with fog(wrap_store=store.wrap, roles=("tier-executor",), skip_delays=False) as system:
-        await anyio.sleep(5)
-        store.is_readable = not wait_s
-        await submit(system, deadline=store_time(DOWNTIME_S / 2))
-        await anyio.sleep(wait_s)
-        store.is_readable = True
-        await anyio.sleep(10)
-        assert (len(system.recorder.of(TaskStarted)), system.recorder.of(TaskDeadLettered)) == (1, [])
+        await system.recorder.wait_for(StoreOutageEnded, component="results")  # Reading the clock at startup failed.
+        yield system, store
 
 
 @virtual
-async def test_task_whose_deadline_has_passed_still_expires():
-    store = RebootedStore()
-    async with fog(wrap_store=store.wrap, roles=("tier-executor",)) as system:
-        await anyio.sleep(5)
+async def test_worker_rereads_clock_before_expiring_task():
+    async with stale_worker() as (system, store):
+        store.is_readable = True
+        await submit(system, deadline=store_time(DOWNTIME_S / 2))
+        await system.recorder.wait_for(TaskStarted)
+        assert not system.recorder.of(TaskRequeued)
+
+
+@virtual
+async def test_worker_requeues_task_until_it_can_reread_clock():
+    async with stale_worker() as (system, store):
+        await submit(system, deadline=store_time(DOWNTIME_S / 2))
+        await system.recorder.wait_for(TaskRequeued)
+        store.is_readable = True
+        await system.recorder.wait_for(TaskStarted)
+
+
+@virtual
+async def test_worker_expires_overdue_task_after_rereading_clock():
+    async with stale_worker() as (system, store):
         store.is_readable = True
         await submit(system, deadline=store_time(-1))
         await system.recorder.wait_for(TaskDeadLettered, reason="expired")
@@ -80,8 +91,7 @@ async def test_task_whose_deadline_has_passed_still_expires():
 
 @virtual
 async def test_delayed_task_does_not_start_early():
-    async with fog(wrap_store=RebootedStore().wrap, roles=("tier-executor",), skip_delays=False) as system:
-        await submit(system, not_before=store_time(10), wait_s=10)
-        await anyio.sleep(9)
-        assert not system.recorder.of(TaskStarted)
+    async with stale_worker() as (system, _):
+        await submit(system, not_before=(due := store_time(3)), wait_s=3)
         await system.recorder.wait_for(TaskStarted)
+        assert store_time(MIN_STEP_S) >= due  # Any task may start this early.
