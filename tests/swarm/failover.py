@@ -30,13 +30,13 @@ one of these runs met its targets.
 |---|---|---|
 | One broker is killed | Up to about 3 s; the broker rejoins within 30 s | Delayed by up to about 3 s; a few publishes may raise `BusUnavailable` |
 | All brokers fail at once | 16 to 23 s | Raises `BusUnavailable` during the outage |
-| Two of three brokers fail for a minute | Until about 20 s after one of them restarts | Raises `BusUnavailable` until about 23 s after that restart |
+| Two of three brokers fail for a minute | Until about 20 s after one of the two restarts | Raises `BusUnavailable` until about 23 s after that restart |
 | A broker loses its volume | Less than 1 s, or about 17 s if a second broker is also down | Delayed by less than 1 s, or 18 s if a second broker is also down; publishes may raise `BusUnavailable` |
 | The host that runs a broker and Redis fails | Up to about 2 s, although some tasks can wait for 41 s or more | Delayed by up to about 2 s |
 | Redis fails | Less than 1 s | Continues |
 | The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 6 s, although some tasks can wait for 38 s or more; the store accepts writes again within 7 s | Delayed by up to 4 s; some publishes need a retry |
-| `make update` performs a rolling update | Less than 1 s; while a replicated Redis was updated, store writes paused for 9 s and some tasks waited for 55 s or more | Delayed by up to 2 s; a few publishes may need a retry |
-| `make up` changes all services at once | About 33 s | Continued in this run, but may raise `BusUnavailable` if the brokers restart together |
+| `make update` performs a rolling update | Less than 1 s; during the update of a replicated Redis, store writes paused for 9 s and some tasks waited for 55 s or more | Delayed by up to 2 s; a few publishes may need a retry |
+| `make up` changes all services at once | About 33 s | Continued in the measured run, but may raise `BusUnavailable` if the brokers restart together |
 
 ## Method
 

@@ -81,7 +81,7 @@ class HeldTask(Entry, kw_only=True):
 
     @property
     def is_batchable(self) -> bool:
-        """Whether the task can share store requests with other tasks, because no feature prepares or settles it."""
+        """Return whether the task can share store requests with other tasks, because no feature must prepare it."""
         return not any(each.prepares for each in self.hooks)
 
     @property
