@@ -7,7 +7,9 @@ import errno
 import os
 import random
 import shutil
+import sqlite3
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import anyio
@@ -148,7 +150,9 @@ async def test_journal_opens_with_its_log_if_the_disk_is_full(tmp_path):
             journal.remove(id_)
         added = add(journal)
         await journal.saved()
-        journal._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        with closing(sqlite3.connect(journal.path)) as connection:  # The writer thread may be using its own.
+            is_busy, *_ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        assert not is_busy
         folder = crash(journal, tmp_path / "crashed")
     script = f"""
 import asyncio, os, pathlib, resource
