@@ -121,6 +121,7 @@ class _HeartbeatThread:
         self._has_record = context.part.records_node and not context.store.transport.is_local
         self._uplink = UplinkReport()
         self._alarmed = False
+        self._alarm_after_s: float | None = None
         self._outage = ComponentOutage("heartbeat", context.node, emit)
         self._skewed = False
         self._reconnects = 0
@@ -237,9 +238,13 @@ class _HeartbeatThread:
 
     def _check_loop(self, silent_s: float) -> None:
         """Report that the event loop has been blocked for too long. Each incident is reported only once."""
-        if silent_s < self._context.heartbeat.loop_blocked_s:
-            self._alarmed = False
-        elif not self._alarmed:
+        limit_s = self._context.heartbeat.loop_blocked_s
+        if silent_s < limit_s / 2:
+            self._alarmed, self._alarm_after_s = False, None
+        elif self._alarm_after_s is None:
+            # Give the loop time to respond, because the whole process may just have resumed from a suspension.
+            self._alarm_after_s = max(limit_s, silent_s + limit_s / 4)
+        elif silent_s >= self._alarm_after_s and not self._alarmed:
             self._alarmed = True
             task, stack = asyncio.current_task(self._loop), thread_stack(self._loop_thread)
             name = task.get_name() if task is not None else "outside any task"

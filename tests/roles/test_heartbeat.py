@@ -4,6 +4,7 @@ import threading
 import time
 from datetime import UTC, datetime
 from functools import partial
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -281,6 +282,22 @@ async def test_each_loop_block_is_reported_once(caplog):
             assert [each.event for each in caplog.records].count("LoopBlocked") == n
             count = len(watched.beats)
             await eventually(lambda count=count: len(watched.beats) > count + 3, "the thread has seen the loop turn")
+
+
+async def test_suspended_process_is_not_reported_as_a_blocked_loop(monkeypatch):
+    readings = threading.Semaphore(0)
+
+    def after_suspension() -> float:
+        readings.release()
+        return time.monotonic() + 40
+
+    async with fog(roles=("heartbeat",), loop_blocked_s=30) as (system, watched):
+        await eventually(lambda: watched.beats, "a beat")
+        monkeypatch.setattr("fogactors.roles.heartbeat.time", SimpleNamespace(monotonic=after_suspension))
+        # Block the loop until the thread has checked it, as if the thread were the first to resume.
+        assert all(readings.acquire(timeout=5) for _ in range(4))
+        await eventually(lambda: max(beat.lag_s for beat in watched.beats) > 30 > watched.beats[-1].lag_s, "a tick")
+        assert not system.recorder.of(LoopBlocked)
 
 
 async def test_heartbeats_stop_while_event_loop_is_hung():
