@@ -97,11 +97,11 @@ def share_done(out: Path) -> Callable[[], float]:
 
 
 def executors(demo: Command, tier: str) -> list[psutil.Process]:
-    """Return the processes that serve a tier."""
+    """Return the processes that the demo has started for a tier, without the processes that they have forked."""
     found: list[psutil.Process] = []
     for child in demo.children():
         with suppress(psutil.NoSuchProcess):
-            if child.cmdline()[3:7] == ["run", "tier-executor", "--tier", tier]:
+            if child.ppid() == demo.process.pid and child.cmdline()[3:7] == ["run", "tier-executor", "--tier", tier]:
                 found.append(child)
     return found
 
