@@ -254,6 +254,7 @@ class AmqpConnection(asyncio.Protocol):
         self.closed: asyncio.Future[None] = self.loop.create_future()
         """A future that completes when the socket is closed."""
         self.version: tuple[int, int] = (0, 0)
+        self.is_rabbitmq = False
         self.frame_max = 0
         self.round_trip = RoundTrip()
         self.is_blocked = False

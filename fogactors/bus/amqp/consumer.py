@@ -3,21 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, Literal, cast
 
+import anyio
 from pamqp import commands
+from pamqp.base import Frame
 
 from fogactors.bus.amqp.connection import AmqpChannel, AmqpConnection, CloseReason
 from fogactors.bus.amqp.frames import TAG_AND_FLAG, ack_frame, has_headers, is_json, read_method, read_properties
 from fogactors.bus.base import BusStats, Death, DeliveryHandler, LostHandler, fits_property
-from fogactors.errors import BusUnavailable
+from fogactors.errors import BusError, BusUnavailable
 from fogactors.wire.codec import JSON
 from fogactors.wire.topology import is_delay_queue
 
 CLOSE_S: Final = 3.0
 """The timeout for the broker to confirm that a consumer is cancelled or closed."""
+COMMANDS_IN_FLIGHT: Final = 32
+"""RabbitMQ's default `quorum_commands_soft_limit`.
+
+While a quorum queue has this many unfinished commands from a channel, the channel buffers further acks and rejections.
+It discards them if it closes, and the queue then redelivers their messages.
+"""
+FLUSH_S: Final = 0.5
+"""The time in seconds that RabbitMQ gets to empty that buffer. A client cannot observe the buffer."""
 CONSUMER_TAG: Final = "fogactors"
 """The tag shared by all consumers. The tag does not have to be unique, because each channel has only one consumer."""
 
@@ -48,6 +60,8 @@ class AmqpConsumer(AmqpChannel):
         self._on_lost = on_lost
         self._is_subscribed = False
         self._acks = Acks()
+        self._settled_at = deque[float](maxlen=COMMANDS_IN_FLIGHT)
+        """The times at which the most recent ack and rejection frames were sent."""
 
     async def start(self, prefetch: int, priority: int, offset: int | Literal["first", "next"] | None) -> None:
         arguments: dict[str, Any] = {"x-priority": priority} if priority else {}
@@ -72,8 +86,22 @@ class AmqpConsumer(AmqpChannel):
                 self._on_delivery = None
 
     async def close(self) -> None:
-        self.start_closing()
-        await asyncio.wait((self.closed,), timeout=CLOSE_S)
+        self._on_delivery, self._is_subscribed = None, False
+        with anyio.move_on_after(CLOSE_S):
+            try:
+                await self._flush()
+            finally:
+                self.start_closing()
+            await asyncio.wait((self.closed,))
+
+    async def _flush(self) -> None:
+        """Give RabbitMQ time to apply a recent burst of acks and rejections. See `COMMANDS_IN_FLIGHT`."""
+        self._send_acks()
+        times, now = self._settled_at, self.connection.loop.time()
+        if self.connection.is_rabbitmq and len(times) == times.maxlen and now - times[0] < CLOSE_S:
+            with suppress(BusError):
+                await self.call(commands.Basic.Qos(prefetch_count=1))  # The reply means that it has read the frames.
+                await anyio.sleep(FLUSH_S)
 
     # -- settling
 
@@ -87,15 +115,20 @@ class AmqpConsumer(AmqpChannel):
         self._acks.add(tag)
 
     def reject(self, tag: int, *, requeue: bool) -> None:
-        self._acks.skip(tag)
-        self.send(commands.Basic.Reject(tag, requeue))
+        self._return(tag, commands.Basic.Reject(tag, requeue))
 
     def release(self, tag: int) -> None:
+        self._return(tag, commands.Basic.Nack(tag, multiple=False, requeue=True))
+
+    def _return(self, tag: int, method: Frame) -> None:
         self._acks.skip(tag)
-        self.send(commands.Basic.Nack(tag, multiple=False, requeue=True))
+        self._settled_at.append(self.connection.loop.time())
+        self.send(method)
 
     def _send_acks(self) -> None:
+        now = self.connection.loop.time()
         for tag, multiple in self._acks.take():
+            self._settled_at.append(now)
             self.connection.write(ack_frame(self.number, tag, multiple=multiple))
 
     # -- incoming frames

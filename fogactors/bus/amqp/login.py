@@ -151,7 +151,8 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
     connection.round_trip.record(sent_at, connection.loop.time())
     version = str(start.server_properties.get("version"))
     connection.version = parse_version(version)
-    if start.server_properties.get("product") == "RabbitMQ":
+    connection.is_rabbitmq = start.server_properties.get("product") == "RabbitMQ"
+    if connection.is_rabbitmq:
         require_supported(control.purpose, version)
     mechanism = login_mechanism(hosts)
     if mechanism not in start.mechanisms.split():

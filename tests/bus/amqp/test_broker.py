@@ -13,7 +13,7 @@ from fogactors.bus.link import BusBlocked, BusUnblocked, link_spec
 from fogactors.core import ActorSystem, Backoff
 from fogactors.errors import BusUnavailable
 from tests.bus.amqp.support import each_fails, failing, far, quiet
-from tests.bus.support import DEADLINE_S, Inbox, Names, send, work
+from tests.bus.support import DEADLINE_S, Inbox, Names, bodies, send, work
 from tests.services import RabbitMQ
 from tests.support.errors import Mentions
 from tests.support.polling import eventually
@@ -162,6 +162,22 @@ async def outlive(broker: RabbitMQ, n: Names) -> None:
                 await delivery.ack()
         assert got <= confirmed | raised
         await bus.close()
+
+
+async def test_burst_of_acks_is_not_lost_when_the_consumer_closes(rabbit: RabbitMQ, n: Names):
+    async with far(rabbit, n) as it:
+        inbox, redelivered = Inbox(), Inbox()
+        await send(it.bus, n, b"unsettled", *(b"acked",) * 100)
+        consumer = await it.bus.consume(n("q"), inbox, prefetch=101)
+        _, *others = await inbox.take(101)  # While the first delivery is unsettled, each ack needs its own frame.
+        await consumer.cancel()
+        for delivery in others:
+            await delivery.ack()
+        await consumer.close()
+        await it.bus.consume(n("q"), redelivered, prefetch=102)
+        first = await redelivered.take(1)
+        await send(it.bus, n, b"last")
+        assert bodies([*first, *await redelivered.take(1)]) == [b"unsettled", b"last"]
 
 
 async def test_confirmed_messages_survive_broker_kill(rabbit: RabbitMQ, n: Names):
