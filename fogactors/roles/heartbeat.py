@@ -120,6 +120,7 @@ class _HeartbeatThread:
         # A process that contains the store needs no record, because the store cannot outlive it.
         self._has_record = context.part.records_node and not context.store.transport.is_local
         self._uplink = UplinkReport()
+        self._checked_tick = self.last_tick
         self._alarmed = False
         self._alarm_after_s: float | None = None
         self._outage = ComponentOutage("heartbeat", context.node, emit)
@@ -158,8 +159,9 @@ class _HeartbeatThread:
         next_beat, reported, reconnects = 0.0, list[tuple[str, ...]](), 0
         while True:
             now = time.monotonic()
-            silent_s = now - self.last_tick
-            self._check_loop(silent_s)
+            tick = self.last_tick
+            silent_s = now - tick
+            self._check_loop(tick, silent_s)
             # Send a heartbeat as soon as the node's capacity is known, and whenever its problems change.
             problems = [(*load.quarantined, *load.isolated, *Counter(load.stuck).elements()) for load in self.loads]
             if (uplink := self._context.uplink.report) is not None:
@@ -236,15 +238,15 @@ class _HeartbeatThread:
         self._uplink = replace(uplink, overflowed_at=overflowed_at, displaced_at=displaced_at)
         return self._uplink
 
-    def _check_loop(self, silent_s: float) -> None:
+    def _check_loop(self, tick: float, silent_s: float) -> None:
         """Report that the event loop has been blocked for too long. Each incident is reported only once."""
         limit_s = self._context.heartbeat.loop_blocked_s
-        if silent_s < limit_s / 2:
-            self._alarmed, self._alarm_after_s = False, None
-        elif self._alarm_after_s is None:
+        if tick != self._checked_tick:
+            self._checked_tick, self._alarm_after_s, self._alarmed = tick, None, False
+        if silent_s >= limit_s / 2 and self._alarm_after_s is None:
             # Give the loop time to respond, because the whole process may just have resumed from a suspension.
             self._alarm_after_s = max(limit_s, silent_s + limit_s / 4)
-        elif silent_s >= self._alarm_after_s and not self._alarmed:
+        if self._alarm_after_s is not None and silent_s >= self._alarm_after_s and not self._alarmed:
             self._alarmed = True
             task, stack = asyncio.current_task(self._loop), thread_stack(self._loop_thread)
             name = task.get_name() if task is not None else "outside any task"

@@ -295,7 +295,7 @@ async def test_suspended_process_is_not_reported_as_a_blocked_loop(monkeypatch):
         await eventually(lambda: watched.beats, "a beat")
         monkeypatch.setattr("fogactors.roles.heartbeat.time", SimpleNamespace(monotonic=after_suspension))
         # Block the loop until the thread has checked it, as if the thread were the first to resume.
-        assert all(readings.acquire(timeout=5) for _ in range(4))
+        assert all(readings.acquire(timeout=5) for _ in range(8))
         await eventually(lambda: max(beat.lag_s for beat in watched.beats) > 30 > watched.beats[-1].lag_s, "a tick")
         assert not system.recorder.of(LoopBlocked)
 
