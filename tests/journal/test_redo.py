@@ -150,7 +150,8 @@ async def test_journal_opens_with_its_log_if_the_disk_is_full(tmp_path):
             journal.remove(id_)
         added = add(journal)
         await journal.saved()
-        with closing(sqlite3.connect(journal.path)) as connection:  # The writer thread may be using its own.
+        # Use a separate connection, because the writer thread may be using the journal's connection.
+        with closing(sqlite3.connect(journal.path)) as connection:
             is_busy, *_ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         assert not is_busy
         folder = crash(journal, tmp_path / "crashed")
