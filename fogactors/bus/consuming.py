@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
@@ -44,6 +44,18 @@ async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s
                 raise
         await anyio.sleep(delay_s)
         delay_s = min(2 * delay_s, MAX_RETRY_S)
+
+
+async def close_all(consumers: Iterable[Consumer]) -> None:
+    """Close consumers concurrently, because each may have to wait for the broker. Ignore a `BusError`."""
+
+    async def close(consumer: Consumer) -> None:
+        with suppress(BusError):
+            await consumer.close()
+
+    async with anyio.create_task_group() as group:
+        for consumer in consumers:
+            group.start_soon(close, consumer)
 
 
 class ConsumerLost(Struct, frozen=True):
@@ -98,6 +110,5 @@ class ConsumerActor(Actor[Any]):
         """Handle a message that was passed to `put`. Subclasses override this method."""
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        with anyio.move_on_after(CLOSE_S, shield=True), suppress(BusError):
-            for consumer in self.consumers:
-                await consumer.close()
+        with anyio.move_on_after(CLOSE_S, shield=True):
+            await close_all(self.consumers)

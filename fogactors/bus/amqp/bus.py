@@ -238,7 +238,8 @@ class AmqpBus:
         offset: int | Literal["first", "next"] | None = None,
     ) -> Consumer:
         connection = self._connected(f"consume from {queue}")
-        consumer = self._owned(AmqpConsumer(connection, queue, on_delivery, on_lost, self.stats))
+        is_quorum = connection.is_rabbitmq and offset is None and queue not in self._exclusive_queues
+        consumer = self._owned(AmqpConsumer(connection, queue, on_delivery, on_lost, self.stats, is_quorum=is_quorum))
         try:
             with _written(consumer.purpose):
                 await consumer.start(prefetch, priority, offset)

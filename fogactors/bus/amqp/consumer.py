@@ -25,11 +25,13 @@ CLOSE_S: Final = 3.0
 COMMANDS_IN_FLIGHT: Final = 32
 """RabbitMQ's default `quorum_commands_soft_limit`.
 
-While a quorum queue has this many unfinished commands from a channel, the channel buffers further acks and rejections.
-It discards them if it closes, and the queue then redelivers their messages.
+While a quorum queue has this many unfinished commands from a channel, RabbitMQ buffers that channel's further acks and
+rejections. If the channel closes, RabbitMQ discards the buffer and redelivers the messages.
 """
+BURST_S: Final = 3.0
+"""The time in seconds after which a command is assumed to have finished."""
 FLUSH_S: Final = 0.5
-"""The time in seconds that RabbitMQ gets to empty that buffer. A client cannot observe the buffer."""
+"""The delay in seconds before closing a channel, so that RabbitMQ can flush its buffer, which clients cannot see."""
 CONSUMER_TAG: Final = "fogactors"
 """The tag shared by all consumers. The tag does not have to be unique, because each channel has only one consumer."""
 
@@ -52,6 +54,8 @@ class AmqpConsumer(AmqpChannel):
         on_delivery: DeliveryHandler,
         on_lost: LostHandler | None,
         stats: BusStats,
+        *,
+        is_quorum: bool,
     ) -> None:
         super().__init__(connection, f"consume from {queue}")
         self.queue = queue
@@ -59,6 +63,7 @@ class AmqpConsumer(AmqpChannel):
         self._on_delivery: DeliveryHandler | None = on_delivery
         self._on_lost = on_lost
         self._is_subscribed = False
+        self._is_quorum = is_quorum
         self._acks = Acks()
         self._settled_at = deque[float](maxlen=COMMANDS_IN_FLIGHT)
         """The times at which the most recent ack and rejection frames were sent."""
@@ -98,9 +103,10 @@ class AmqpConsumer(AmqpChannel):
         """Give RabbitMQ time to apply a recent burst of acks and rejections. See `COMMANDS_IN_FLIGHT`."""
         self._send_acks()
         times, now = self._settled_at, self.connection.loop.time()
-        if self.connection.is_rabbitmq and len(times) == times.maxlen and now - times[0] < CLOSE_S:
+        if self._is_quorum and len(times) == times.maxlen and now - times[0] < BURST_S:
             with suppress(BusError):
-                await self.call(commands.Basic.Qos(prefetch_count=1))  # The reply means that it has read the frames.
+                # The reply confirms that the broker has read the acks. It also replies if the consumer is already gone.
+                await self.call(commands.Basic.Cancel(consumer_tag=CONSUMER_TAG))
                 await anyio.sleep(FLUSH_S)
 
     # -- settling

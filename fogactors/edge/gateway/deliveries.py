@@ -14,6 +14,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.bus.base import Consumer, Delivery
+from fogactors.bus.consuming import close_all
 from fogactors.clock import loop_time
 from fogactors.edge.gateway.peer import Peer
 from fogactors.edge.protocol import MAX_WATCHED, POLL_S, Command, Mail, Outcome, Parcel, Poll, Ticket
@@ -247,8 +248,7 @@ class Deliveries:
         with suppress(BusError):
             for each in held:
                 await each.delivery.release()  # Closing the channel would count as a failed delivery.
-            for consumer in consumers.values():
-                await consumer.close()
+        await close_all(consumers.values())
 
     async def _commands(self, receiving: list[str]) -> list[Command]:
         commands, order = dict[str, Command](), ("high", "normal", "low")

@@ -91,8 +91,10 @@ class Session:
                     tasks.start_soon(self._handle, await requests.get())
         finally:
             with anyio.move_on_after(CLOSE_S, shield=True), suppress(BusError):
-                await self.deliveries.stop()
-                await consumer.close()
+                try:
+                    await self.deliveries.stop()
+                finally:
+                    await consumer.close()
 
     async def _handle(self, delivery: Delivery) -> None:
         name, found = self.peer.name, _CORRELATION.fullmatch(delivery.correlation_id or "")

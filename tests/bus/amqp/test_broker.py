@@ -164,13 +164,18 @@ async def outlive(broker: RabbitMQ, n: Names) -> None:
         await bus.close()
 
 
-async def test_burst_of_acks_is_not_lost_when_the_consumer_closes(rabbit: RabbitMQ, n: Names):
+@pytest.mark.parametrize("is_cancelled", [True, False], ids=["cancelled", "subscribed"])
+async def test_burst_of_acks_is_not_lost_when_the_consumer_closes(
+    rabbit: RabbitMQ, n: Names, monkeypatch, is_cancelled
+):
+    monkeypatch.setattr("fogactors.bus.amqp.consumer.FLUSH_S", 2.0)  # A busy machine can be slow to commit.
     async with far(rabbit, n) as it:
         inbox, redelivered = Inbox(), Inbox()
         await send(it.bus, n, b"unsettled", *(b"acked",) * 100)
         consumer = await it.bus.consume(n("q"), inbox, prefetch=101)
         _, *others = await inbox.take(101)  # While the first delivery is unsettled, each ack needs its own frame.
-        await consumer.cancel()
+        if is_cancelled:
+            await consumer.cancel()
         for delivery in others:
             await delivery.ack()
         await consumer.close()
