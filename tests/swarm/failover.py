@@ -41,14 +41,16 @@ one of these runs met its targets.
 ## Method
 
 The tests deploy `swarm/stack.yml` on five Docker hosts that share one two-core machine, and continuously submit tasks
-for every tier and priority. Each row shows the version of fogactors that was tested. During the runs in the summary, a
-background job with the lowest scheduling priority used the idle CPU time. The other runs took place on different days,
-some of them on a machine that was about half as fast, so their recovery times are not comparable.
+for every tier and priority. Each row shows the version of fogactors that was tested. During most runs, a background job
+with the lowest scheduling priority also used some CPU time: about a quarter of a core at 500 tasks per second.
 
-**Recovery is slower on a machine that is short of CPU time.** A restarted broker must compete with the other four
-hosts. On the slower machine, which also produced the 0.3.0 rows with TLS, 100 tasks per second used most of the CPU
-time. RabbitMQ took 25 to 45 s to boot, and each RabbitMQ command typically took 5 to 20 s. The following earlier runs
-of 0.3.0 on that machine missed their targets or could not be verified:
+**Recovery is slower on a machine that is short of CPU time**, because a restarted broker must compete with the other
+four hosts. At 500 tasks per second, both cores are saturated, and 8 of the 18 runs with faults on 0.3.0 missed a
+recovery target. One of those eight ran without the background job.
+
+The two TLS rows for a killed broker come from a machine that was about half as fast, on which 100 tasks per second used
+most of the CPU time. RabbitMQ took 25 to 45 s to boot, and each RabbitMQ command typically took 5 to 20 s. The
+following earlier runs of 0.3.0 on that machine missed their targets or could not be verified:
 
 - A killed broker recovered in 43 to 66 s (target: 45 s), and a broker that lost its volume in 131 to 167 s (target:
   90 or 120 s). A disconnected host recovered in 133 s (target: 120 s). After the Redis host failed, coordination
