@@ -163,7 +163,7 @@ class RabbitMQ(Server):
             # remains as a parent process and shuts the node down when the script itself is stopped.
             "RABBITMQ_ALLOW_INPUT": "true",
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{_ERLANG} -noinput",
-            "RABBITMQ_CTL_ERL_ARGS": _ERLANG,  # With busy waiting, a command can take minutes on a loaded machine.
+            "RABBITMQ_CTL_ERL_ARGS": _ERLANG,  # With busy waiting, commands time out on a loaded machine.
         }
 
     def program(self) -> list[str]:

@@ -31,7 +31,10 @@ rejections. If the channel closes, RabbitMQ discards the buffer and redelivers t
 BURST_S: Final = 3.0
 """The time in seconds after which a command is assumed to have finished."""
 FLUSH_S: Final = 0.5
-"""The delay in seconds before closing a channel, so that RabbitMQ can flush its buffer, which clients cannot see."""
+"""The delay in seconds before closing a channel, so that RabbitMQ can flush its buffer.
+
+The delay is fixed because a client cannot detect when the buffer is empty.
+"""
 CONSUMER_TAG: Final = "fogactors"
 """The tag shared by all consumers. The tag does not have to be unique, because each channel has only one consumer."""
 
@@ -105,7 +108,8 @@ class AmqpConsumer(AmqpChannel):
         times, now = self._settled_at, self.connection.loop.time()
         if self._is_quorum and len(times) == times.maxlen and now - times[0] < BURST_S:
             with suppress(BusError):
-                # The reply confirms that the broker has read the acks. It also replies if the consumer is already gone.
+                # The reply confirms that the broker has read the acks. The broker replies even if the consumer has
+                # already been cancelled.
                 await self.call(commands.Basic.Cancel(consumer_tag=CONSUMER_TAG))
                 await anyio.sleep(FLUSH_S)
 
