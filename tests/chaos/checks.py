@@ -27,6 +27,7 @@ from tests.chaos.ledger import (
     Ledger,
     Published,
     ResultSeen,
+    Resumed,
     Snapshot,
     Started,
     StepReturned,
@@ -199,7 +200,20 @@ def redeliveries_join_running_attempts(ledger: Ledger) -> Iterator[str]:
     # can detect that they are duplicates.
     runs = [run for run in ledger[Started] if run.attempt == 1]
     for group in _overlaps(ledger, runs, lambda run: (run.node, run.id), 1):
-        yield _describe(ledger, *group)
+        if not _was_resumed_between(ledger, *group[-2:]):
+            yield _describe(ledger, *group)
+
+
+def _was_resumed_between(ledger: Ledger, first: Started, second: Started) -> bool:
+    """Return whether a step's flow was resumed between two of its runs, so that the second may not be a redelivery.
+
+    If a running step of a failed flow is redelivered to another process, that process cancels the step. Resuming the
+    flow then starts the step again.
+    """
+    return any(
+        first.id.startswith(f"{resumed.flow_id}.") and first.at < resumed.at and resumed.since < second.at
+        for resumed in ledger[Resumed]
+    )
 
 
 def at_once_is_respected(ledger: Ledger) -> Iterator[str]:

@@ -87,6 +87,13 @@ class ResultSeen(Entry):
     run: str
 
 
+class Resumed(Entry):
+    """A request to resume a flow, which started at `since`, has returned or failed."""
+
+    flow_id: str
+    since: float
+
+
 class HandlersDue(Entry):
     """A flow has its final outcome. `failures` maps each of its parts to the number of times that the part failed."""
 
@@ -168,6 +175,7 @@ _DECODER = msgspec.json.Decoder(
     | StepReturned
     | FlowReturned
     | ResultSeen
+    | Resumed
     | HandlersDue
     | HandlerRan
     | Deduplicated

@@ -22,6 +22,7 @@ from tests.chaos.ledger import (
     Ledger,
     Published,
     ResultSeen,
+    Resumed,
     Snapshot,
     Started,
     StepReturned,
@@ -114,6 +115,21 @@ def test_each_invariant_check_detects_a_sample_violation(check, entries):
 
 def test_every_check_is_tested_with_a_violation():
     assert {check for check, _ in BAD_LEDGERS} == set(checks.ALL)
+
+
+@pytest.mark.parametrize(
+    ("resumed", "is_exempt"),
+    [
+        pytest.param(Resumed("a.flow", since=2, at=2), True, id="between the runs"),
+        pytest.param(Resumed("a.flow", since=2, at=4), True, id="late reply"),
+        pytest.param(Resumed("a.flow", since=0, at=0), False, id="before both runs"),
+        pytest.param(Resumed("a.flow", since=4, at=4), False, id="after both runs"),
+        pytest.param(Resumed("b.flow", since=2, at=2), False, id="another flow"),
+    ],
+)
+def test_step_may_overlap_itself_only_if_its_flow_was_resumed(resumed, is_exempt):
+    runs = run("signed", "a.flow.1", 1, seconds=4) + run("signed", "a.flow.1", 3)
+    assert violated(*runs, resumed) == ([] if is_exempt else [checks.redeliveries_join_running_attempts])
 
 
 @pytest.mark.parametrize(

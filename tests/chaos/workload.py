@@ -25,6 +25,7 @@ from tests.chaos.ledger import (
     HandlersDue,
     Published,
     ResultSeen,
+    Resumed,
     Submitted,
     Unexpected,
     record,
@@ -283,11 +284,13 @@ async def resume_flow(
         await anyio.sleep(rng.choice([0, RETRY_S, 2]))  # The flow may or may not be closed by now.
         if result.generation >= futile_resumes:
             repair_marker(handle.id).touch()
+        since = time.time()
         try:
             await _record_signed_results(handle.id)
             await resume(handle.id)
         except (BusError, StoreError):
             await anyio.sleep(RETRY_S)
+        record(Resumed(handle.id, since))
     # After a lost reply, the client may miss a failure, so only the generation tells how many there were.
     failures = result.generation + (result.state == "failed")
     record(HandlersDue(handle.id, {"inner": failures, "outer": failures}))
