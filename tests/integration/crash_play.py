@@ -19,10 +19,12 @@ import msgspec
 from anyio.abc import Process
 from anyio.streams.buffered import BufferedByteReceiveStream
 from msgspec.structs import replace
+from redis.asyncio import Redis
 
 from fogactors.bus import Bus, Message
 from fogactors.clock import utc_now
-from fogactors.store import Store, done_channel
+from fogactors.store import Store
+from fogactors.store.results import result_key
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.wire import decode, fog_topology
@@ -30,7 +32,6 @@ from fogactors.wire.messages import DeadLetter, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TASKS, Queue, Topology
 from tests.integration.crash_process import ZERO_BEFORE, Book, Order
 from tests.integration.fog import Services, connected, open_store
-from tests.support.notifications import token, tokens_in
 from tests.support.polling import eventually
 from tests.tasks.crash_points import ROLE_NAMES
 from tests.tasks.crash_scenes import GIVEN_UP, SCENES
@@ -50,6 +51,18 @@ def fast_topology() -> Topology:
 
     topology = fog_topology(("light",))
     return replace(topology, queues=tuple(map(faster, topology.queues)))
+
+
+@asynccontextmanager
+async def set_keys(url: str) -> AsyncIterator[AsyncIterator[str]]:
+    """Yield an iterator over the keys that are set in Redis from now on, with one item per write."""
+    async with Redis.from_url(url, decode_responses=True, socket_timeout=None) as redis, redis.pubsub() as events:
+        await redis.config_set("notify-keyspace-events", "E$")
+        try:
+            await events.psubscribe("__keyevent@*__:set")
+            yield (event["data"] async for event in events.listen() if event["type"] == "pmessage")
+        finally:
+            await redis.config_set("notify-keyspace-events", "")
 
 
 @dataclass(frozen=True)
@@ -103,11 +116,11 @@ class Stage:
         scenes = [(SCENES[name], f"{prefix}-{n}") for n, name in enumerate(schedule.scenes)]
         book, written = Book(self.folder / prefix), Counter[str]()
         crashes = self.crashes
-        async with self.store.listen(done_channel(f"{prefix}-0")) as notices, anyio.create_task_group() as tasks:
+        async with set_keys(self.services.redis_url) as keys, anyio.create_task_group() as tasks:
 
             async def count() -> None:
-                async for payload in notices:
-                    written.update(tokens_in(payload))
+                async for key in keys:
+                    written[key] += 1
 
             tasks.start_soon(count)
             order = Order(
@@ -132,7 +145,7 @@ class Stage:
             record = await self.store.result(id_)
             runs, attempt = book.runs(id_), book.attempt(id_)
             if record is not None:
-                lines += self._faults(scene, id_, record, written[token(id_)], most)
+                lines += self._faults(scene, id_, record, written[result_key(id_)], most)
             if runs > scene.most + most + scene.setbacks:
                 lines.append(f"{id_} ran {runs} times, with {most} crashes")
             if attempt > scene.most:

@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import random
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -29,6 +29,7 @@ from fogactors.errors import StoreUnavailable
 from fogactors.roles import ROLES, RoleContext
 from fogactors.store import Store
 from fogactors.store.embedded.registry import local_store
+from fogactors.store.results import result_key
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -40,7 +41,6 @@ from fogactors.wire import decode, fog_topology
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, TASKS, Queue, Topology
 from tests.support.crash import Call, Mortal, When
-from tests.support.notifications import token, tokens_in
 from tests.tasks import crash_tasks
 
 ROLE_NAMES = ("tier-executor", "dlq-reaper")
@@ -96,19 +96,20 @@ class Schedule:
 
 
 class RecordingKeyspace(KitKeyspace):
-    """A store that counts result writes by counting notifications, which are sent exactly once per write."""
+    """A store that counts how many times each key is set."""
 
     def __init__(self) -> None:
         super().__init__(anyio.current_time)
-        self.tokens: Counter[str] = Counter()
+        self._writes: Counter[bytes] = Counter()
 
     def written(self, task_id: str) -> int:
-        return self.tokens[token(task_id)]
+        return self._writes[result_key(task_id).encode()]
 
-    def publish(self, channel: str, payload: str) -> None:
-        if channel.startswith("fog:done:"):
-            self.tokens.update(tokens_in(payload))
-        super().publish(channel, payload)
+    def _dispatch(self, name: bytes, args: Sequence[bytes]) -> Any:
+        reply = super()._dispatch(name, args)
+        if name == b"SET" and reply is not None:
+            self._writes[args[0]] += 1
+        return reply
 
 
 class Partitioned:

@@ -85,6 +85,11 @@ def test_restarted_control_actor_leaves_no_queue_behind():
     assert failures([Schedule.read("paused,retried,alone,queues_lost 1352 tier-executor:9:before")]) == []
 
 
+def test_batch_with_a_duplicate_and_a_new_result_records_only_the_new_one():
+    scenes = "too_large,child_died,expired,paused,too_large,store_away 4138"
+    assert failures([Schedule.read(f"{scenes} dlq-reaper:41:after dlq-reaper:33:after tier-executor:52:after")]) == []
+
+
 @pytest.mark.slow
 def test_tasks_survive_thousands_of_random_crashes():
     failed = failures([Schedule.random(seed, MIXED) for seed in range(SEEDS + 1, SEEDS + LONG_RUN)])
