@@ -24,6 +24,7 @@ import time
 from pathlib import Path
 
 import anyio
+import psutil
 
 from fogactors import Service, chain
 
@@ -88,16 +89,17 @@ async def measure(link: Link, broker_url: str, store_url: str, args: argparse.Na
 
 
 async def traffic(pid: int) -> int:
-    """Return the bytes that a process's open TCP connections have sent and received, including headers."""
+    """Return the bytes sent and received, with headers, on the open TCP connections of a process tree."""
     listing = (await anyio.run_process(["ss", "--tcp", "--info", "--processes", "--oneline"])).stdout.decode()
-    sockets = " ".join(line for line in listing.splitlines() if f"pid={pid}," in line)
+    pids = [pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))]
+    sockets = " ".join(line for line in listing.splitlines() if any(f"pid={each}," in line for each in pids))
     payload = sum(map(int, re.findall(r" bytes_(?:sent|received):(\d+)", sockets)))
     return payload + HEADER_BYTES * sum(map(int, re.findall(r" segs_(?:in|out):(\d+)", sockets)))
 
 
-async def idle_mb(link: str) -> float:
+async def idle_mb(link: str, processes: str) -> float:
     """Return the megabytes per month that a worker with this `[node] link` uses after it has run one task."""
-    command = [sys.executable, "-m", "fogactors", "worker", "link:bench"]
+    command = [sys.executable, "-m", "fogactors", "worker", "link:bench", "--processes", processes]
     env = os.environ | {"FOGACTORS_NODE__LINK": link}
     async with bench, await anyio.open_process(command, cwd=Path(__file__).parent, env=env, stderr=None) as worker:
         try:
@@ -118,13 +120,14 @@ def main() -> None:
     parser.add_argument("--concurrency", help="the worker's concurrency; by default, it depends on the machine")
     parser.add_argument("--remote-submitter", action="store_true", help="submit through the link too")
     parser.add_argument("--idle", choices=("metered", "unmetered"), help="measure the idle traffic on such a link")
+    parser.add_argument("--processes", default="1", help="the number of worker processes, with --idle")
     args = parser.parse_args()
 
     servers = os.environ["FOGACTORS_TEST_AMQP_URL"], os.environ["FOGACTORS_TEST_REDIS_URL"]
     os.environ.update(urls(*servers), FOGACTORS_BUS__MANAGEMENT_URL=os.environ["FOGACTORS_TEST_MANAGEMENT_URL"])
     subprocess.run([sys.executable, "-m", "fogactors", "topology", "apply"], check=True, stdout=subprocess.DEVNULL)
     if args.idle:
-        print(f"idle traffic: {anyio.run(idle_mb, args.idle):.0f} MB a month")
+        print(f"idle traffic: {anyio.run(idle_mb, args.idle, args.processes):.0f} MB a month")
         return
     link = Link(args.round_trip_ms / 1000, args.mbit)
     near, far = (anyio.run(measure, each, *servers, args) for each in (Link(), link))
