@@ -196,7 +196,12 @@ class Application:
         tiers, capacity = Tiers(settings.tiers), capacity_of(settings, tier)
         served = tiers.up_to(tier) if tier else tiers.served_by(capacity.size)
         slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
-        single = {"for an edge site": settings.uplink.token, "with --tier": tier, "with --reload": command.reloads}
+        single = {
+            "for an edge site": settings.uplink.token,
+            "with --tier": tier,
+            "with --reload": command.reloads,
+            "on a metered link": settings.timings.is_metered,
+        }
         cause = next((f"the default {text}" for text, applies in single.items() if applies), "")
         usable = Amount(min(capacity.size.cpu, available_cores()), capacity.size.memory_mb)
         count, reason = count_processes(settings.executor.processes, usable, slots, manifest, cause)

@@ -186,6 +186,11 @@ def have_exited(processes: list[psutil.Process]) -> bool:
     return False
 
 
+async def test_worker_on_a_metered_link_defaults_to_one_process(app: App):
+    worker = await app.worker(NODE__LINK="metered")
+    assert "fogactors: worker processes: 1 (the default on a metered link)" in worker.err
+
+
 async def test_concurrency_holds_for_all_processes_together(app: App):
     worker = await app.worker("--processes", "2", "--concurrency", "3")
     assert "fogactors: worker processes: 2 (as configured)" in worker.err
