@@ -45,7 +45,7 @@ for every tier and priority. Each row shows the version of fogactors that was te
 with the lowest scheduling priority also used some CPU time: about a quarter of a core at 500 tasks per second.
 
 **Recovery is slower on a machine that is short of CPU time**, because a restarted broker must compete with the other
-four hosts. At 500 tasks per second, both cores are saturated, and 8 of the 18 runs with faults on 0.3.0 missed a
+four hosts. At 500 tasks per second, both cores are saturated, and 8 of the 21 runs with faults missed a
 recovery target. One of those eight ran without the background job.
 
 The two TLS rows for a killed broker come from a machine that was about half as fast, on which 100 tasks per second used
