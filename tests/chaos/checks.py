@@ -205,7 +205,7 @@ def redeliveries_join_running_attempts(ledger: Ledger) -> Iterator[str]:
 
 
 def _was_resumed_between(ledger: Ledger, first: Started, second: Started) -> bool:
-    """Return whether a step's flow was resumed between two of its runs, so that the second may not be a redelivery.
+    """Return whether the flow was resumed between two runs of a step. If so, the second may not be a redelivery.
 
     If a running step of a failed flow is redelivered to another process, that process cancels the step. Resuming the
     flow then starts the step again.

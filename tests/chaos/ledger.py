@@ -88,7 +88,7 @@ class ResultSeen(Entry):
 
 
 class Resumed(Entry):
-    """A request to resume a flow, which started at `since`, has returned or failed."""
+    """A completed or failed request to resume a flow. `since` is the time at which the request started."""
 
     flow_id: str
     since: float
