@@ -56,10 +56,14 @@ class Capacity(Struct, frozen=True):
 
 
 class Want(NamedTuple):
-    """The size and priority of a task that is waiting for capacity."""
+    """A request for capacity for a waiting task.
+
+    `alternatives` has the size and priority of each smaller task that may start first if the waiting task does not fit.
+    """
 
     need: Amount
     priority: Priority
+    alternatives: tuple[tuple[Amount, Priority], ...] = ()
 
 
 class Budget:

@@ -3,7 +3,8 @@
 Each process normally owns an equal share, and starts tasks without consulting the parent. If its next task is large and
 does not fit, the parent *recalls* the capacity: each process releases its unused capacity, and requests capacity before
 it starts a task. The parent applies the executor's scheduling policy to these requests, so priorities apply across the
-processes and a large task cannot starve. The recall ends once no large task is waiting.
+processes and a large task cannot starve. A request also lists smaller tasks that the process can start while the
+requested task does not fit. The recall ends once no large task is waiting.
 
 Capacity moves only in increments, and the sender subtracts an increment before it sends it. The processes therefore
 never own more than the machine's capacity, even if their messages are delayed.
@@ -84,11 +85,13 @@ class SharedBudget(Budget):
         self._want: Want | None = None
 
     def receive(self, message: Allowance | Recall) -> None:
+        want, self._want = self._want, None  # The parent may have discarded the request.
         if isinstance(message, Allowance):
             self.owned, self.free = self.owned + message.amount, self.free + message.amount
+            if self._is_recalled and want is not None and not message.amount.fits(want.need):
+                self._want = Want(want.need, want.priority)  # The parent keeps a request after granting an alternative.
         else:
             self._is_recalled = message.is_active
-        self._want = None  # The parent may have discarded the request.
         if self._line:
             self._wake_first()
         else:
@@ -135,6 +138,7 @@ class Allocator:
         self._send = send
         self._owned: dict[int, Amount] = {}
         self._wants: dict[int, Source[None]] = {}
+        self._alternatives: dict[int, list[Source[None]]] = {}
         self._policy = SchedulingPolicy()
         self._is_recalling = False
 
@@ -154,8 +158,10 @@ class Allocator:
         known, want = self._wants.get(index), offer.want
         if want is None:
             self._wants.pop(index, None)
-        elif known is None or want != Want(known.need, known.priority):
-            self._wants[index] = Source(str(index), "", want.priority, want.need)
+        else:
+            if known is None or (want.need, want.priority) != (known.need, known.priority):
+                self._wants[index] = Source(str(index), "", want.priority, want.need)
+            self._alternatives[index] = [Source(str(index), "", priority, need) for need, priority in want.alternatives]
         self._rebalance()
 
     @property
@@ -164,12 +170,15 @@ class Allocator:
 
     def _rebalance(self) -> None:
         while self._is_recalling and self._wants:
-            wants = list(self._wants.values())
+            wants = [*self._wants.values(), *(each for index in self._wants for each in self._alternatives[index])]
             if (chosen := self._policy.choose(wants, self._pool)[0]) is None:
                 break
             self._policy.record_start(chosen, wants, self._pool)
-            del self._wants[int(chosen.queue)]
-            self._allow(int(chosen.queue), chosen.need)
+            index = int(chosen.queue)
+            self._alternatives[index] = []
+            if chosen is self._wants[index]:
+                del self._wants[index]
+            self._allow(index, chosen.need)
         extra = self._spread()
         must_recall = any(
             not (self._local.fits(each.need) and (self._owned[index] + extra[index]).fits(each.need))

@@ -8,9 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.tasks.capacity import Want
+from fogactors.tasks.executor.policy import PASSES, SchedulingPolicy
+from fogactors.tasks.executor.sources import Source
+from fogactors.tasks.executor.state import BUSY_HOLD_S, RECHECK_S
 from fogactors.tasks.tiers import Amount
-from fogactors.workers.messages import Manifest
+from fogactors.workers.messages import Allowance, Manifest, Recall, Surplus
 from fogactors.workers.shares import NONE, Allocator, SharedBudget, count_processes, divide
+from tests.tasks.executor.model import Cluster
 
 MACHINE = Amount(4.0, 4096.0)
 SLOT = MACHINE * (1 / 8)
@@ -138,6 +142,68 @@ def test_large_task_uses_the_free_capacity_of_several_processes():
     (first := machine.processes[0]).waiting.append(first.share)
     machine.deliver()
     assert first.running == [SLOT, first.share]
+
+
+def test_limited_number_of_alternatives_start_while_a_large_task_waits():
+    machine = Machine(2)
+    machine.processes[0].waiting.append(SLOT)
+    machine.deliver()
+    second = machine.processes[1]
+    want = Want(MACHINE, "normal", ((SLOT, "normal"),))
+    machine.allocator.offered(0, Surplus(machine.processes[0].budget.free, None))
+    for amount in [second.share, *[SLOT] * PASSES]:  # Each alternative finishes before the next request.
+        machine.allocator.offered(1, Surplus(amount, want))
+    assert [each.amount for each in second.inbox if isinstance(each, Allowance)][-PASSES - 1 :] == [SLOT] * PASSES
+
+
+def test_request_survives_a_release_right_after_an_alternative_is_granted():
+    offers = []
+    budget = SharedBudget(MACHINE, MACHINE, SLOT, offers.append)
+    budget.receive(Allowance(SLOT))
+    budget.reserve(SLOT)
+    budget.receive(Recall(True))
+    budget.join_line("executor", lambda: None)
+    budget.offer(NONE, Want(MACHINE, "normal", ((SLOT, "normal"),)))
+    budget.receive(Allowance(SLOT))
+    budget.release(SLOT)
+    assert offers[-1] == Surplus(SLOT, Want(MACHINE, "normal"))
+
+
+def recalled_process() -> tuple[Cluster, list[Surplus]]:
+    """Return a model cluster with one executor that must request all capacity, and the list of its requests."""
+    cluster, offers = Cluster(), []
+    budget = SharedBudget(MACHINE, MACHINE, SLOT, offers.append)
+    budget.receive(Recall(True))
+    cluster.add_worker(budget)
+    cluster.run(1)
+    return cluster, offers
+
+
+@pytest.mark.parametrize(("priority", "is_returned"), [("high", True), ("normal", False)])
+def test_only_a_high_priority_task_is_returned_early_during_a_recall(priority, is_returned):
+    cluster, _ = recalled_process()
+    cluster.publish(priority, MACHINE)
+    cluster.run(BUSY_HOLD_S / 2)
+    assert bool(cluster.queues[priority]) == is_returned
+
+
+def test_request_is_soon_withdrawn_after_another_worker_takes_the_task():
+    cluster, offers = recalled_process()
+    cluster.publish("normal", MACHINE)
+    cluster.run(BUSY_HOLD_S * 1.5)
+    assert offers[-1].want == Want(MACHINE, "normal")
+    cluster.queues["normal"].pop()
+    cluster.run(RECHECK_S / 2)
+    assert offers[-1].want is None
+
+
+def test_alternatives_are_the_tasks_that_may_overtake_a_large_task():
+    policy = SchedulingPolicy()
+    sources = [Source("large", "", "normal", MACHINE), Source("small", "", "normal", SLOT)]
+    sources.append(Source("low", "", "low", SLOT))
+    assert [each.queue for each in policy.candidates(sources)] == ["large", "small"]
+    sources[0].passed = PASSES
+    assert [each.queue for each in policy.candidates(sources)] == ["large"]
 
 
 def test_replacement_gets_its_share_after_its_predecessor_held_the_whole_machine():

@@ -106,11 +106,20 @@ class SchedulingPolicy:
         for source in sorted(sources, key=self.rank) if len(sources) > 1 else sources:
             if not free.fits(source.need):
                 too_large.append(source)
-            elif blockers := [each for each in too_large if each.level < source.level or each.passed >= PASSES]:
+            elif blockers := _blockers(source, too_large):
                 return None, blockers
             else:
                 return source, []
         return None, []
+
+    def candidates(self, sources: Sequence[Source[T]]) -> list[Source[T]]:
+        """Return the queues in rank order, stopping at the first one that a higher-ranked queue can block."""
+        allowed: list[Source[T]] = []
+        for source in sorted(sources, key=self.rank):
+            if _blockers(source, allowed):
+                break
+            allowed.append(source)
+        return allowed
 
     def record_start(self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
         """Update the counters when a task starts. `sources` and `free` describe the state just before the start."""
@@ -133,6 +142,11 @@ class SchedulingPolicy:
     def rank(self, source: Source[Any]) -> tuple[int, int, int, float]:
         """Return the key that sorts queues in the order in which they are considered."""
         return -_overdue(self._skipped[source.level]), source.level, -_overdue(source.skipped), -source.precedence
+
+
+def _blockers(source: Source[T], too_large: list[Source[T]]) -> list[Source[T]]:
+    """Return the queues in `too_large` whose next task must start before that of `source`."""
+    return [each for each in too_large if each.level < source.level or each.passed >= PASSES]
 
 
 def _overdue(skipped: int) -> int:

@@ -108,7 +108,7 @@ BUSY_HOLD_S: Final = 0.1
 """Seconds to hold a queue's tasks if none of them starts. The tasks are then returned to the broker.
 
 `BUSY_HOLD_S` applies instead of `HOLD_S` if the worker's recent throughput suggests that capacity will become free
-within that time.
+within that time. It also applies during a recall (see `fogactors.workers.shares`), except to high-priority tasks.
 """
 MAX_HOLD_S: Final = 1.0
 """The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""
@@ -116,6 +116,8 @@ QUICK_DOWNLOAD_S: Final = 0.1
 """The time in seconds within which a download is expected to finish. Until then, its task's slot is not refilled."""
 RECHECK_S: Final = 0.5
 """The time in seconds for which the executor assumes that a task it requeued is still queued, before checking again."""
+SHARED_RECHECK_S: Final = 0.1
+"""The interval that replaces `RECHECK_S` during a recall, when a request for an absent task can stall every process."""
 RATE_WINDOW_S: Final = 0.25
 """The minimum interval between throughput measurements, in seconds."""
 ORPHAN_RETRY_S: Final = 1.0
@@ -557,7 +559,9 @@ class WorkerState(Generic[T]):
             if source is None:
                 self._recheck(undecided, blockers, free, now)
                 first = blockers[0] if blockers else min(undecided, key=policy.rank)
-                want = Want(first.need, first.priority)
+                others = policy.candidates(undecided) if budget.is_wanted_elsewhere() else ()
+                smaller = (each for each in others if not each.need.fits(first.need))
+                want = Want(first.need, first.priority, tuple((each.need, each.priority) for each in smaller))
                 break
             if not source.waiting:
                 before, free = free, self._request(source, free, now)
@@ -639,15 +643,16 @@ class WorkerState(Generic[T]):
         """
         budget = self.budget
         is_blocking_others = free is not _NOTHING and (budget.is_wanted_by_others(self) or budget.is_wanted_elsewhere())
+        recheck_s = SHARED_RECHECK_S if budget.is_wanted_elsewhere() else RECHECK_S
         for source in sources:
             if now < source.expected_until:
                 self._wake_by(source.expected_until)
             elif source.waiting or source.is_returning or source.settling or free.fits(source.need):
                 continue
             elif is_blocking_others or source in blockers or free.fits(source.least):
-                if now >= source.returned_at + RECHECK_S:
+                if now >= source.returned_at + recheck_s:
                     self._instructions.append(source.subscribe(1, now))
-                self._wake_by(max(source.returned_at + RECHECK_S, source.expected_until))
+                self._wake_by(max(source.returned_at + recheck_s, source.expected_until))
 
     def _resume_tasks(self, now: float) -> bool:
         """Resume suspended tasks in order. Return `False` if any must wait for running tasks to release capacity."""
@@ -695,7 +700,8 @@ class WorkerState(Generic[T]):
         allowed = max(self._fixed_lookahead or 0, bool(source.waiting) and source.waiting[0].is_pinned)
         if not source.is_returning and len(source.waiting) > allowed:
             since = source.waiting[0].queued_at
-            hold_s = BUSY_HOLD_S if source.lookahead or self.rate * BUSY_HOLD_S >= 2 else HOLD_S
+            may_borrow = source.priority != "high" and self.budget.is_wanted_elsewhere()
+            hold_s = BUSY_HOLD_S if source.lookahead or self.rate * BUSY_HOLD_S >= 2 or may_borrow else HOLD_S
             # A remote worker prefetches tasks that take up to twice the refill time, so a slot may be busy that long.
             extra_s = 2 * self._refill_s if source.lookahead else 0.0
             if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S) + extra_s):
