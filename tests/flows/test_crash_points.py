@@ -19,7 +19,6 @@ from fogactors.store.embedded.registry import local_store
 from fogactors.testing import run_virtual
 from fogactors.timings import Timings
 from tests.support.crash import Mortal
-from tests.support.notifications import token
 from tests.tasks import crash_tasks
 from tests.tasks.crash_points import ROLE_NAMES, TIERS, Schedule, World
 from tests.tasks.crash_tasks import dies, fails, flaky, works
@@ -159,8 +158,9 @@ def play(schedule: Schedule) -> World:
                     entry = await DeadLetterIndex(local_store(world.store)).get(f"{flow_id}.2")
                     assert entry.state == "replayed", str(schedule)
             resumed = {flow_id, f"{flow_id}.2"} if schedule.scenes == ("resumed",) else set()
-            twice = set(map(token, resumed))
-            assert all(count <= 1 + (each in twice) for each, count in world.store.tokens.items()), str(schedule)
+            written = world.store.results_written()
+            assert flow_id in written or not is_stored, str(schedule)
+            assert all(count <= 1 + (each in resumed) for each, count in written.items()), str(schedule)
 
     joining.clear()
     repaired.clear()

@@ -29,7 +29,7 @@ from fogactors.errors import StoreUnavailable
 from fogactors.roles import ROLES, RoleContext
 from fogactors.store import Store
 from fogactors.store.embedded.registry import local_store
-from fogactors.store.results import result_key
+from fogactors.store.results import RESULT_PREFIX, result_key
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
@@ -100,15 +100,20 @@ class RecordingKeyspace(KitKeyspace):
 
     def __init__(self) -> None:
         super().__init__(anyio.current_time)
-        self._writes: Counter[bytes] = Counter()
+        self._writes: Counter[str] = Counter()
 
     def written(self, task_id: str) -> int:
-        return self._writes[result_key(task_id).encode()]
+        return self._writes[result_key(task_id)]
+
+    def results_written(self) -> dict[str, int]:
+        """Map each task ID to the number of times that its result was set."""
+        keys = [key for key in self._writes if key.startswith(RESULT_PREFIX)]
+        return {key.removeprefix(RESULT_PREFIX): self._writes[key] for key in keys}
 
     def _dispatch(self, name: bytes, args: Sequence[bytes]) -> Any:
         reply = super()._dispatch(name, args)
         if name == b"SET" and reply is not None:
-            self._writes[args[0]] += 1
+            self._writes[args[0].decode()] += 1
         return reply
 
 
