@@ -254,7 +254,8 @@ async def test_dead_letters_for_full_queue_are_kept_and_retried(open_world: Open
         await probe.one()
         assert (await bus.inspect(n("q"))).ready == filled
         await bus.consume(n("q"), inbox, prefetch=100)
-        got = bodies(await inbox.take(filled + 5))
+        # RabbitMQ retries every 5 s, and the short queue can reject part of each retry. Give each message a deadline.
+        got = bodies([await inbox.one() for _ in range(filled + 5)])
         assert sorted(got) == [b"first"] * filled + [b"late-%d" % each for each in range(5)]
         assert not inbox.deliveries
 
