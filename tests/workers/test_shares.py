@@ -197,6 +197,20 @@ def test_request_is_soon_withdrawn_after_another_worker_takes_the_task():
     assert offers[-1].want is None
 
 
+def test_request_lists_a_smaller_task_of_the_same_priority():
+    cluster, offers = Cluster(), []
+    budget = SharedBudget(MACHINE, MACHINE, SLOT, offers.append)
+    budget.receive(Recall(True))
+    worker = cluster.add_worker(budget)
+    high, normal = worker.state.sources[:2]
+    normal.priority, normal.level = high.priority, high.level  # The model has only one queue per priority.
+    cluster.run(1)
+    cluster.publish("high", MACHINE)
+    cluster.publish("normal", SLOT)
+    cluster.run(0.005)
+    assert offers[-1].want == Want(MACHINE, "high", ((SLOT, "high"),))
+
+
 def test_alternatives_are_the_tasks_that_may_overtake_a_large_task():
     policy = SchedulingPolicy()
     sources = [Source("large", "", "normal", MACHINE), Source("small", "", "normal", SLOT)]
