@@ -254,7 +254,7 @@ async def test_dead_letters_for_full_queue_are_kept_and_retried(open_world: Open
         await probe.one()
         assert (await bus.inspect(n("q"))).ready == filled
         await bus.consume(n("q"), inbox, prefetch=100)
-        # RabbitMQ retries every 5 s, and the short queue can reject part of each retry. Give each message a deadline.
+        # RabbitMQ retries every 5 s, and the full queue can reject part of each retry, so the timeout is per message.
         got = bodies([await inbox.one() for _ in range(filled + 5)])
         assert sorted(got) == [b"first"] * filled + [b"late-%d" % each for each in range(5)]
         assert not inbox.deliveries

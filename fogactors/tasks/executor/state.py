@@ -117,7 +117,10 @@ QUICK_DOWNLOAD_S: Final = 0.1
 RECHECK_S: Final = 0.5
 """The time in seconds for which the executor assumes that a task it requeued is still queued, before checking again."""
 SHARED_RECHECK_S: Final = 0.1
-"""The interval that replaces `RECHECK_S` during a recall, when a request for an absent task can stall every process."""
+"""The interval that replaces `RECHECK_S` during a recall.
+
+Requesting capacity for a task that is no longer queued can stall every process.
+"""
 RATE_WINDOW_S: Final = 0.25
 """The minimum interval between throughput measurements, in seconds."""
 ORPHAN_RETRY_S: Final = 1.0
