@@ -1,12 +1,8 @@
-"""Test that the demo loses no task and records each result once when an executor and the broker get SIGKILL.
-
-Set `RABBITMQ=4.0` to run against the older broker.
-"""
+"""Test that the demo loses no task and records each result once when an executor and the broker get SIGKILL."""
 
 from __future__ import annotations
 
 import json
-import os
 import random
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,6 +17,7 @@ from fogactors.wire.messages import PRIORITIES, TaskResult
 from fogactors.wire.topology import task_queue
 from tests.integration.fog import Command, Fog, Services, connected
 from tests.integration.own import Own
+from tests.services.releases import version_here
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio, pytest.mark.slow]
@@ -32,7 +29,7 @@ JOB_S = 180.0
 
 @pytest.fixture(scope="module")
 def own():
-    with Own.open(os.environ.get("RABBITMQ") or "4.3") as own:
+    with Own.open(version_here()) as own:
         yield own
 
 

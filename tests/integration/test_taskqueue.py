@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import anyio
@@ -14,6 +13,7 @@ from fogactors.errors import BusUnavailable
 from fogactors.tasks.events import TaskStarted
 from fogactors.testing import EventRecorder
 from tests.integration.own import Own
+from tests.services.releases import version_here
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -22,7 +22,7 @@ BACK_S = 30.0
 
 @pytest.fixture(scope="module")
 def own():
-    with Own.open(os.environ.get("RABBITMQ") or "4.3") as own:
+    with Own.open(version_here()) as own:
         yield own
 
 
