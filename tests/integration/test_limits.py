@@ -120,7 +120,7 @@ async def test_workers_share_rate_limit(fog: Fog, seconds: int):
     starts = [at for at, _, _ in app.noted("start")]
     count = sum(at < starts[0] + seconds for at in starts)
     print(f"{count} starts in {seconds} s")
-    assert 475 <= count <= 525 if seconds == 10 else count <= 125
+    assert count <= 50 * seconds + 25  # tests/limits/test_limits.py checks the lower bound in virtual time
 
 
 @pytest.mark.slow

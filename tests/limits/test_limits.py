@@ -87,6 +87,16 @@ async def test_executors_share_and_saturate_limit():
     assert (shop.most, len(shop.started)) == (3, 20)
 
 
+async def test_executors_share_and_saturate_rate():
+    shop = Shop(rate="50/s")
+    shop.go.set()
+    async with shop.testing(serve=("light", "heavy")) as fog:
+        calls = [shop.work.options(tier=tier).call(0) for tier in ("light", "heavy") * 40]
+        await shop.finish(await shop.service.submit_many(calls))
+        starts = [event.at.timestamp() for event in fog.recorder.of(TaskStarted)]
+    assert starts[-1] - starts[0] == pytest.approx(80 / 50, abs=0.3)  # the first tasks start in a short burst
+
+
 @pytest.mark.real_time
 async def test_short_tasks_start_in_order_without_delay_or_polling(monkeypatch):
     # Without this cap, a stall would inflate the estimated wait and send some tasks to a delay queue.
