@@ -84,7 +84,7 @@ async def test_each_scheduled_run_is_submitted_once_while_workers_are_killed(fog
         victims = rng.sample(workers, 3)
         for victim, due in zip(victims, sorted(rng.sample(dues[:-3], 3)), strict=True):
             # Right after a due time, when the workers claim and publish.
-            await anyio.sleep((due - await client.now()).total_seconds() + rng.uniform(0, 0.05))
+            await anyio.sleep(max(0, (due - await client.now()).total_seconds()) + rng.uniform(0, 0.05))
             victim.kill9()
         for task_id, due in sorted(expected.items(), key=lambda each: each[1]):
 

@@ -306,7 +306,7 @@ async def test_permit_expiry_after_task_finishes_does_not_kill_child_process() -
         token = current_deadline.set(deadline := PermitDeadline(2))  # The task must finish in time on a busy machine.
         await value(pool, "pid")
         current_deadline.reset(token)
-        await anyio.sleep(deadline.at + 0.2 - time.monotonic())
+        await anyio.sleep(max(0, deadline.at - time.monotonic()) + 0.2)
         assert await value(pool, "pid") == before
 
 
