@@ -101,7 +101,10 @@ _SECTIONS = {
     "no fault": ("No failure", "The stack runs for a minute at each load, to establish a baseline."),
     "the main job": ("Demo job", "The job from `make demo` runs on the stack, and no failure is injected."),
     "one node killed": ("One broker killed", "A randomly chosen broker is killed, and Swarm restarts it."),
-    "the master killed": ("Master killed", "The broker that holds the master lease is killed."),
+    "the master killed": (
+        "Master killed",
+        "The broker that holds the master lease is killed, and restarted once another broker has acquired the lease.",
+    ),
     "all three killed": ("All brokers killed", "All three brokers are killed at once and restarted in random order."),
     "the majority down": (
         "Two brokers down",
@@ -169,6 +172,7 @@ _LABELS = {
     "quorum_lost": "Reported as down",
     "whole, s": "Recovery (s)",
     "whole after the other was started, s": "Recovery after restart (s)",
+    "whole after the restart, s": "Recovery after restart (s)",
     "whole after the link, s": "Recovery after reconnection (s)",
     "one cluster after healing, s": "Recovery after reconnection (s)",
     "container after the host, s": "Container start (s)",

@@ -182,12 +182,16 @@ def test_killed_node_recovers_without_losing_tasks(stack: Stack, time_of_five: i
 @pytest.mark.slow
 def test_another_node_acquires_lease_when_master_is_killed(stack: Stack) -> None:
     master = stack.redis("get", MASTER)
-    with scenario(stack, "the master killed", must={"another master, s": LEASE_S + 10, WHOLE: 45}) as it:
+    must = {"another master, s": LEASE_S + 10, "whole after the restart, s": 45}
+    with scenario(stack, "the master killed", must=must) as it:
         it.strike()
-        kill(stack, master.partition("@")[2])
-        wait_for("another master", lambda: stack.redis("get", MASTER) not in ("", master), timeout=60, every=2)
-        it.figures["another master, s"] = round(time.time() - it.at, 1)
-        it.figures[WHOLE] = round(it.wait_whole(120), 1)
+        # A broker that restarts before its lease expires remains the master.
+        with kept_down(stack, master.partition("@")[2]):
+            wait_for("another master", lambda: stack.redis("get", MASTER) not in ("", master), timeout=60, every=2)
+            it.figures["another master, s"] = round(time.time() - it.at, 1)
+            back = time.time()
+        it.wait_whole(120)
+        it.figures["whole after the restart, s"] = round(it.whole_at - back, 1)
 
 
 @pytest.mark.overload
