@@ -107,7 +107,8 @@ class CommandClient:
             enough: A predicate that receives the replies so far. If it returns true, the wait stops early.
 
         Raises:
-            BusUnavailable: There is no connection, or it was lost before enough replies arrived.
+            BusUnavailable: There is no connection, it was lost before enough replies arrived, or the command received
+                neither a confirm nor a reply.
             AccessRefused: The user is not permitted to send this command.
         """
         with anyio.move_on_after(BUS_TIMEOUT_S):
@@ -128,7 +129,13 @@ class CommandClient:
         message = Message(encode(control), type="control", reply_to=key, correlation_id=id_, persistent=False)
         asked = self._replies.pending[id_] = _PendingCommand(enough)
         try:
-            await self._bus.publish(exchange, "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
+            try:
+                await self._bus.publish(exchange, "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
+            except BusUnavailable:
+                # RabbitMQ withholds the confirm while any role's queue is on an unresponsive node. A reply proves that
+                # the command was delivered through the other nodes.
+                if not asked.replies:
+                    raise
             with anyio.move_on_after(wait_s):
                 await asked.done.wait()
         except AccessRefused as error:

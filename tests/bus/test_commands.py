@@ -137,6 +137,19 @@ async def test_connection_loss_during_command_raises():
                 await client.ask("ping", wait_s=60)
 
 
+async def test_unconfirmed_command_returns_replies_that_arrived():
+    async with operator("a", "b") as (broker, _, client, _):
+        broker.faults.confirm_delay_s = 3
+        assert [reply.role for reply in await client.ask("ping", wait_s=5)] == ["a", "b"]
+
+
+async def test_unconfirmed_command_without_replies_raises():
+    async with operator() as (broker, _, client, _):
+        broker.faults.confirm_delay_s = 3
+        with raises(BusUnavailable, "confirm"):
+            await client.ask("ping")
+
+
 async def test_unavailable_broker_raises_within_seconds():
     async with operator("a") as (broker, _, client, _):
         broker.faults.down()

@@ -10,7 +10,8 @@ import signal
 import ssl
 import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL, STDOUT
@@ -96,6 +97,21 @@ class Node:
                     child.kill()
         self.process.kill()
         self.process.wait()
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Suspend all of the node's processes during the block. Its connections stay open, as after a power failure."""
+        sentinel = psutil.Process(self.process.pid)
+        processes = [sentinel, *sentinel.children(recursive=True)]
+        try:
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    process.suspend()
+            yield
+        finally:
+            for process in processes:
+                with suppress(psutil.NoSuchProcess):
+                    process.resume()
 
     def wipe(self) -> None:
         """Delete the node's data to simulate a lost volume."""

@@ -15,6 +15,7 @@ import anyio
 import pytest
 
 from fogactors.bus import Bus, Delivery, Message
+from fogactors.bus.commands import CommandClient
 from fogactors.cluster.config import ClusterConfig, host_of
 from fogactors.cluster.ctl import Ctl, CtlFailed
 from fogactors.cluster.queries import NodeQueries
@@ -119,6 +120,20 @@ async def test_deliveries_of_killed_node_are_requeued_while_it_is_down(brokers):
     finally:
         node.start()
         await brokers.wait_whole()
+
+
+@pytest.mark.slow
+async def test_command_reaches_other_roles_while_one_node_is_unresponsive(brokers):
+    async with brokers.bus(brokers.nodes[0]) as bus:
+        commands = CommandClient(bus)
+
+        async def replying(count: int) -> list[str]:
+            replies = await commands.ask("ping", wait_s=10, enough=lambda replies: len(replies) == count)
+            return [reply.node for reply in replies]
+
+        assert await replying(3) == [node.host for node in brokers.nodes]
+        with brokers.nodes[2].frozen():
+            assert await replying(2) == [node.host for node in brokers.nodes[:2]]
 
 
 @pytest.mark.slow
