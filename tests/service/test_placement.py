@@ -244,6 +244,15 @@ async def test_existing_queue_without_consumers_accepts_tasks_during_store_outag
 
 
 @pytest.mark.asyncio
+async def test_task_is_submitted_although_its_label_announcement_is_not_confirmed():
+    async with fleet() as fog:
+        await (await where.submit()).result(5)
+        fog.broker.faults.lose_confirms()
+        await where.options(on="gpu").submit()
+        assert fog.ready("work.lab.light@gpu") == 1
+
+
+@pytest.mark.asyncio
 async def test_submit_each_runs_once_on_each_matching_node():
     async with fleet() as fog:
         for node, service, labels in (("small", "lab", ()), ("edge", "lab", ("gpu",)), ("other", "shop", ("gpu",))):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Final
 
 import anyio
 
 from fogactors.bus.base import Bus
-from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient, broadcast
+from fogactors.bus.commands import CommandClient, broadcast
 from fogactors.clock import loop_time
 from fogactors.errors import AccessRefused, BusUnavailable, QueueMissing, StoreError, TopologyMismatch
 from fogactors.store import Store, placements_key
@@ -83,19 +84,33 @@ class PlacementClient:
             # Submitters usually lack permission to declare queues, because it would also grant read access.
             await self._ask_workers(placement, queue)
         else:
-            await broadcast(self._bus, "place", queue=queue)
+            await _announce(broadcast(self._bus, "place", queue=queue))
 
     async def _ask_workers(self, placement: str, queue: str) -> None:
-        # Prefer a worker's reply. The queues may exist already, but only the reply proves that they are bound.
-        missing = await self._bus.check(Topology(queues=tuple(map(Queue, self._routes.queues_of(placement)))))
-        wait_s = DECLARE_S if missing else COMMAND_WAIT_S
-        replies = await self._commands.ask("place", queue=queue, wait_s=wait_s, enough=_is_declared)
-        if missing and not _is_declared(replies):
+        if not await self._bus.check(Topology(queues=tuple(map(Queue, self._routes.queues_of(placement))))):
+            # The queues exist. Still wait briefly for a worker's reply, which proves that they are bound.
+            await _announce(self._commands.ask("place", queue=queue, enough=_is_declared))
+            return
+        replies = await self._commands.ask("place", queue=queue, wait_s=DECLARE_S, enough=_is_declared)
+        if not _is_declared(replies):
             reason = next((reply.error for reply in replies if reply.error), "start an up-to-date worker first")
             raise TopologyMismatch(
                 f"user {self._bus.user} lacks permission to create the queue {queue}, and no worker of service "
-                f"{self._routes.service} created it within {wait_s:g} s; {reason}"
+                f"{self._routes.service} created it within {DECLARE_S:g} s; {reason}"
             )
+
+
+async def _announce(sending: Awaitable[object]) -> None:
+    """Send a command about existing queues, and tolerate a missing confirm.
+
+    The confirm is delayed while any worker is connected to an unresponsive broker node, but the queues still accept
+    tasks. A worker that misses the command finds the placement in the store.
+    """
+    try:
+        await sending
+    except BusUnavailable as error:
+        if not error.sent:
+            raise
 
 
 def _is_declared(replies: list[ControlReply]) -> bool:
