@@ -107,8 +107,8 @@ class CommandClient:
             enough: A predicate that receives the replies so far. If it returns true, the wait stops early.
 
         Raises:
-            BusUnavailable: There is no connection, it was lost before enough replies arrived, or the command received
-                neither a confirm nor a reply.
+            BusUnavailable: There is no connection, the connection was lost before enough replies arrived, or neither a
+                publisher confirm nor a reply was received.
             AccessRefused: The user is not permitted to send this command.
         """
         with anyio.move_on_after(BUS_TIMEOUT_S):
@@ -132,8 +132,8 @@ class CommandClient:
             try:
                 await self._bus.publish(exchange, "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
             except BusUnavailable:
-                # RabbitMQ withholds the confirm while any role's queue is on an unresponsive node. A reply proves that
-                # the command was delivered through the other nodes.
+                # RabbitMQ withholds the publisher confirm while any role's queue is on an unresponsive node. A reply
+                # proves that the command was delivered through the other nodes.
                 if not asked.replies:
                     raise
             with anyio.move_on_after(wait_s):

@@ -100,7 +100,10 @@ class Node:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Suspend all of the node's processes during the block. Its connections stay open, as after a power failure."""
+        """Suspend all of the node's processes for the duration of the block.
+
+        The node's connections remain open, as they do after a power failure.
+        """
         sentinel = psutil.Process(self.process.pid)
         processes = [sentinel, *sentinel.children(recursive=True)]
         try:

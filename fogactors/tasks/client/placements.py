@@ -88,7 +88,7 @@ class PlacementClient:
 
     async def _ask_workers(self, placement: str, queue: str) -> None:
         if not await self._bus.check(Topology(queues=tuple(map(Queue, self._routes.queues_of(placement))))):
-            # The queues exist. Still wait briefly for a worker's reply, which proves that they are bound.
+            # Although the queues exist, wait briefly for a worker's reply, which proves that they are bound.
             await _announce(self._commands.ask("place", queue=queue, enough=_is_declared))
             return
         replies = await self._commands.ask("place", queue=queue, wait_s=DECLARE_S, enough=_is_declared)
@@ -101,7 +101,7 @@ class PlacementClient:
 
 
 async def _announce(sending: Awaitable[object]) -> None:
-    """Send a command about existing queues, and tolerate a missing confirm.
+    """Send a command about existing queues, and tolerate a missing publisher confirm.
 
     The confirm is delayed while any worker is connected to an unresponsive broker node, but the queues still accept
     tasks. A worker that misses the command finds the placement in the store.
