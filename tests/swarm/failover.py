@@ -18,51 +18,52 @@ PAGE = ROOT / "docs/reference/failover.md"
 _HEAD = """# Failover measurements
 
 This page shows how failures and updates of the [Swarm stack](swarm.md) affect an application. A task is *confirmed*
-once the broker has accepted it. **No confirmed task was lost in any run in the tables.** [Method](#method) describes
-the earlier runs that the tables omit.
+once the broker has accepted it. **No confirmed task was lost in any run in the tables.**
 
 ## Summary
 
-These figures were measured with fogactors 0.3.0 on RabbitMQ 4.3 without TLS, at a load of 100 tasks per second. Every
-one of these runs met its targets.
+These figures cover the runs of fogactors 0.3.0 at 100 tasks per second. All of these runs met their targets. At 500
+tasks per second, four runs [missed a target](#missed-targets).
 
 | Event | Pause in task processing | Effect on publishing |
 |---|---|---|
-| One broker is killed | Up to about 3 s; the broker rejoins within 30 s | Delayed by up to about 3 s; a few publishes may raise `BusUnavailable` |
-| All brokers fail at once | 16 to 23 s | Raises `BusUnavailable` during the outage |
-| Two of three brokers fail for a minute | Until about 20 s after one of the two restarts | Raises `BusUnavailable` until about 23 s after that restart |
-| A broker loses its volume | Less than 1 s, or about 17 s if a second broker is also down | Delayed by less than 1 s, or 18 s if a second broker is also down; publishes may raise `BusUnavailable` |
-| The host that runs a broker and Redis fails | Up to about 2 s, although some tasks can wait for 41 s or more | Delayed by up to about 2 s |
+| One broker is killed | Up to about 3 s, although some tasks wait for 8 s; the broker rejoins within 20 s | Delayed by up to about 3 s; a few publishes may raise `BusUnavailable` |
+| All brokers fail at once | 15 to 21 s | Raises `BusUnavailable` during the outage |
+| Two of three brokers fail for a minute | Until about 20 s after one of the two restarts | Raises `BusUnavailable` until about 20 s after that restart |
+| A broker loses its volume | Up to about 3 s, or 16 s if a second broker is also down | Delayed by up to about 3 s, or 18 s if a second broker is also down; publishes may raise `BusUnavailable` |
+| The host that runs a broker and Redis fails | Up to about 7 s, although some tasks can wait for about 40 s | Delayed by up to about 9 s; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
-| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 6 s, although some tasks can wait for 38 s or more; the store accepts writes again within 7 s | Delayed by up to 4 s; some publishes need a retry |
-| `make update` performs a rolling update | Less than 1 s; during the update of a replicated Redis, store writes paused for 9 s and some tasks waited for 55 s or more | Delayed by up to 2 s; a few publishes may need a retry |
-| `make up` changes all services at once | About 33 s | Continued in the measured run, but may raise `BusUnavailable` if the brokers restart together |
+| The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 6 s, although some tasks wait for about 40 s; the store accepts writes again within 7 s | Delayed by up to 4 s; some publishes need a retry |
+| `make update` performs a rolling update | Less than 1 s; the update of a replicated Redis pauses store writes for up to 7 s | Delayed by less than 1 s; a few publishes may need a retry |
+| `make up` changes all services at once | About 14 s | Delayed by about 10 s; publishes may raise `BusUnavailable` |
+
+The long waits affect tasks that a broker was delivering when it failed. The other brokers
+[requeue these tasks](cluster.md#network-partitions) only after they have detected the failure. If a worker had already
+run such a task and Redis is also down, the task runs twice.
+
+## Missed targets
+
+At 500 tasks per second, four of the 21 runs with injected failures missed a recovery target. Task processing continued
+in all four runs.
+
+- **Host powered off, three runs.** Redis took 19 to 29 s to load its data (about 400,000 keys) because both CPU cores
+  were saturated.
+- **Host disconnected, one run.** The broker rejoined within seconds, but RabbitMQ's replica of one queue continued to
+  lag behind its leader. When Swarm later replaced the broker's container, the sentinel waited 149 s for that replica
+  before stopping the broker.
 
 ## Method
 
-The tests deploy `swarm/stack.yml` on five Docker hosts that share one two-core machine, and continuously submit tasks
-for every tier and priority. Each row shows the version of fogactors that was tested. During most runs, a background job
-with the lowest scheduling priority also used some CPU time: about a quarter of a core at 500 tasks per second.
+The tests deploy `swarm/stack.yml` on five Docker hosts that share one otherwise idle two-core machine, and continuously
+submit tasks for every tier and priority.
 
 **Recovery is slower on a machine that is short of CPU time**, because a restarted broker must compete with the other
-four hosts. At 500 tasks per second, both cores are saturated, and 8 of the 21 runs with faults missed a
-recovery target. One of those eight ran without the background job.
-
-The two TLS rows for a killed broker come from a machine that was about half as fast, on which 100 tasks per second used
-most of the CPU time. RabbitMQ took 25 to 45 s to boot, and each RabbitMQ command typically took 5 to 20 s. The
-following earlier runs of 0.3.0 on that machine missed their targets or could not be verified:
-
-- A killed broker recovered in 43 to 66 s (target: 45 s), and a broker that lost its volume in 131 to 167 s (target:
-  90 or 120 s). A disconnected host recovered in 133 s (target: 120 s). After the Redis host failed, coordination
-  recovered in 37.5 s (target: 10 s).
-- Three updates were stopped or timed out, and a fourth took so long that its results expired before they were checked.
-  During a password rotation, the management API rejects a sentinel's new password until Redis is updated, so the
-  sentinels run the slower RabbitMQ commands instead.
-- In one failover of the replicated Redis, publishing paused for 47 s because of a bug that has since been fixed. Two
-  scheduled tasks ran and succeeded, but the client did not receive their results within 90 s.
+four hosts. The tables omit earlier runs on a machine that was about half as fast, where 100 tasks per second used most
+of the CPU time. On that machine, a killed broker recovered in 43 to 79 s (target: 45 s), a broker that lost its volume
+recovered in 131 to 167 s (target: 90 or 120 s), and three rolling updates were stopped or timed out.
 
 In one older run of the host failure scenario, every task ran, but the client read none of the results within three
-minutes. The cause is unknown, and fourteen later runs did not reproduce the problem. If it recurs, the test prints the
+minutes. The cause is unknown, and twenty later runs did not reproduce the problem. If it recurs, the test prints the
 client's stack traces and connections, and the state of the overlay network.
 
 Run `make failover` to repeat the tests and regenerate this page. [failover.json](failover.json) contains the raw data.
@@ -103,7 +104,7 @@ _SECTIONS = {
     "one node killed": ("One broker killed", "A randomly chosen broker is killed, and Swarm restarts it."),
     "the master killed": (
         "Master killed",
-        "The broker that holds the master lease is killed, and restarted once another broker has acquired the lease.",
+        "The broker that holds the master lease is killed. It is restarted after another broker acquires the lease.",
     ),
     "all three killed": ("All brokers killed", "All three brokers are killed at once and restarted in random order."),
     "the majority down": (
