@@ -59,6 +59,7 @@ async def test_rabbitmq_accepts_and_applies_configuration(version):
     for term in (
         "{consumer_timeout,1800000}",
         "{consumer_disconnected_timeout,5000}",
+        "{stream_tick_interval,3000}",
         "{dead_letter_worker_consumer_prefetch,1000}",
         "{dead_letter_worker_publisher_confirm_timeout,5000}",
         '{disk_free_limit,"2GB"}',
