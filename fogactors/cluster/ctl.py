@@ -111,13 +111,19 @@ class Ctl:
         replicas are checked explicitly, because RabbitMQ's tool reports success even if some are missing.
         """
         lacking: dict[str, str] = {}
-        for _ in range(GROW_TRIES):
+        for attempt in range(GROW_TRIES):
             await self.run("rabbitmq-queues", "-q", "grow", self._node, "all", timeout=LONG_S, concurrent=True)
             queues = await self._list("list_queues", "-p", vhost, "name", "type", "members")
             replicated = [each for each in queues if each["type"] != "classic"]
             lacking = {
                 each["name"]: each["type"] for each in replicated if self._node not in (each.get("members") or ())
             }
+            for each in replicated:
+                # After a cluster recovery, streams still list the lost nodes as members. RabbitMQ 4.0 can start a
+                # replica on such a node during boot, and then delete the replica's files when the node joins.
+                # Restarting the stream recreates the files.
+                if attempt == 0 and each["type"] == "stream" and each["name"] not in lacking:
+                    await self.run("rabbitmq-streams", "-q", "restart_stream", each["name"], "--vhost", vhost)
             if not lacking:
                 return
             for name, kind in lacking.items():

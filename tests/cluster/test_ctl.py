@@ -114,6 +114,21 @@ async def test_grow_repeats_until_all_queues_and_streams_have_replicas(tmp_path)
     ]
 
 
+async def test_grow_restarts_streams_that_already_list_the_node(tmp_path):
+    queues = [
+        {"name": "tasks.normal", "type": "quorum", "members": ["rabbit@a", "rabbit@b"]},
+        {"name": "dlq.parked", "type": "stream", "members": ["rabbit@a", "rabbit@b"]},
+    ]
+    answer, calls = tmp_path / "answer", tmp_path / "calls"
+    answer.write_text(json.dumps(queues))
+
+    await ctl(tmp_path, f'echo "$@" >> {calls}; case "$*" in *list_queues*) cat {answer};; esac').grow("/fog")
+
+    assert [line for line in calls.read_text().splitlines() if "rabbitmq-streams" in line] == [
+        "rabbitmq-streams -q restart_stream dlq.parked --vhost /fog"
+    ]
+
+
 async def test_grow_fails_if_replica_is_not_added(tmp_path):
     (tmp_path / "answer").write_text('[{"name": "tasks.normal", "type": "quorum", "members": ["rabbit@b"]}]')
 
