@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -238,9 +239,8 @@ async def test_wiped_node_waits_while_another_node_is_down(brokers):
     wiped.start()
 
     def waits() -> bool:
-        return any(
-            "all others are running" in row["reason"] for row in wiped.events("ClusterPlanned")[marks[wiped.name] :]
-        )
+        # Match only the node name. The wait reason varies by version, because RabbitMQ 4.0 also pauses the third node.
+        return any(down.name in row["reason"] for row in wiped.events("ClusterPlanned")[marks[wiped.name] :])
 
     await eventually(waits, "it waits, and says for whom", timeout=60)
     assert not brokers.plans(marks) & DESTRUCTIVE
@@ -309,6 +309,22 @@ async def test_recover_command_rebuilds_the_cluster_from_the_last_node_with_data
 
 
 @pytest.mark.slow
+async def test_grow_recreates_deleted_stream_replicas(brokers):
+    """RabbitMQ 4.0 sometimes deletes the files of a running replica when a node rejoins after a cluster recovery."""
+    node = brokers.nodes[1]
+    replicas = list(node.data.glob("*/stream/_fog_*"))
+    for replica in replicas:
+        shutil.rmtree(replica)
+
+    await node.ctl.grow("/fog")
+
+    assert len(replicas) == 2
+    await eventually(
+        lambda: all(any(replica.glob("*.segment")) for replica in replicas), "the replica files are recreated"
+    )
+
+
+@pytest.mark.slow
 async def test_loss_of_majority_is_reported_and_no_data_is_deleted(brokers):
     sent = await brokers.publish(50, "minority")
     alone, *others = brokers.nodes
@@ -352,6 +368,8 @@ async def test_removed_node_archives_its_data_and_rejoins(brokers):
     assert {"WipeThenJoin", "Join"} <= brokers.plans(marks)
     assert (node.data / "fog-aside").is_dir()
     assert await brokers.take_all(sent) == sent
+    # Removing a node while the stream coordinator has only two members stops all streams permanently.
+    await eventually(lambda: _is(peer.ctl.critical, ""), "every queue and stream can lose a node", 60)
 
 
 async def test_stop_drains_node_and_exits_0(brokers):
@@ -414,7 +432,7 @@ async def _reports(brokers: Brokers, wanted: dict[str, int]) -> bool:
     return wanted.items() <= found.items()
 
 
-async def _is(ask: Any, wanted: set[str]) -> bool:
+async def _is(ask: Any, wanted: object) -> bool:
     return await ask() == wanted
 
 
