@@ -22,16 +22,16 @@ once the broker has accepted it. **No confirmed task was lost in any run in the 
 
 ## Summary
 
-These figures cover the runs of fogactors 0.3.0 at 100 tasks per second. All of these runs met their targets. At 500
-tasks per second, four runs [missed a target](#missed-targets).
+Unless another load is stated, these figures cover the runs of fogactors 0.3.0 at 100 tasks per second. All runs at 100
+tasks per second met their targets. At 500 tasks per second, four runs [missed a target](#missed-targets).
 
 | Event | Pause in task processing | Effect on publishing |
 |---|---|---|
-| One broker is killed | Up to about 3 s, although some tasks wait for 8 s; the broker rejoins within 20 s | Delayed by up to about 3 s; a few publishes may raise `BusUnavailable` |
+| One broker is killed | Up to about 3 s, although some tasks wait for 8 s; the broker rejoins within 20 s | Delayed by up to about 3 s; at 500 tasks per second, some publishes raised `BusUnavailable` |
 | All brokers fail at once | 15 to 21 s | Raises `BusUnavailable` during the outage |
 | Two of three brokers fail for a minute | Until about 20 s after one of the two restarts | Raises `BusUnavailable` until about 20 s after that restart |
 | A broker loses its volume | Up to about 3 s, or 16 s if a second broker is also down | Delayed by up to about 3 s, or 18 s if a second broker is also down; publishes may raise `BusUnavailable` |
-| The host that runs a broker and Redis fails | Up to about 7 s, although some tasks can wait for about 40 s | Delayed by up to about 9 s; publishes may raise `BusUnavailable` |
+| The host that runs a broker and Redis fails | Up to about 7 s; at 500 tasks per second, some tasks waited for about 40 s | Delayed by up to about 9 s; publishes may raise `BusUnavailable` |
 | Redis fails | Less than 1 s | Continues |
 | The host of a [replicated Redis](swarm.md#replicate-redis) primary fails or is partitioned | Up to about 6 s, although some tasks wait for about 40 s; the store accepts writes again within 7 s | Delayed by up to 4 s; some publishes need a retry |
 | `make update` performs a rolling update | Less than 1 s; the update of a replicated Redis pauses store writes for up to 7 s | Delayed by less than 1 s; a few publishes may need a retry |
