@@ -369,7 +369,7 @@ async def test_removed_node_archives_its_data_and_rejoins(brokers):
     assert (node.data / "fog-aside").is_dir()
     assert await brokers.take_all(sent) == sent
     # Removing a node while the stream coordinator has only two members stops all streams permanently.
-    await eventually(lambda: _is(peer.ctl.critical, ""), "every queue and stream can lose a node", 60)
+    await eventually(lambda: _is(node.ctl.critical, ""), "every queue and stream can lose a node", 60)
 
 
 async def test_stop_drains_node_and_exits_0(brokers):
