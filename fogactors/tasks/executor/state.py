@@ -108,7 +108,12 @@ BUSY_HOLD_S: Final = 0.1
 """Seconds to hold a queue's tasks if none of them starts. The tasks are then returned to the broker.
 
 `BUSY_HOLD_S` applies instead of `HOLD_S` if the worker's recent throughput suggests that capacity will become free
-within that time. It also applies during a recall (see `fogactors.workers.shares`), except to high-priority tasks.
+within that time. It also applies during a recall (see `fogactors.workers.shares`).
+"""
+HIGH_HOLD_S: Final = 0.002
+"""Seconds to hold a high-priority task, unless its queue is busy enough to be prefetched.
+
+The broker may offer a task to each full process in turn, and other processes start lower-priority tasks until then.
 """
 MAX_HOLD_S: Final = 1.0
 """The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""
@@ -525,7 +530,7 @@ class WorkerState(Generic[T]):
                     self._start_returning(source)
             if refusal is not None or not self.is_connected:
                 continue
-            can_subscribe = source.can_subscribe(now)
+            can_subscribe = (source.must_subscribe or source.credit <= 0) and source.can_subscribe(now)
             if source.must_subscribe and can_subscribe:
                 detached = sum(task.subscription.source is source for task in self.tasks)
                 prefetch = max(self._slots_for(source) + (self._fixed_lookahead or 0), detached)
@@ -703,8 +708,7 @@ class WorkerState(Generic[T]):
         allowed = max(self._fixed_lookahead or 0, bool(source.waiting) and source.waiting[0].is_pinned)
         if not source.is_returning and len(source.waiting) > allowed:
             since = source.waiting[0].queued_at
-            may_borrow = source.priority != "high" and self.budget.is_wanted_elsewhere()
-            hold_s = BUSY_HOLD_S if source.lookahead or self.rate * BUSY_HOLD_S >= 2 or may_borrow else HOLD_S
+            hold_s = self._hold_s(source)
             # A remote worker prefetches tasks that take up to twice the refill time, so a slot may be busy that long.
             extra_s = 2 * self._refill_s if source.lookahead else 0.0
             if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S) + extra_s):
@@ -716,6 +720,13 @@ class WorkerState(Generic[T]):
             self._return_tasks(source, now)
             self._wake_by(now)
         return None
+
+    def _hold_s(self, source: Source[T]) -> float:
+        if source.lookahead:
+            return BUSY_HOLD_S
+        if source.priority == "high":
+            return HIGH_HOLD_S
+        return BUSY_HOLD_S if self.rate * BUSY_HOLD_S >= 2 or self.budget.is_wanted_elsewhere() else HOLD_S
 
     def _start_returning(self, source: Source[T]) -> None:
         self._instructions += source.unsubscribe(source.active)

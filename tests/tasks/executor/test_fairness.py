@@ -92,3 +92,16 @@ def test_prefetch_is_large_for_short_tasks_only():
             await eventually(lambda: held() == slots, "the rest is left to others")
 
     run_virtual(scenario)
+
+
+def test_high_priority_task_passes_full_workers_quickly():
+    cluster = Cluster()
+    for _ in range(8):
+        cluster.add_worker(Budget(SLOT))
+    cluster.publish("normal", run_s=60, count=7)
+    cluster.publish("normal", run_s=1.05)
+    cluster.run(1)
+    cluster.publish("normal", run_s=60)
+    [urgent] = cluster.publish("high")
+    cluster.run(0.06)
+    assert urgent in cluster.started
