@@ -1,0 +1,22 @@
+"""`preload` leaves the garbage collector as it found it."""
+
+import gc
+
+import pytest
+
+from fogactors.util.imports import preload
+
+
+def test_collector_is_enabled_again_after_a_failed_import():
+    with pytest.raises(ModuleNotFoundError):
+        preload("fogactors.missing")
+    assert gc.isenabled()
+
+
+def test_disabled_collector_stays_disabled():
+    gc.disable()
+    try:
+        preload("fogactors.missing")
+        assert not gc.isenabled()
+    finally:
+        gc.enable()
