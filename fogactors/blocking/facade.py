@@ -78,6 +78,11 @@ class _OpenContext(Generic[A]):
         return self.loop.process != current_process()
 
     @property
+    def is_open(self) -> bool:
+        """Whether the context is open in this process."""
+        return not self._call.future.done() and self.loop.is_alive
+
+    @property
     def error(self) -> BaseException | None:
         """The exception that caused the context to exit, or `None` if the context is still open."""
         future = self._call.future
@@ -213,7 +218,7 @@ class Facade(Generic[A]):
     def is_connected(self) -> bool:
         """Whether this object is connected or is reconnecting after a lost connection."""
         held = self._held
-        return held is not None and held.error is None
+        return held is not None and held.is_open
 
     # -- serving
 
@@ -267,6 +272,8 @@ class Facade(Generic[A]):
     def _connected(self) -> _OpenContext[A]:
         """Return the open context, connecting on first use. Raises `ConfigError` after `disconnect()`."""
         held = self._held
+        if held is not None and held.is_open:
+            return held
         if (held is None and not self._is_disconnected) or (held is not None and held.is_inherited):
             self.connect()
             held = self._held

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
-from collections.abc import Awaitable, Callable, Generator
-from concurrent.futures import CancelledError, Future, InvalidStateError
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from concurrent.futures import CancelledError, Future, InvalidStateError, wait
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
@@ -39,10 +39,16 @@ class _CallingThread:
                 self._jobs.put(job)
             return self._is_waiting
 
-    def serve_until(self, future: Future[Any]) -> None:
-        """Run jobs until the future is done."""
+    def serve_until(self, future: Future[Any], idle_s: float | None = None) -> None:
+        """Run jobs until the future is done, or until no job has arrived for `idle_s` seconds."""
         future.add_done_callback(lambda _: self._jobs.put(None))
-        while (job := self._jobs.get()) is not None:
+        while True:
+            try:
+                job = self._jobs.get(timeout=idle_s)
+            except queue.Empty:
+                return
+            if job is None:
+                return
             job()
 
     def leave(self) -> None:
@@ -112,22 +118,25 @@ class LoopCall(Generic[T]):
         lends_thread: bool = False,
     ) -> None:
         self._thread = thread = _CallingThread() if lends_thread else None
-        started: Future[anyio.CancelScope] = Future()
-        self._started = started
+        self._claim = threading.Lock()
+        """Acquired once, either by the loop to start the call or by the caller to withdraw it."""
+        self._scope: anyio.CancelScope | None = None
         self._loop = loop
         self._task: asyncio.Task[None] | None = None
         self.future: Future[T] = Future()
 
         # Unlike `run_coroutine_threadsafe`, this wakes the caller without another iteration of the event loop.
         async def run() -> None:
-            if not self.future.done() and started.set_running_or_notify_cancel():  # The caller is still waiting.
+            if self._claim.acquire(blocking=False) and not self.future.done():  # The caller is still waiting.
                 if thread is not None:
                     _calling_thread.set(thread)
-                with anyio.CancelScope() as scope:
-                    started.set_result(scope)
+                with anyio.CancelScope() as self._scope:
                     value = await function(*args)
                     with suppress(InvalidStateError):  # The loop is stopping and has cancelled the future.
                         self.future.set_result(value)
+                        if self._task is not None:  # Another iteration of the loop would compete for the GIL.
+                            self._task.remove_done_callback(self._finish)
+                            self._task = None
 
         def begin() -> None:
             self._task = loop.create_task(run())  # The event loop keeps only a weak reference.
@@ -160,9 +169,12 @@ class LoopCall(Generic[T]):
         """
         try:
             if start_timeout is not None:
-                with self._starting():
-                    self._started.result(start_timeout)
-            if self._thread is not None:
+                if self._thread is None:
+                    wait((self.future,), start_timeout)
+                else:
+                    self._thread.serve_until(self.future, start_timeout)
+                self._require_started()
+            if self._thread is not None and not self.future.done():
                 self._thread.serve_until(self.future)
             return self.future.result(timeout)
         except CancelledError:
@@ -174,32 +186,29 @@ class LoopCall(Generic[T]):
 
     async def wait(self, *, start_timeout: float | None = None) -> T:
         """Await the result from another event loop. See `result` for the meaning of `start_timeout`."""
+        result = asyncio.shield(asyncio.wrap_future(self.future))
         try:
             if start_timeout is not None:
-                with self._starting():
-                    async with asyncio.timeout(start_timeout):
-                        await asyncio.wrap_future(self._started)
-            return await asyncio.shield(asyncio.wrap_future(self.future))
+                await asyncio.wait((result,), timeout=start_timeout)
+                self._require_started()
+            return await result
         finally:
+            result.cancel()
             self.cancel()
 
     def cancel(self) -> None:
         """Cancel the call from any thread, without interrupting its shielded blocks."""
-        if not self.future.done() and not self._started.cancel():
+        if not self.future.done() and not self._claim.acquire(blocking=False):
             with suppress(RuntimeError):  # The loop is closed.
-                self._loop.call_soon_threadsafe(self._started.result().cancel)
+                self._loop.call_soon_threadsafe(lambda: self._scope and self._scope.cancel())
 
-    @contextmanager
-    def _starting(self) -> Generator[None]:
-        try:
-            yield
-        except TimeoutError:
-            if self._started.cancel():
-                raise ConfigError(
-                    "the service runs in another event loop, and that loop is blocked; move blocking code, such as a "
-                    "synchronous test client, to a thread",
-                    code="deadlock",
-                ) from None
+    def _require_started(self) -> None:
+        if not self.future.done() and self._claim.acquire(blocking=False):
+            raise ConfigError(
+                "the service runs in another event loop, and that loop is blocked; move blocking code, such as a "
+                "synchronous test client, to a thread",
+                code="deadlock",
+            )
 
 
 async def in_new_thread(function: Callable[[], T]) -> T:
