@@ -103,7 +103,7 @@ def fit(raw: bytes, limit: int) -> bytes:
 def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
     """Encode a call's arguments, as `Arguments.encode` does."""
     detached: dict[str | int, bytes] = {}
-    if any(type(each).__name__ in _BINARY_TYPES for each in (*args, *kwargs.values())):
+    if any(type(each).__name__ in _BINARY_TYPES and _has_many_bytes(each) for each in (*args, *kwargs.values())):
         codec.ready()
 
         def detach(name: str, value: Any) -> Any:
@@ -188,8 +188,12 @@ def binary_type(annotation: Any) -> str:
 
 
 def _is_large(value: Any, annotation: Any) -> bool:
-    name = binary_type(annotation)
-    return type(value).__name__ == name and 4 * (len(value) if name == "bytes" else value.nbytes) > 3 * LARGE_BYTES
+    return type(value).__name__ == binary_type(annotation) and _has_many_bytes(value)
+
+
+def _has_many_bytes(value: Any) -> bool:
+    """Return whether the Base64 form of a `bytes` object or an array would exceed `LARGE_BYTES`."""
+    return 4 * (len(value) if isinstance(value, bytes) else getattr(value, "nbytes", 0)) > 3 * LARGE_BYTES
 
 
 def _empty(name: str) -> Any:

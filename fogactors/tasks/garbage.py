@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import gc
 import math
+import os
 import time
 from contextlib import suppress
+from functools import cache
 from typing import Final
 
 import psutil
@@ -22,6 +24,8 @@ BACKOFF_FACTOR: Final = 50
 
 The next check is postponed by the collection's CPU time multiplied by this factor.
 """
+
+_process: Final = cache(psutil.Process)
 
 
 class Collector:
@@ -42,7 +46,7 @@ class Collector:
                 self._collect_if_grown()
 
     def _collect_if_grown(self) -> None:
-        process = psutil.Process()
+        process = _process(os.getpid())
         size = process.memory_info().rss
         self._baseline = min(self._baseline, size)
         if size - self._baseline < max(MIN_GROWTH_BYTES, GROWTH_RATIO * self._baseline):

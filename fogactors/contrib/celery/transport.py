@@ -72,7 +72,7 @@ def _priority_of(level: int | None, app: Any) -> Priority:
     """Compare a priority with the default. Without a default, distinguish two levels, as a quorum queue does."""
     default, level = app.conf.task_default_priority, level or 0
     above = level - default if default is not None else int(level > 4)
-    if {"priority_steps", "queue_order_strategy"} & set(app.conf.broker_transport_options or ()):
+    if above and {"priority_steps", "queue_order_strategy"} & set(app.conf.broker_transport_options or ()):
         above = -above  # These options are for Redis, where 0 is the highest priority.
     return "high" if above > 0 else "low" if above < 0 else "normal"
 
@@ -95,8 +95,8 @@ class Channel(virtual.Channel):
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         headers, body = dict(message["headers"]), message["body"]
         kind, encoding = message["content-type"], message["content-encoding"]
-        if exchange == self._app.conf.event_exchange or exchange.startswith("reply."):  # These have no consumer.
-            return None
+        if exchange and (exchange == self._app.conf.event_exchange or exchange.startswith("reply.")):
+            return None  # These have no consumer.
         if exchange.endswith(".pidbox"):
             return self._reply(loads(body, kind, encoding, accept=[kind]))
         if "task" not in headers or "id" not in headers:

@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     import io
     from types import FrameType
 
+_DEFAULT_POLICY: Final = RetryPolicy()
 _GENERATORS: Final = {"random.Random", "numpy.random._generator.Generator", "numpy.random.mtrand.RandomState"}
 
 
@@ -232,7 +233,7 @@ def _capture_output() -> None:
 def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
     _capture_output()
     renew_capture()
-    policy, interceptor = RetryPolicy(), None
+    policy, interceptor = _DEFAULT_POLICY, None
     try:
         definition = _find(job.module, job.name)
         policy = definition.settings.retry
@@ -295,6 +296,7 @@ def _intercept(job: RunTask, policy: RetryPolicy) -> Interceptor | None:
     return Interceptor(execution)
 
 
+@cache
 def _find(module: str, name: str) -> TaskDef[..., Any]:
     # Search the module instead of the default registry, because the task may belong to another registry.
     for value in vars(import_module(module)).values():
