@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import ClassVar, NoReturn, TypeVar
 
@@ -105,13 +105,13 @@ class Store(
         """Publish a notification. Notifications can be lost, so subscribers must also poll."""
         await self.transport.command("notify", "PUBLISH", channel, payload, durable=False)
 
-    def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
-        """Subscribe to a channel. The subscription is active once the context is entered."""
-        return self.transport.listen(channel)
+    def listen(self, *channels: str) -> AbstractAsyncContextManager[Notifications]:
+        """Subscribe to channels. The subscription is active once the context is entered."""
+        return self.transport.listen(*channels)
 
     async def subscribe(
         self,
-        channel: str,
+        channel: str | Sequence[str],
         kind: type[T],
         receive: Callable[[T], None],
         *,
@@ -122,16 +122,17 @@ class Store(
         """Pass each notification on a channel to `receive` until cancelled, and resubscribe after a failure.
 
         Args:
+            channel: The channel, or several channels.
             kind: The struct that the channel carries as JSON. Any other payload is skipped.
             receive: Called with each decoded notification.
             retry_s: The delay in seconds before resubscribing, if the store is unavailable or denies permission.
             on_subscribed: Called when a subscription starts. Use it to poll for changes that were missed.
             on_lost: Called when a subscription fails or cannot be started.
         """
-        decode = json.Decoder(kind).decode
+        decode, channels = json.Decoder(kind).decode, [channel] if isinstance(channel, str) else channel
         while True:
             with suppress(StoreError):
-                async with self.listen(channel) as notifications:
+                async with self.listen(*channels) as notifications:
                     on_subscribed()
                     async for payload in notifications:
                         with suppress(*BAD_VALUE):

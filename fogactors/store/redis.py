@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 import anyio
 import anyio.to_thread
 import redis
 import redis.asyncio
+from anyio.lowlevel import checkpoint
 from redis.asyncio.client import PubSub
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import ExponentialBackoff
@@ -54,6 +54,8 @@ from fogactors.store.transport import Argument, BlockingTransport, Notifications
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import RedisUrl, parse_redis_url
 
+T = TypeVar("T")
+
 CONNECT_TIMEOUT_S: Final = 1.0
 REPLY_TIMEOUT_S: Final = 2.0
 CALL_TIMEOUT_S: Final = 3.0
@@ -80,8 +82,6 @@ REPLICA_TIMEOUT_S: Final = 0.8
 SERVED_WHILE_LOADING: Final = frozenset(("CONFIG", "INFO", "PUBLISH", "SUBSCRIBE", "TIME"))
 """The commands that Redis accepts while it loads its data after a restart. Their replies do not end an outage."""
 
-IDLE_S: Final = 0.0005
-"""The time in seconds after which a subscriber that is waiting for a message assumes that it has no backlog."""
 POLL_S: Final = 1.0
 """How often an idle subscriber checks whether its subscription has been closed, in seconds."""
 SILENCE_S: Final = 3.0
@@ -129,19 +129,21 @@ class RedisTransport(Transport):
         return self._discovery is None and not self.min_replicas
 
     async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
-        async with self._request(operation, command[0]):
-            return await self._execute(operation, command, durable)
+        return await self._request(operation, command[0], partial(self._execute, operation, command, durable))
 
     async def run(
         self, operation: str, script: LuaScript, keys: Sequence[str], args: Sequence[Argument], *, durable: bool = True
     ) -> Any:
         command = ("EVALSHA", script.sha, len(keys), *keys, *args)
-        async with self._request(operation, "EVALSHA"):
+
+        async def send() -> Any:
             try:
                 return await self._execute(operation, command, durable)
             except NoScriptError:
                 await self._execute(operation, ("SCRIPT", "LOAD", script.source), durable)  # On the same connection.
                 return await self._execute(operation, command, durable)
+
+        return await self._request(operation, "EVALSHA", send)
 
     def _execute(self, operation: str, command: Sequence[Argument], durable: bool) -> Awaitable[Any]:
         if durable and self.min_replicas:
@@ -149,15 +151,14 @@ class RedisTransport(Transport):
         return self._client.connection_pool.execute(self._client, command)
 
     @asynccontextmanager
-    async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
-        async with self._request("listen", "SUBSCRIBE"):  # This selects the client for the current primary.
-            pubsub = self._client.pubsub()
-        notifications = _Notifications(pubsub, partial(self._check_primary, self._client), self._timings)
+    async def listen(self, *channels: str) -> AsyncGenerator[Notifications]:
+        await self._request("listen", "SUBSCRIBE", checkpoint)  # This selects the client for the current primary.
+        pubsub = self._client.pubsub()
+        check_primary = self._discovery and partial(self._check_primary, self._discovery, self._client)
+        notifications = _Notifications(pubsub, check_primary, self._timings)
         self._subscriptions.add(notifications)
         try:
-            async with self._request("listen", "SUBSCRIBE"):
-                await pubsub.subscribe(channel)
-                await _wait_subscribed(pubsub)
+            await self._request("listen", "SUBSCRIBE", partial(_subscribe, pubsub, channels))
             yield notifications
         finally:
             self._subscriptions.discard(notifications)
@@ -208,7 +209,8 @@ class RedisTransport(Transport):
         if runs_scripts in self._passed:
             return await self.command(operation, "TIME", durable=False)
         is_discovered, required = self._discovery is not None, self._url.min_replicas
-        async with self._request(operation, "TIME"):
+
+        async def probe() -> Any:
             try:
                 replies = await self._probe(PROBES)
             except (RedisError, OSError) as error:
@@ -218,8 +220,11 @@ class RedisTransport(Transport):
             # With Redis Sentinel, durable requests wait for a replica as soon as one exists.
             if required or (is_discovered and required is None):
                 check_replication(await self._probe(REPLICATION_PROBES))
+            return replies[0]
+
+        time = await self._request(operation, "TIME", probe)
         self._passed.update({runs_scripts, False})
-        return replies[0]
+        return time
 
     async def _check_port(self, error: Exception) -> None:
         """Raise `StoreUnsupported` if a connection failed because the port does not match the URL's scheme."""
@@ -237,8 +242,7 @@ class RedisTransport(Transport):
             raise StoreUnsupported(reason) from None
 
     async def describe(self) -> dict[str, Any]:
-        async with self._request("describe Redis", "INFO"):
-            return fields_of(*await self._probe(DESCRIBE))
+        return fields_of(*await self._request("describe Redis", "INFO", partial(self._probe, DESCRIBE)))
 
     async def _probe(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
         """Send commands in one round trip. The reply to a failed command is its exception."""
@@ -250,25 +254,27 @@ class RedisTransport(Transport):
     async def replication(self) -> Replication | None:
         return await self._discovery.survey() if self._discovery else None
 
-    @asynccontextmanager
-    async def _request(self, operation: str, command: Argument) -> AsyncGenerator[None]:
-        """Wait for a free connection, apply the request timeout and translate errors."""
+    async def _request(self, operation: str, command: Argument, send: Callable[[], Awaitable[T]]) -> T:
+        """Wait for a free connection and call `send`, applying the request timeout and translating errors."""
         self.check_open(operation)
         queued_at, can_end = loop_time(), command not in SERVED_WHILE_LOADING
-        timeout = _request_timeout(operation, self.round_trip.extend(CALL_TIMEOUT_S))
+        timeout_s = self.round_trip.extend(CALL_TIMEOUT_S)
+        is_bounded = anyio.current_effective_deadline() < queued_at + timeout_s  # The caller's timeout is shorter.
+        timeout = nullcontext() if is_bounded else _request_timeout(operation, timeout_s)
         with self._monitor.watch(operation, can_end=can_end), timeout, _translated(operation):
             async with self._slots:
                 if (sent_at := loop_time()) - queued_at > QUEUE_TIMEOUT_S:
                     text = f"Redis did not reply to earlier requests within {QUEUE_TIMEOUT_S:g} s"
                     raise StoreUnreachable(f"{operation}: {text}")
                 if self._discovery is None:
-                    yield
+                    reply = await send()
                 else:
                     await self._follow_primary(self._discovery)
                     with self._discovery.watch():
-                        yield
+                        reply = await send()
         if command != "SUBSCRIBE":  # `listen` also uses this method without sending anything.
             self.round_trip.record(sent_at, loop_time())
+        return reply
 
     def _client_at(self, address: str) -> Any:
         """Return the client for a server, as `Any` because redis-py's type hints mix synchronous and async replies."""
@@ -285,12 +291,11 @@ class RedisTransport(Transport):
         self._address = await discovery.primary()
         self._client = self._client_at(self._address)
 
-    async def _check_primary(self, client: Any) -> None:
+    async def _check_primary(self, discovery: Discovery, client: Any) -> None:
         """Raise `StoreUnavailable` if `client` is connected to a former primary, which may still reply to pings."""
-        if self._discovery:
-            await self._follow_primary(self._discovery)
-            if client is not self._client:
-                raise StoreUnavailable("listen: Redis Sentinel has promoted another primary")
+        await self._follow_primary(discovery)
+        if client is not self._client:
+            raise StoreUnavailable("listen: Redis Sentinel has promoted another primary")
 
     async def _replicated(self, operation: str, command: Sequence[Argument]) -> Any:
         """Run a command, and return its reply once the replicas have everything that the command wrote or read.
@@ -330,51 +335,60 @@ class _Notifications:
     sends pings to detect that case.
     """
 
-    def __init__(self, pubsub: PubSub, check_primary: Callable[[], Awaitable[None]], timings: Timings) -> None:
+    def __init__(self, pubsub: PubSub, check_primary: Callable[[], Awaitable[None]] | None, timings: Timings) -> None:
         self.closed = False
         self._quiet_s = timings.idle_s(0.0)
         """How long the subscription may be silent before it starts sending pings."""
         self._check_primary = check_primary
         self._pubsub = pubsub
-        self._was_idle = False
         self._received_at = loop_time()
 
     def __aiter__(self) -> _Notifications:
         return self
 
     async def __anext__(self) -> str:
-        if self._was_idle:  # Let the receiver act on the previous message before this task sets up its timeouts.
-            await asyncio.sleep(0)
-        self._received_at = began = loop_time()  # Only time spent waiting here counts toward the timeout.
+        self._received_at = loop_time()  # Only time spent waiting here counts toward the timeout.
         while not self.closed:
-            with _request_timeout("listen"), _translated("listen"):
-                await self._check_primary()
-                message = await _next(self._pubsub)
-                if message is None:
-                    await self._ping()
-            if message is not None:
-                self._received_at = loop_time()
-                self._was_idle = self._received_at - began > IDLE_S
-                if message["type"] == "message":
-                    return cast("bytes", message["data"]).decode(errors="replace")
+            with _translated("listen"):
+                if self._check_primary is not None:
+                    with _request_timeout("listen"):
+                        await self._check_primary()
+                reply = await self._read()
+                if reply is None:
+                    with _request_timeout("listen"):
+                        await self._ping()
+                elif reply[0] == b"message":
+                    return reply[2].decode(errors="replace")
+                else:
+                    self._received_at = loop_time()
         raise StopAsyncIteration
+
+    async def _read(self) -> list[bytes] | None:
+        """Return the next reply, or `None` after `POLL_S`. This is several times cheaper than `PubSub.get_message`."""
+        connection: Any = self._pubsub.connection
+        if connection.is_connected:
+            try:
+                return await connection.read_response(timeout=POLL_S, disconnect_on_error=False)
+            except RETRY_AFTER:
+                await connection.disconnect(nowait=True)
+        if self.closed:
+            return None
+        with _request_timeout("listen"):  # This reconnects and resubscribes.
+            return cast("list[bytes] | None", await self._pubsub.parse_response(block=False, timeout=POLL_S))
 
     async def _ping(self) -> None:
         silent_s = loop_time() - self._received_at - self._quiet_s
-        if silent_s < 0:
+        if silent_s < 0 or self.closed:
             return
         if silent_s > SILENCE_S:
             raise StoreUnavailable(f"listen: no reply from Redis for {silent_s:.1f} s")
         await self._pubsub.ping()  # pyright: ignore[reportUnknownMemberType]
 
 
-async def _next(pubsub: PubSub) -> dict[str, Any] | None:
-    return await pubsub.get_message(timeout=POLL_S)  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
-
-
-async def _wait_subscribed(pubsub: PubSub) -> None:
+async def _subscribe(pubsub: Any, channels: Sequence[str]) -> None:
+    await pubsub.subscribe(*channels)
     while True:
-        message = await _next(pubsub)
+        message = await pubsub.get_message(timeout=POLL_S)
         if message is not None and message["type"] == "subscribe":
             return
 

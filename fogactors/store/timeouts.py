@@ -32,7 +32,7 @@ class RequestTimeout:
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self._scope = anyio.move_on_after(seconds)
+        self._scope = anyio.CancelScope(deadline=asyncio.get_running_loop().time() + seconds)
         self._outer = _innermost.get()
 
     def __enter__(self) -> anyio.CancelScope:

@@ -103,8 +103,8 @@ class Transport(ABC):
         return await self.command(operation, "EVALSHA", script.sha, len(keys), *keys, *args, durable=durable)
 
     @abstractmethod
-    def listen(self, channel: str) -> AbstractAsyncContextManager[Notifications]:
-        """Subscribe to a channel. The subscription is active once the context is entered."""
+    def listen(self, *channels: str) -> AbstractAsyncContextManager[Notifications]:
+        """Subscribe to channels. The subscription is active once the context is entered."""
 
     @abstractmethod
     def blocking(self) -> BlockingTransport:

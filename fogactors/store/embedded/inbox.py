@@ -13,16 +13,16 @@ MAX_UNREAD: Final = 10_000
 
 
 class Inbox:
-    """An asynchronous iterator that yields the notifications published on one channel."""
+    """An asynchronous iterator that yields the notifications published on some channels."""
 
-    def __init__(self, channel: str) -> None:
-        self.channel = channel
+    def __init__(self, channels: tuple[str, ...]) -> None:
+        self.channels = channels
         self._payloads: deque[str] = deque()
         self._changed = anyio.Event()
         self._end: Exception | None = None
 
     def put(self, channel: str, payload: str) -> None:
-        if channel == self.channel and len(self._payloads) < MAX_UNREAD:
+        if channel in self.channels and len(self._payloads) < MAX_UNREAD:
             self._payloads.append(payload)
             self._changed.set()
 

@@ -44,15 +44,17 @@ class LocalTransport(Transport):
         return response[0]
 
     @asynccontextmanager
-    async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
+    async def listen(self, *channels: str) -> AsyncGenerator[Notifications]:
         await self.command("listen", "PING", durable=False)
-        inbox = Inbox(channel)
+        inbox = Inbox(channels)
         self._inboxes.add(inbox)
-        self._keyspace.subscribe(channel, inbox.put)
+        for channel in channels:
+            self._keyspace.subscribe(channel, inbox.put)
         try:
             yield inbox
         finally:
-            self._keyspace.unsubscribe(channel, inbox.put)
+            for channel in channels:
+                self._keyspace.unsubscribe(channel, inbox.put)
             self._inboxes.remove(inbox)
             inbox.close()
 

@@ -69,8 +69,8 @@ class RemoteTransport(Transport):
         raise StoreRejected(f"{operation}: {reply.error}")
 
     @asynccontextmanager
-    async def listen(self, channel: str) -> AsyncGenerator[Notifications]:
-        connection, inbox = await self._connect("listen"), Inbox(channel)
+    async def listen(self, *channels: str) -> AsyncGenerator[Notifications]:
+        connection, inbox = await self._connect("listen"), Inbox(channels)
         connection.inboxes.add(inbox)
         try:
             _values("listen", await connection.update_subscriptions())
@@ -158,7 +158,7 @@ class _StoreClientProtocol(asyncio.Protocol):
         return self.send(request.id, data)
 
     def update_subscriptions(self) -> asyncio.Future[StoreReply]:
-        return self.request([], durable=False, channels=[inbox.channel for inbox in self.inboxes])
+        return self.request([], durable=False, channels=[each for inbox in self.inboxes for each in inbox.channels])
 
     def send(self, request_id: int, data: bytes) -> asyncio.Future[StoreReply]:
         future: asyncio.Future[StoreReply] = self._loop.create_future()
