@@ -119,8 +119,11 @@ class Delivery(Protocol):
         """The position of the message in a stream, or `None` if it came from a queue."""
         ...
 
-    async def ack(self) -> None:
+    async def ack(self, *, can_delay: bool = False) -> None:
         """Acknowledge the message.
+
+        With `can_delay`, a busy consumer may hold the acknowledgment briefly and send it together with others. Use this
+        only if a redelivery would be recognized as a duplicate.
 
         If the message is already settled or the channel is closed, the call is counted in the bus statistics but has no
         other effect.

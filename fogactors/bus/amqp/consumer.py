@@ -35,6 +35,11 @@ FLUSH_S: Final = 0.5
 
 The delay is fixed because a client cannot detect when the buffer is empty.
 """
+ACK_INTERVAL_S: Final = 0.02
+"""The minimum interval between batches of acks that can be delayed, in seconds.
+
+A quorum queue writes each batch to disk, which costs a third as much as the message itself and delays the next publish.
+"""
 CONSUMER_TAG: Final = "fogactors"
 """The tag shared by all consumers. The tag does not have to be unique, because each channel has only one consumer."""
 
@@ -68,6 +73,11 @@ class AmqpConsumer(AmqpChannel):
         self._is_subscribed = False
         self._is_quorum = is_quorum
         self._acks = Acks()
+        self._ack_timer: asyncio.TimerHandle | None = None
+        self._will_send_acks = False
+        self._prefetch = 0
+        self._unsettled = 0
+        """The number of deliveries that the broker considers unsettled."""
         self._settled_at = deque[float](maxlen=COMMANDS_IN_FLIGHT)
         """The times at which the most recent ack and rejection frames were sent."""
 
@@ -75,6 +85,7 @@ class AmqpConsumer(AmqpChannel):
         arguments: dict[str, Any] = {"x-priority": priority} if priority else {}
         if offset is not None:
             arguments["x-stream-offset"] = offset
+        self._prefetch = prefetch
         # Use a single round trip, because a worker may be keeping a slot free until this consumer starts.
         self.start_opening()
         self.pipeline(commands.Basic.Qos(prefetch_count=prefetch))
@@ -115,14 +126,22 @@ class AmqpConsumer(AmqpChannel):
 
     # -- settling
 
-    def ack(self, tag: int) -> None:
+    def ack(self, tag: int, *, can_delay: bool = False) -> None:
         """Acknowledge a delivery. Acks from the same event loop iteration are sent as a batch.
 
         Sending many acks in one frame is cheaper for the client. It also adds only one entry to the broker's queue log.
+        Like TCP's delayed acks, those with `can_delay` may wait for the next batch while the window is mostly open.
         """
-        if not self._acks:
-            self.connection.loop.call_soon(self._send_acks)
         self._acks.add(tag)
+        if not (can_delay and self._settled_at) or self._needs_credit:
+            self._send_acks_soon()
+        elif self._ack_timer is None:
+            self._ack_timer = self.connection.loop.call_at(self._settled_at[-1] + ACK_INTERVAL_S, self._send_acks)
+
+    @property
+    def _needs_credit(self) -> bool:
+        """Whether half of the prefetch is used, so that holding acks could delay deliveries."""
+        return 2 * self._unsettled >= self._prefetch
 
     def reject(self, tag: int, *, requeue: bool) -> None:
         self._return(tag, commands.Basic.Reject(tag, requeue))
@@ -132,10 +151,20 @@ class AmqpConsumer(AmqpChannel):
 
     def _return(self, tag: int, method: Frame) -> None:
         self._acks.skip(tag)
+        self._unsettled -= 1
         self._settled_at.append(self.connection.loop.time())
         self.send(method)
 
+    def _send_acks_soon(self) -> None:
+        if not self._will_send_acks:
+            self._will_send_acks = True
+            self.connection.loop.call_soon(self._send_acks)
+
     def _send_acks(self) -> None:
+        if self._ack_timer is not None:
+            self._ack_timer.cancel()
+        self._ack_timer, self._will_send_acks = None, False
+        self._unsettled -= len(self._acks)
         now = self.connection.loop.time()
         for tag, multiple in self._acks.take():
             self._settled_at.append(now)
@@ -152,6 +181,9 @@ class AmqpConsumer(AmqpChannel):
             super().on_method(payload)
 
     def on_message(self, method: bytes, header: bytes, body: bytes) -> None:
+        self._unsettled += 1
+        if self._ack_timer is not None and self._needs_credit:
+            self._send_acks()
         if self._on_delivery is not None:
             self.stats.delivered += 1
             self._run(self._on_delivery, AmqpDelivery(self, method, header, body))
@@ -265,9 +297,9 @@ class AmqpDelivery:
         offset = self._headers.get("x-stream-offset")
         return offset if isinstance(offset, int) else None
 
-    async def ack(self) -> None:
+    async def ack(self, *, can_delay: bool = False) -> None:
         if self._mark_settled():
-            self._consumer.ack(self._tag)
+            self._consumer.ack(self._tag, can_delay=can_delay)
 
     async def reject(self) -> None:
         if self._mark_settled():
@@ -306,8 +338,8 @@ class Acks:
         """The settled delivery tags that are higher than the lowest unsettled tag."""
         self._acked: list[int] = []
 
-    def __bool__(self) -> bool:
-        return bool(self._acked)
+    def __len__(self) -> int:
+        return len(self._acked)
 
     def add(self, tag: int) -> None:
         self._acked.append(tag)

@@ -106,7 +106,7 @@ class MemoryDelivery:
     def settle(self, outcome: Settlement) -> None:
         self.subscription.settle(self._tag, outcome)
 
-    async def ack(self) -> None:
+    async def ack(self, *, can_delay: bool = False) -> None:
         self.settle(Settlement.ACK)
 
     async def reject(self) -> None:
