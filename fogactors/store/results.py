@@ -38,6 +38,13 @@ DJANGO_STATE: Final = ".django"
 """The suffix of the ID under which the Django backend stores a task's state."""
 DONE: Final = "fog:done:"
 """The prefix of the channels on which results are announced. See `notification_of`."""
+SMALL_BYTES: Final = 2048
+"""The maximum size of a small batch of results. A larger one is never included in a notification."""
+UNMEASURED_REQUESTS: Final = 15
+"""The number of small `record_new` requests that skip the memory budget after one finds most of the memory free.
+
+Measuring the budget takes longer than storing a result. The store's memory limit still applies to every request.
+"""
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
@@ -61,14 +68,22 @@ _HAS_CANCELLED: Final = LuaScript("results/has_cancelled")
 _RESTORE_CANCELLED: Final = LuaScript("results/restore_cancelled")
 
 
-class ResultsReady(Struct, frozen=True, gc=False):
-    """The notification that tasks have results. See `notification_of` for their tokens."""
+class ResultsReady(Struct, frozen=True, gc=False, omit_defaults=True):
+    """The notification that tasks have results.
+
+    Attributes:
+        tokens: The token of each task. See `notification_of`.
+        result: The result of the only task, if the notification is sent on that task's `result_channel`.
+    """
 
     tokens: list[str]
+    result: TaskResult | None = None
 
 
 class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
+
+    _unmeasured = UNMEASURED_REQUESTS
 
     async def record(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False, is_provisional: bool = False
@@ -111,7 +126,12 @@ class ResultOperations(Operations):
         return "recorded" if reply else "duplicate"
 
     async def record_new(
-        self, results: Sequence[TaskResult], *, registered: Sequence[TaskResult] = (), ttl_s: float = RESULT_TTL_S
+        self,
+        results: Sequence[TaskResult],
+        *,
+        registered: Sequence[TaskResult] = (),
+        ttl_s: float = RESULT_TTL_S,
+        channel: str | None = None,
     ) -> list[int]:
         """Store several results in one request.
 
@@ -122,6 +142,8 @@ class ResultOperations(Operations):
             results: The results to store. They must all have the same `result_ttl`.
             registered: Those of the results whose attempts were registered with `start_attempt`.
             ttl_s: How long to keep the results, in seconds, unless they have a `result_ttl`.
+            channel: The `result_channel` of the first task. If its result is small and is the only one, the
+                notification is sent there instead, and includes the result.
 
         Returns:
             The indexes of the results that were not stored. Pass each of those results to `record`.
@@ -129,23 +151,27 @@ class ResultOperations(Operations):
         Raises:
             Backpressure: The store is low on memory. Nothing was stored.
         """
-        finished: defaultdict[str, list[str]] = defaultdict(list)
-        for each in results:
-            channel, token = notification_of(each.task_id)
-            finished[channel].append(token)
-        notifications = [
-            text for channel, tokens in finished.items() for text in (DONE + channel, json.encode(ResultsReady(tokens)))
-        ]
         bodies = b"\0".join([*map(encode, results), b""])
         if bodies.count(0) != len(results):  # A task has returned a `Raw` value that is not valid JSON.
             return list(range(len(results)))
+        is_small = len(bodies) <= SMALL_BYTES
+        self._unmeasured = self._unmeasured + 1 if is_small else UNMEASURED_REQUESTS + 1
+        if channel and is_small and len(results) == 1 and self.transport.publishes_after_commit:
+            ready = ResultsReady([notification_of(results[0].task_id)[1]], results[0])
+            notifications = [DONE + channel, json.encode(ready)]
+        else:
+            notifications = _notifications(results)
+        claimed = results if any(each.submission for each in results) else ()
         try:
             reply = await _RECORD_NEW.run(
                 self.transport,
                 "record results",
                 result_keys=[RESULT_PREFIX + each.task_id for each in results],
                 attempt_keys=[key for each in registered for key in _attempt_keys(each)],
+                claim_keys=[attempt_key(each.generation, each.task_id) for each in claimed],
+                marks=[each.submission or "" for each in claimed],
                 ttl_ms=ttl_ms((results[0].result_ttl if results else None) or ttl_s),
+                must_measure=self._unmeasured > UNMEASURED_REQUESTS,
                 bodies=bodies,
                 notifications=notifications,
                 chunks=chunks_of([(each.task_id, each.generation) for each in results]),
@@ -154,7 +180,10 @@ class ResultOperations(Operations):
             return list(range(len(results)))
         if reply == MUST_WAIT:
             raise Backpressure
-        return [at - 1 for at in reply]
+        others, is_mostly_free = reply
+        if is_mostly_free:
+            self._unmeasured = 0
+        return [at - 1 for at in others]
 
     async def result(self, task_id: str) -> TaskResult | None:
         """Return a task's result, or `None` if there is none."""
@@ -253,6 +282,15 @@ class ResultOperations(Operations):
 def done_channel(task_id: str) -> str:
     """Return the channel on which a task's result is announced."""
     return DONE + notification_of(task_id)[0]
+
+
+def _notifications(results: Sequence[TaskResult]) -> list[str | bytes]:
+    """Return each channel on which the results are announced, followed by its payload."""
+    finished: defaultdict[str, list[str]] = defaultdict(list)
+    for each in results:
+        channel, token = notification_of(each.task_id)
+        finished[channel].append(token)
+    return [it for channel, tokens in finished.items() for it in (DONE + channel, json.encode(ResultsReady(tokens)))]
 
 
 def _storing(result: TaskResult, ttl_s: float) -> dict[str, Any]:

@@ -45,9 +45,7 @@ class Storeless(Store):
     ) -> Recorded:
         return "recorded"
 
-    async def record_new(
-        self, results: Sequence[TaskResult], *, registered: Sequence[TaskResult] = (), ttl_s: float = RESULT_TTL_S
-    ) -> list[int]:
+    async def record_new(self, results: Sequence[TaskResult], **_: object) -> list[int]:
         return []
 
     async def start_attempts(

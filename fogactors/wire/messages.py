@@ -159,6 +159,8 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         site: The edge site that submitted the task, as verified by its gateway.
         must_register: Whether the task waits until the store can record its start, because it may restart the machine.
         offload: Whether an edge site may send the task to the center. It is cleared once the task has started.
+        result_channel: A secret notification channel of the submitter. A worker may publish the result there, which
+            saves the submitter a request.
     """
 
     schema: str = _schema("task/1")
@@ -205,6 +207,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     site: Text | None = None
     must_register: bool = False
     offload: bool = False
+    result_channel: Text | None = None
 
 
 class TaskResult(Struct, kw_only=True, omit_defaults=True):

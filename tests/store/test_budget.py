@@ -713,3 +713,17 @@ async def test_statuses_of_waiting_tasks_have_a_share(store, keyspace):
     assert [bool(await store.statuses.get(each)) for each in ("a-0", "a-999", "running")] == [True, False, True]
     await store.statuses.update([StatusUpdate("a-0", 2), waiting[-1]], 10)
     assert await store.statuses.get("a-999")
+
+
+async def test_small_result_cannot_exceed_the_memory_limit(store, keyspace):
+    """Most requests skip the budget while memory is plentiful."""
+    await store.record_new([replace(result("a-1"), value=None)])
+    keyspace.full = True
+    with pytest.raises(StoreFull):
+        await store.record_new([replace(result("a-2"), value=None)])
+    assert await store.expired(["a-2"]) == []
+
+
+async def test_small_results_get_backpressure_before_the_store_is_full(store):
+    await fill(lambda number: store.record_new([replace(result(f"a-{number}"), value=Raw(b"1" * 1500))]))
+    assert (await store.budget.usage()).used < 0.9 * LIMIT

@@ -11,8 +11,8 @@ import pytest
 from msgspec import Raw
 
 from fogactors.errors import LeaseLost, StoreUnavailable
-from fogactors.store import Store, done_channel
-from fogactors.store.results import ResultsReady
+from fogactors.store import AttemptStart, Store, done_channel
+from fogactors.store.results import DONE, ResultsReady
 from fogactors.wire.ids import TaskIds
 from fogactors.wire.messages import ErrorInfo, Heartbeat, TaskResult
 from tests.store.heartbeats import write_beat
@@ -161,6 +161,24 @@ async def test_batch_record_stores_new_results_and_reports_existing_ones(store, 
         assert await store.record_new([result(f"me-{n}") for n in range(1, 4)]) == [1]
         assert {token("me-1"), token("me-3")} <= set(tokens_in(await anext(notices)))
     assert [(await other.result(f"me-{n}")).worker for n in range(1, 4)] == ["w1", "first", "w1"]
+
+
+async def test_result_is_pushed_only_if_it_was_stored_durably(store, other):
+    await store.record(result("me-1", worker="first"))
+    async with other.listen(done_channel("me-2"), DONE + "secret") as notices:
+        assert await store.record_new([result("me-1")], channel="secret") == [0]
+        assert await store.record_new([result("me-2")], channel="secret") == []
+        pushed = result("me-2") if store.transport.publishes_after_commit else None
+        assert msgspec.json.decode(*await take(notices, 1), type=ResultsReady) == ResultsReady([token("me-2")], pushed)
+
+
+async def test_submission_in_a_batch_stays_finished_after_its_result_is_replaced(store):
+    start = AttemptStart("me-1", 0, 1, "a", 0, "w1:1")
+    assert await store.claim_attempt(start, ttl_s=60, limit_s=30) == ("claimed", 0)
+    batch = [result("me-0"), result("me-1", submission="a")]
+    assert await store.record_new(batch, registered=batch[1:]) == []
+    await store.record(result("me-1", submission="b", generation=1))
+    assert await store.claim_attempt(start, ttl_s=60, limit_s=30) == ("finished", 0)
 
 
 async def test_invalid_value_in_a_batch_does_not_corrupt_other_results(store):

@@ -295,7 +295,7 @@ class Deliveries:
             now_of(task, store.clock.now(), store.clock),
         )
         task.not_before, task.wait_s = now + timedelta(seconds=rest_s) if rest_s else None, None
-        task.idempotency_key = task.unique_until = task.reply_to = task.result_ttl = None
+        task.idempotency_key = task.unique_until = task.reply_to = task.result_channel = task.result_ttl = None
         return task
 
     async def _acknowledge(self, held: _Held) -> None:

@@ -207,7 +207,7 @@ class Submissions:
         task.idempotency_key = task.idempotency_key and f"{task.idempotency_key}@{site}"
         task.revocations = tuple(scoped(each[:MAX_ID], site) for each in task.revocations)
         task.site, task.reply_to, task.sequence, task.flow_generation = site, None, None, 0
-        task.must_register = False
+        task.must_register, task.result_channel = False, None
         # A result must last until the gateway notices that the site is offline, and holds the result.
         if (task.result_ttl or settings.store.result_ttl_s) < 2 * self._peer.ttl_s:
             task.result_ttl = 2 * self._peer.ttl_s

@@ -5,19 +5,11 @@
 -- treated as a duplicate.
 
 --- @include results/_recording
---- @import fogactors.store.results: FINISHED_HOPS, FLOW_MUST_WAIT
+--- @include results/_submissions
+--- @import fogactors.store.results: FLOW_MUST_WAIT
 --- @keys result_key, attempt_key, starts_key
 --- @args body, generation:number, ttl_ms, notification, task_id, can_wait:boolean, is_provisional:boolean
 --- @args mark, chunks:list
-
--- Marks the submission's attempt as finished, because another submission may later replace the stored result.
-local function finish_claim()
-  local claim = mark ~= '' and redis.pcall('GET', attempt_key)
-  local attempt, known_mark = string.match(type(claim) == 'string' and claim or '', '^(%d+) %d+ (.*)$')
-  if known_mark == mark then
-    redis.pcall('SET', attempt_key, attempt .. ' ' .. FINISHED_HOPS .. ' ' .. mark, 'KEEPTTL')
-  end
-end
 
 local known = redis.pcall('GET', result_key)
 if type(known) == 'string' then -- Anything that is not a result is replaced.
@@ -29,7 +21,7 @@ if type(known) == 'string' then -- Anything that is not a result is replaced.
     local rest = redis.call('PTTL', result_key)
     if rest > 0 then redis.call('PEXPIRE', attempt_key, rest) end
     add_finished(chunks)
-    finish_claim()
+    finish_claim(attempt_key, mark)
     -- Redis has no rollback, and an earlier call may have failed after its SET.
     hooks.flow_on_recorded(result_key, known)
     hooks.unique_on_recorded(task_id, known)
@@ -49,7 +41,7 @@ end
 add_finished(chunks)
 redis.call('SET', result_key, body, 'PX', ttl_ms)
 redis.call('UNLINK', starts_key)
-finish_claim()
+finish_claim(attempt_key, mark)
 if not is_provisional then retain(task_id, keys_of(result_key, attempt_key), #body, ttl_ms) end
 hooks.flow_on_recorded(result_key, body)
 hooks.unique_on_recorded(task_id, body)

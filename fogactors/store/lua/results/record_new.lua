@@ -1,16 +1,22 @@
--- Stores each result whose task has none. Returns the positions of the other results, which need `record`.
+-- Stores each result whose task has none. Returns the positions of the other results, which need `record`, and whether
+-- it has measured that most of the memory is free.
 --
 -- `attempt_keys` has the keys of an attempt and of its starts for each registered attempt. `notifications` has a
 -- channel and then its payload for each channel. The bodies share one argument, because redis-py is slow per argument.
--- Each ends with a NUL byte, which JSON escapes.
+-- Each ends with a NUL byte, which JSON escapes. If any result has a submission, `claim_keys` and `marks` have the attempt's
+-- key and the submission of every result.
 
---- @include results/_recording
+--- @include results/_storing
+--- @include results/_submissions
 --- @import fogactors.store.results: RESULT_PREFIX
---- @keys result_keys:list, attempt_keys:list
---- @args ttl_ms, bodies, notifications:list, chunks:list
+--- @keys result_keys:list, attempt_keys:list, claim_keys:list
+--- @args ttl_ms, must_measure:boolean, bodies, notifications:list, chunks:list, marks:list
 
-local refused = refusal(true)
-if refused then return refused end
+if must_measure or is_out_of_memory() then
+  --- @include results/_recording
+  local refused = refusal(true)
+  if refused then return refused end
+end
 local count, others, holds, keys, bytes = #result_keys, {}, {}, {}, 0
 local function id_of(i) return string.sub(result_keys[i], #RESULT_PREFIX + 1) end
 for i = 1, count do holds[i] = hold_key(id_of(i)) end
@@ -22,6 +28,7 @@ for i = 1, count do
   local body = sub(bodies, start, stop - 1)
   local set = redis.pcall('SET', result_keys[i], body, 'NX', 'PX', ttl_ms)
   if set and set.ok then
+    if marks[i] then finish_claim(claim_keys[i], marks[i]) end
     if has_holds and redis.call('EXISTS', holds[i]) == 1 then
       retain(id_of(i), {result_keys[i]}, #body, ttl_ms)
       hooks.actors_on_recorded(id_of(i))
@@ -43,4 +50,4 @@ add_finished(chunks)
 if #others < count then
   for i = 1, #notifications, 2 do redis.call('PUBLISH', notifications[i], notifications[i + 1]) end
 end
-return others
+return {others, must_measure and budget.free > budget.limit / 2 and 1 or 0}
