@@ -9,10 +9,12 @@ from weakref import ref
 
 from fogactors.blocking.facade import Facade
 from fogactors.blocking.loop import check_thread
+from fogactors.tasks import slot
 from fogactors.tasks.client import collect
 from fogactors.tasks.client import handle as tasks
+from fogactors.tasks.client.push import FIRST_READ_S
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.util.durations import Duration
+from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.forks import Process, current_process
 from fogactors.util.hints import CeleryMethod
 from fogactors.wire.messages import TaskResult
@@ -82,6 +84,7 @@ class BlockingHandle(str, Generic[R]):
             ResultTimeout: The task did not finish in time. See `fogactors.Handle.result` for other errors.
         """
         window = self._window
+        self._wait_for_push(timeout)
         if window > 1 and self._handle.prefetched is None:
             ahead = [each._handle for each in islice(self._following(), window)]
             window = self._facade.ask(lambda service: collect.prefetch(service.read_many, ahead))
@@ -92,6 +95,15 @@ class BlockingHandle(str, Generic[R]):
             check_thread()
             return tasks.use_prefetched(self._handle, prefetched, returns)
         return self._ask(lambda handle: handle.result(timeout, returns=returns))
+
+    def _wait_for_push(self, timeout: Duration | None) -> None:
+        """Wait briefly for a pushed result in this thread, which saves a call into the event loop."""
+        if (push := self._handle.push) is None or slot.current.get() is not None:  # A task must release its slot first.
+            return
+        if timeout is None or to_seconds(timeout) >= 10 * FIRST_READ_S:
+            check_thread()
+            if (result := push.wait()) is not None and collect.is_plain(result):
+                self._handle.prefetched = result
 
     def _following(self) -> Generator[BlockingHandle[Any]]:
         handle: BlockingHandle[Any] | None = self

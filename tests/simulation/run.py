@@ -16,6 +16,7 @@ import anyio
 
 from fogactors import Settings
 from fogactors.errors import FogError
+from fogactors.store.embedded.remote import RemoteTransport
 from fogactors.testing import DeadLetters
 from fogactors.timings import Timings
 from tests.simulation.faults import Nemesis
@@ -67,6 +68,8 @@ def simulate(plan: Plan, *, has_timeline: bool = False) -> Report:
         patch("fogactors.payloads.cache._open", run.system.local_cache),
         # Delete idle payloads at once, so that deletions race with faults and with new uploads of the same payloads.
         patch.object(Settings, "timings", Timings(payload_idle_s=0.0)),
+        # Without a journal, the store can stand in for either a single Redis server or a replicated one.
+        patch.object(RemoteTransport, "publishes_after_commit", not run.system.up and plan.seed % 2 == 1),
     ):
         world.run_until(lambda: violations or main.done())
     if not violations:

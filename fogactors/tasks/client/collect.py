@@ -41,6 +41,11 @@ def to_handles(given: Iterable[object], from_id: Callable[[str], Handle[Any]]) -
     return handles
 
 
+def is_plain(result: TaskResult) -> bool:
+    """Return whether a task has succeeded with a value that can be decoded without any further request."""
+    return result.state == "succeeded" and not (result.code or result.skipped or has_references(result.value or b""))
+
+
 async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
     """Cache each successful task's result on its handle, and return the number of leading handles with a result.
 
@@ -48,8 +53,7 @@ async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
     """
     wanted = {each.id: each for each in handles if each.prefetched is None and not each.endswith(FLOW)}
     for result in await read(list(wanted)) if wanted else ():
-        is_plain = not (result.code or result.skipped or has_references(result.value or b""))
-        if result.state == "succeeded" and is_plain and result.task_id in wanted:
+        if is_plain(result) and result.task_id in wanted:
             wanted[result.task_id].prefetched = result
     return len(list(takewhile(lambda each: each.prefetched is not None, handles)))
 

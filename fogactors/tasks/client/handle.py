@@ -27,6 +27,7 @@ from fogactors.wire.calls import BAD_VALUE, reason
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
+    from fogactors.tasks.client.push import Push
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
     from fogactors.tasks.task import TaskDef, Work
     from fogactors.wire.messages import TaskResult
@@ -76,6 +77,11 @@ class Handle(str, Generic[R]):
 
     :meta private:
     """
+    push: Push | None = None
+    """The task's notification, if the submitter has asked for it to include the result.
+
+    :meta private:
+    """
     _returns: Any = Any
     """The type of the result, used when `_task` is `None`."""
 
@@ -112,7 +118,9 @@ class Handle(str, Generic[R]):
         Returns:
             The new handle.
         """
-        return Handle(self.id, self._task, submitter, name=self.name)
+        handle = Handle(self.id, self._task, submitter, name=self.name)
+        handle.push = self.push
+        return handle
 
     async def outcome(self, timeout: Duration) -> TaskResult:
         """Wait for the task to finish and return its result record.

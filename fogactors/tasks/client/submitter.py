@@ -45,6 +45,7 @@ from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
 from fogactors.tasks.client.placements import PlacementClient
+from fogactors.tasks.client.push import FIRST_READ_S, Pushes
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.client.waiters import Waiter, Waiters
 from fogactors.tasks.context import step_decoder
@@ -83,8 +84,6 @@ MAX_READS: Final = 100
 """The maximum number of concurrent result lookups. More could exceed the store client's limit on pending requests."""
 MAX_UNAWAITED: Final = 50
 """The number of consecutive notifications without a waiter after which the submitter unsubscribes."""
-FIRST_READ_S: Final = 0.01
-"""The time in seconds to wait for the latest submission's notification before the first lookup."""
 POLL_SIZE: Final = 1000
 """The number of awaited results that one poll looks for."""
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
@@ -188,6 +187,7 @@ class Submitter:
         self._unawaited = 0
         self._unfinished = ""
         """The notification token of the latest submission, until that notification arrives."""
+        self._pushes = Pushes(self._ids.channel, self._note_wait)
         self._is_store_full = False
         self._has_flow_backpressure = False
         self._store_error = ""
@@ -308,6 +308,9 @@ class Submitter:
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
         task, message = call.task, _correlate(self._message(call))
         self._unfinished = notification_of(message.id)[1]
+        has_new_id = not (call.reserved_id or message.hops or message.idempotency_key)
+        wants_push = self._pushes.is_wanted and has_new_id and self._store.transport.publishes_after_commit
+        push = self._pushes.request(message) if wants_push else None
         try:
             task_id = await self._send(message, task.settings.deadline_s)
         except (QueueFull, Unroutable):
@@ -316,7 +319,9 @@ class Submitter:
             raise
         if task.settings.id is not None:  # The application may have saved the ID that it chose.
             await self._redirect(message, task_id)
-        return Handle(task_id, task, self, name=task.name)
+        handle = Handle(task_id, task, self, name=task.name)
+        handle.push = push
+        return handle
 
     async def _redirect(self, task: TaskMessage, holder: str) -> None:
         """Store a result that redirects a task's ID to the holder of its idempotency key, if that is another task."""
@@ -588,8 +593,11 @@ class Submitter:
             raise _expired(task_id)
         return result
 
+    def _note_wait(self) -> None:
+        self._unawaited, self._pushes.is_wanted = 0, True
+
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
-        self._unawaited = 0
+        self._note_wait()
         (self._has_waited if is_generated(task_id) else self._has_custom_ids).set()
         scope, unreadable, is_woken = anyio.move_on_after(0 if self._is_closed else timeout), "", False
         with self._waiters.add(task_id, scope) as waiter, scope:
@@ -597,6 +605,8 @@ class Submitter:
                 await self._waiters.sleep(waiter, FIRST_READ_S)  # The result is unlikely to exist yet.
             while True:
                 self._require_supported()
+                if (result := self._pushes.take(task_id)) is not None:
+                    return result
                 try:
                     async with self._reads:
                         if (result := await self._tracker.result(task_id)) is not None:
@@ -726,6 +736,7 @@ class Submitter:
             await self._has_custom_ids.wait()
 
         def receive(ready: ResultsReady) -> None:
+            self._pushes.receive(channel, ready)
             self._waiters.notify(ready.tokens)
             if self._unfinished in ready.tokens:
                 self._unfinished = ""
@@ -741,11 +752,10 @@ class Submitter:
             was_paused = False
 
         was_paused, retry_s = True, self._timings.retry_s
+        channels = [DONE + channel] if channel == CUSTOM_CHANNEL else [DONE + channel, DONE + self._pushes.channel]
         while True:
             with anyio.CancelScope() as scope:
-                await self._store.subscribe(
-                    DONE + channel, ResultsReady, receive, retry_s=retry_s, on_subscribed=catch_up
-                )
+                await self._store.subscribe(channels, ResultsReady, receive, retry_s=retry_s, on_subscribed=catch_up)
             was_paused = True
             await self._has_waited.wait()
 

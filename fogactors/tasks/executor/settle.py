@@ -91,6 +91,7 @@ class Settler:
         self.passed_on = PassedOn(executor.config.worker)
         self._bus = executor.bus
         self._store = executor.guarded
+        self._stores_results = executor.store.is_shared
         self._crashes = executor.crashes
         self._routes = routes
         self._emit = executor.emit
@@ -123,11 +124,11 @@ class Settler:
             for (held, _), result in zip(batch, results, strict=True)
             if held.needs_preparation or self._crashes.is_registered(held)
         ]
-        others = await self._store.record_new(results, registered)
+        others = await self._store.record_new(results, registered, batch[0][0].task.result_channel)
         for at, (held, _) in enumerate(batch):
             if at not in others:
                 self._announce_result(held, results[at])
-                await held.delivery.ack()
+                await held.delivery.ack(can_delay=self._stores_results)
                 on_settled(held)
 
     async def reject(self, delivery: Delivery, dead_letter: DeadLetter, task: TaskMessage | None) -> None:

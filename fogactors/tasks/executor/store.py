@@ -109,10 +109,13 @@ class GuardedStore:
 
         return await self._write(result, write)
 
-    async def record_new(self, results: Sequence[TaskResult], registered: Sequence[TaskResult]) -> list[int]:
+    async def record_new(
+        self, results: Sequence[TaskResult], registered: Sequence[TaskResult], channel: str | None
+    ) -> list[int]:
         """Store a batch of results with `Store.record_new`. Return the indexes of the results that were not stored."""
+        ttl_s = self._result_ttl_s
         others = await self._write(
-            results[0], lambda: self._store.record_new(results, registered=registered, ttl_s=self._result_ttl_s)
+            results[0], lambda: self._store.record_new(results, registered=registered, ttl_s=ttl_s, channel=channel)
         )
         return list(range(len(results))) if others is None else others
 

@@ -1,0 +1,87 @@
+"""Results that arrive in their notifications, which saves a request to the store.
+
+Any submitter may subscribe to another's notification channel, so results are pushed only on a second channel. Its name
+is as hard to guess as a task ID, and only the workers learn it. A push is an optimization: the result is also stored.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Final
+from weakref import WeakValueDictionary
+
+from fogactors.entropy import random_hex
+from fogactors.store.results import ResultsReady
+from fogactors.wire.ids import notification_of
+from fogactors.wire.messages import TaskMessage, TaskResult
+
+FIRST_READ_S: Final = 0.01
+"""The time in seconds to wait for a recent submission's notification before the first lookup."""
+
+
+class Push:
+    """The expected notification of one task. It is discarded together with the task's handle.
+
+    Args:
+        task_id: The ID of the task.
+        on_wait: A thread-safe function that is called when a thread waits for the notification.
+    """
+
+    def __init__(self, task_id: str, on_wait: Callable[[], None]) -> None:
+        self.task_id = task_id
+        self._result: TaskResult | None = None
+        self._on_wait = on_wait
+        self._has_arrived = False
+        self._arrival = threading.Lock()  # This is much cheaper than an event.
+        self._arrival.acquire()
+
+    def arrive(self, result: TaskResult | None) -> None:
+        """Record a notification. Anyone can publish a token, so a result must also have the task's full ID."""
+        if not self._has_arrived and (result is None or result.task_id == self.task_id):
+            self._result, self._has_arrived = result, True
+            self._arrival.release()
+
+    def wait(self) -> TaskResult | None:
+        """Block for at most `FIRST_READ_S` until the notification arrives, and then call `take`."""
+        self._on_wait()
+        if not self._has_arrived:
+            self._arrival.acquire(timeout=FIRST_READ_S)
+        return self.take()
+
+    def take(self) -> TaskResult | None:
+        """Return the pushed result, at most once. Later reads must use the store, where the result can expire."""
+        result, self._result = self._result, None
+        return result
+
+
+class Pushes:
+    """The pushes that one submitter expects.
+
+    Attributes:
+        channel: The secret channel.
+        is_wanted: Whether a caller has waited since the latest submission, and so will probably wait for the next one.
+    """
+
+    def __init__(self, public_channel: str, on_wait: Callable[[], None]) -> None:
+        self.channel = f"{public_channel}.{random_hex(9)}"
+        self.is_wanted = False
+        self._on_wait = on_wait
+        self._expected: WeakValueDictionary[tuple[str, str], Push] = WeakValueDictionary()
+        """The pushes, by the result of `notification_of`."""
+
+    def request(self, task: TaskMessage) -> Push:
+        """Ask for the result of a task that is about to be published. The task must have a generated ID."""
+        task.result_channel, self.is_wanted = self.channel, False
+        push = self._expected[notification_of(task.id)] = Push(task.id, self._on_wait)
+        return push
+
+    def receive(self, public_channel: str, ready: ResultsReady) -> None:
+        for token in ready.tokens if self._expected else ():
+            if (push := self._expected.get((public_channel, token))) is not None:
+                push.arrive(ready.result)
+
+    def take(self, task_id: str) -> TaskResult | None:
+        """Return a task's result if it has been pushed and no caller has taken it yet."""
+        push = self._expected.get(notification_of(task_id))
+        return push.take() if push is not None and push.task_id == task_id else None
