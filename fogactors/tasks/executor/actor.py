@@ -97,6 +97,8 @@ BUSY_PER_S: Final = 2000
 
 The overhead of one store request is about the cost of storing ten results.
 """
+UNAWAITED_COLLECT_S: Final = 0.02
+"""How long to batch results that no caller waits for, in seconds. See `_can_wait`."""
 PIN_AFTER: Final = 2
 """The number of republishes after which a full worker keeps a task instead of returning it to the broker.
 
@@ -530,8 +532,7 @@ class TierExecutor(Actor[Any]):
 
     def _start_settling(self, held: HeldTask) -> None:
         outcome = held.outcome
-        has_no_new_crashes = held.crashes == held.task.crashes  # A batch does not recount crashes.
-        can_batch = not held.needs_preparation or (held.is_batchable and has_no_new_crashes)
+        can_batch = not held.needs_preparation or held.can_batch_result
         if not isinstance(outcome, Succeeded) or not can_batch or held.result is not None:
             self._jobs.start(self._settle(held))
             return
@@ -544,8 +545,9 @@ class TierExecutor(Actor[Any]):
         """Record successful results in batches. Results that arrive during one request form the next batch."""
         state, is_busy = self._state, self._state.rate > BUSY_PER_S
         while self._succeeded:
-            if is_busy and len(self._succeeded) < RESULT_BATCH:
-                await asyncio.sleep(COLLECT_S)
+            is_unawaited = all(_can_wait(held) for held, _ in self._succeeded)
+            if (is_busy or is_unawaited) and len(self._succeeded) < RESULT_BATCH:
+                await asyncio.sleep(UNAWAITED_COLLECT_S if is_unawaited else COLLECT_S)
             batch, self._succeeded = _split_batch(self._succeeded)
             is_cut = len(batch) < RESULT_BATCH and bool(self._succeeded)
             settled: set[HeldTask] = set()
@@ -699,6 +701,16 @@ class TierExecutor(Actor[Any]):
             await self._drained.wait()
             if self._bus.is_open:  # Let the remaining jobs advance their flows.
                 await self._jobs.wait_idle(KILL_S)
+
+
+def _can_wait(held: HeldTask) -> bool:
+    """Return whether storing a task's result later would delay neither a caller nor the next task.
+
+    The caller of a task with a `submission` reads the outcome from its own system, such as Celery's result backend.
+    A task that may run only once never waits, because a crash during the wait would turn it into a dead letter.
+    """
+    source = held.subscription.source
+    return bool(held.task.submission) and not held.definition.at_most_once and source.settling < source.lookahead / 2
 
 
 def _split_batch(

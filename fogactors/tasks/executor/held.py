@@ -85,6 +85,12 @@ class HeldTask(Entry, kw_only=True):
         return not any(each.prepares for each in self.hooks)
 
     @property
+    def can_batch_result(self) -> bool:
+        """Return whether a success can be stored with others, which calls no hooks and does not recount crashes."""
+        has_new_crashes = self.crashes not in (None, self.task.crashes)
+        return not (has_new_crashes or any(each.prepares and each.settles for each in self.hooks))
+
+    @property
     def may_have_run(self) -> bool:
         """Whether the task may already have a result. A first delivery needs no lookup in the store."""
         return self.delivery.redelivered or self.task.attempt > 1 or self.task.hops > 0

@@ -65,6 +65,8 @@ class ExecutorHooks:
 
     prepares: ClassVar[bool] = True
     """If false, the task may skip preparation, and only `enter`, `stuck`, `finished` and `forget` are always called."""
+    settles: ClassVar[bool] = True
+    """If false, a success may skip `settling` and `settled`, so that its result can be stored together with others."""
     postpones: ClassVar[bool] = False
     """If true, `acquire` may postpone a task repeatedly, so the check for an existing result follows `acquire`."""
 

@@ -62,6 +62,8 @@ def _lost(cause: str) -> FailedPermanently:
 class Submissions(ExecutorHooks):
     """The hooks for tasks that have a `submission`. They must run last, because a claim counts as a start."""
 
+    settles = False
+
     def __init__(self, executor: ExecutorContext) -> None:
         super().__init__(executor)
         self._reported: set[HeldTask] = set()
