@@ -81,6 +81,13 @@ class Pipe:
         await self._fill(HEADER.size)
         return (await self.read(HEADER.size + HEADER.unpack_from(self._buffer)[0]))[HEADER.size :]
 
+    def is_closed(self) -> bool:
+        """Return whether either end is closed, without waiting or consuming any data."""
+        try:
+            return not self.socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+
     def close(self) -> None:
         if self.socket.fileno() >= 0:
             anyio.notify_closing(self.socket)

@@ -90,7 +90,8 @@ class _Child:
         self.fresh_mb = 0.0
         """The process's memory usage in MiB after startup and imports."""
         self.idle_mb = 0.0
-        """The process's memory usage in MiB after its last task."""
+        """The process's memory usage in MiB, as last measured while it was not running a task."""
+        self._measured_at = -inf
         self.resource_mb: dict[str, float] = {}
         """The increase in memory usage caused by opening each resource, in MiB, keyed by resource name."""
         self.cache_mb: dict[str, float] = {}
@@ -145,9 +146,21 @@ class _Child:
                         each.kill()
 
     def measure(self) -> float:
-        """Return the memory usage of the process and its descendants in MiB."""
+        """Return the memory usage of the process and its descendants in MiB, and update `idle_mb`."""
         self.tree.search()
-        return self.tree.resident_mb()
+        self.measure_idle()
+        return self.idle_mb
+
+    def measure_idle(self) -> None:
+        """Update `idle_mb`."""
+        self.idle_mb, self._measured_at = self.tree.resident_mb(), loop_time()
+
+    def check_idle(self) -> bool:
+        """Return whether an idle process is alive, and update `idle_mb` unless it is recent."""
+        if loop_time() - self._measured_at < self.timings.memory_check_min_s:  # Reading `/proc` is slow.
+            return not self.process.channel.is_closed()
+        self.measure_idle()
+        return self.tree.is_alive()
 
     def lacks_memory(self, memory_mb: float | None, resources: Collection[str], caches: Collection[str]) -> bool:
         """Return whether the process retains too much memory from earlier tasks to run the next one.
@@ -160,7 +173,7 @@ class _Child:
         needed_mb = self.fresh_mb + sum(self.resource_mb.get(name, 0.0) for name in resources)
         needed_mb += sum(self.cache_mb.get(name, 0.0) for name in caches)
         # If the imports alone exceed the limit, a new process would not help.
-        return self.fresh_mb < memory_mb and memory_mb - needed_mb < 2 * (self.tree.resident_mb() - needed_mb)
+        return self.fresh_mb < memory_mb and memory_mb - needed_mb < 2 * (self.idle_mb - needed_mb)
 
     async def stack(self) -> str:
         """Return the stack of the running task, or an empty string if it is not available."""
@@ -318,7 +331,7 @@ class ProcessPool:
         for child in sorted(self._idle, key=rank)[::-1]:
             if child not in self._idle:  # Another task took this child while we were waiting for a process to exit.
                 continue
-            if self._closed or not child.tree.is_alive():
+            if self._closed or not child.check_idle():
                 self._idle.remove(child)
                 await self._destroy(child)  # The child was killed while idle, possibly by the OOM killer.
             elif not child.lacks_memory(memory_mb, resources, caches):
@@ -335,8 +348,8 @@ class ProcessPool:
     async def _keep(self, child: _Child) -> None:
         """Keep a process for later tasks, stopping older idle processes if necessary."""
         self._idle.append(child)
+        child.measure_idle()
         if (limit := self._idle_limit) is not None:
-            child.idle_mb = child.tree.resident_mb()
             await self._trim(limit.processes, max(limit.budget.size.memory_mb, child.idle_mb))
 
     async def _trim(self, processes: int, memory_mb: float) -> None:
@@ -433,4 +446,4 @@ class ProcessPool:
 
 
 def _watch(child: _Child, job: RunTask, memory_mb: float | None) -> MemoryWatch | None:
-    return None if memory_mb is None else MemoryWatch(child.tree, job.name, memory_mb, child.timings)
+    return None if memory_mb is None else MemoryWatch(child.tree, job.name, memory_mb, child.timings, child.idle_mb)

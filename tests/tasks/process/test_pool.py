@@ -241,8 +241,9 @@ async def test_process_killed_during_task_counts_as_crash(tmp_path: Path) -> Non
 
 
 @both_loops
-async def test_process_killed_while_idle_fails_no_task() -> None:
-    async with ProcessPool(1) as pool:
+@pytest.mark.parametrize("recent_s", [0.0, 3600.0], ids=["long idle", "just used"])
+async def test_process_killed_while_idle_fails_no_task(recent_s: float) -> None:
+    async with ProcessPool(1, timings=Timings(memory_check_min_s=recent_s)) as pool:
         before = await value(pool, "pid")
         os.kill(before, signal.SIGKILL)
         await eventually(lambda: not psutil.pid_exists(before))
