@@ -7,6 +7,7 @@ lost if a process is killed. Results and dead letters do not depend on the histo
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Final, Literal
@@ -111,6 +112,8 @@ class HistoryWriter:
         self._store = store
         self._worker = worker
         self._records: list[Record] = []
+        self._binary: dict[int, Sequence[str]] = {}
+        """The binary paths of small records, by position. Replacing their values is several times faster in a batch."""
         self._chunks: deque[bytes] = deque()
 
     def add(
@@ -129,8 +132,10 @@ class HistoryWriter:
         """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
         # Concatenating with `b""` is twice as fast as `bytes(...)[:JSON_BYTES]`.
         args, result = b"" + task.args, b"" if value is None else b"" + value
-        if task.binary:
-            args, result = with_sizes(args, task.binary), with_sizes(result, task.binary, is_result=True)
+        if task.binary and len(args) <= JSON_BYTES >= len(result):
+            self._binary[len(self._records)] = task.binary
+        elif task.binary:
+            args, result = _with_sizes(args, result, task.binary)
         self._records.append(
             Record(
                 task.id,
@@ -183,11 +188,18 @@ class HistoryWriter:
                 self._chunks.popleft()
 
     def _seal(self) -> None:
+        for position, paths in self._binary.items():
+            record = self._records[position]
+            record.args, record.value = (each[:JSON_BYTES] for each in _with_sizes(record.args, record.value, paths))
         self._chunks.extend(_chunks_of(self._records))
-        self._records = []
+        self._records, self._binary = [], {}
         size = sum(map(len, self._chunks))
         while size > UNWRITTEN_BYTES:
             size -= len(self._chunks.popleft())
+
+
+def _with_sizes(args: bytes, result: bytes, paths: Sequence[str]) -> tuple[bytes, bytes]:
+    return with_sizes(args, paths), with_sizes(result, paths, is_result=True)
 
 
 def _chunks_of(records: list[Record]) -> list[bytes]:

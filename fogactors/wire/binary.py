@@ -84,9 +84,9 @@ def _members(kind: types.Type) -> list[tuple[_Path, types.Type]]:
 
 def with_sizes(raw: bytes, paths: Sequence[str], *, is_result: bool = False) -> bytes:
     """Return JSON arguments or a JSON result with a placeholder such as `(binary, 1.5 KiB)` for each binary value."""
-    wanted = _split_paths(paths, is_result)
-    with suppress(*BAD_VALUE):
-        return _rewritten(raw, b"null", wanted, lambda value, _: _placeholder(value))
+    if raw and (wanted := _split_paths(paths, is_result)):
+        with suppress(*BAD_VALUE):
+            return _rewritten(raw, b"null", wanted, lambda value, _: _placeholder(value))
     return raw
 
 
