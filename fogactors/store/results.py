@@ -39,9 +39,9 @@ DJANGO_STATE: Final = ".django"
 DONE: Final = "fog:done:"
 """The prefix of the channels on which results are announced. See `notification_of`."""
 SMALL_BYTES: Final = 2048
-"""The maximum size of a small batch of results. A larger one is never included in a notification."""
+"""The maximum size in bytes of a small batch of results. A larger batch is never included in a notification."""
 UNMEASURED_REQUESTS: Final = 15
-"""The number of small `record_new` requests that skip the memory budget after one finds most of the memory free.
+"""The number of small `record_new` requests that skip the budget check after a check finds most of the memory free.
 
 Measuring the budget takes longer than storing a result. The store's memory limit still applies to every request.
 """
@@ -73,7 +73,7 @@ class ResultsReady(Struct, frozen=True, gc=False, omit_defaults=True):
 
     Attributes:
         tokens: The token of each task. See `notification_of`.
-        result: The result of the only task, if the notification is sent on that task's `result_channel`.
+        result: The task's result, if the notification is for a single task and is sent on its `result_channel`.
     """
 
     tokens: list[str]
@@ -142,8 +142,8 @@ class ResultOperations(Operations):
             results: The results to store. They must all have the same `result_ttl`.
             registered: Those of the results whose attempts were registered with `start_attempt`.
             ttl_s: How long to keep the results, in seconds, unless they have a `result_ttl`.
-            channel: The `result_channel` of the first task. If its result is small and is the only one, the
-                notification is sent there instead, and includes the result.
+            channel: The `result_channel` of the first task. If the batch is a single small result, the notification
+                includes the result, and is sent on this channel instead of the public one.
 
         Returns:
             The indexes of the results that were not stored. Pass each of those results to `record`.

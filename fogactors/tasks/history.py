@@ -113,7 +113,10 @@ class HistoryWriter:
         self._worker = worker
         self._records: list[Record] = []
         self._binary: dict[int, Sequence[str]] = {}
-        """The binary paths of small records, by position. Replacing their values is several times faster in a batch."""
+        """The paths of the binary values in small records, keyed by the record's position.
+
+        Replacing these values with placeholders is several times faster in a batch.
+        """
         self._chunks: deque[bytes] = deque()
 
     def add(

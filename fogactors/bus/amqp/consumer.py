@@ -36,7 +36,7 @@ FLUSH_S: Final = 0.5
 The delay is fixed because a client cannot detect when the buffer is empty.
 """
 ACK_INTERVAL_S: Final = 0.02
-"""The minimum interval between batches of acks that can be delayed, in seconds.
+"""The minimum interval in seconds between batches of delayed acks.
 
 A quorum queue writes each batch to disk, which costs a third as much as the message itself and delays the next publish.
 """
@@ -130,7 +130,7 @@ class AmqpConsumer(AmqpChannel):
         """Acknowledge a delivery. Acks from the same event loop iteration are sent as a batch.
 
         Sending many acks in one frame is cheaper for the client. It also adds only one entry to the broker's queue log.
-        Like TCP's delayed acks, those with `can_delay` may wait for the next batch while the window is mostly open.
+        As in TCP, an ack with `can_delay` may wait for the next batch while less than half of the prefetch is used.
         """
         self._acks.add(tag)
         if not (can_delay and self._settled_at) or self._needs_credit:
@@ -140,7 +140,7 @@ class AmqpConsumer(AmqpChannel):
 
     @property
     def _needs_credit(self) -> bool:
-        """Whether half of the prefetch is used, so that holding acks could delay deliveries."""
+        """Whether at least half of the prefetch is used, in which case holding acks could delay deliveries."""
         return 2 * self._unsettled >= self._prefetch
 
     def reject(self, tag: int, *, requeue: bool) -> None:

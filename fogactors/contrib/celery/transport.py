@@ -96,7 +96,7 @@ class Channel(virtual.Channel):
         headers, body = dict(message["headers"]), message["body"]
         kind, encoding = message["content-type"], message["content-encoding"]
         if exchange and (exchange == self._app.conf.event_exchange or exchange.startswith("reply.")):
-            return None  # These have no consumer.
+            return None  # These exchanges have no consumer.
         if exchange.endswith(".pidbox"):
             return self._reply(loads(body, kind, encoding, accept=[kind]))
         if "task" not in headers or "id" not in headers:

@@ -13,7 +13,7 @@ MAX_UNREAD: Final = 10_000
 
 
 class Inbox:
-    """An asynchronous iterator that yields the notifications published on some channels."""
+    """An asynchronous iterator that yields the notifications published on the given channels."""
 
     def __init__(self, channels: tuple[str, ...]) -> None:
         self.channels = channels

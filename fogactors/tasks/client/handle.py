@@ -78,7 +78,7 @@ class Handle(str, Generic[R]):
     :meta private:
     """
     push: Push | None = None
-    """The task's notification, if the submitter has asked for it to include the result.
+    """The task's expected notification, if the submitter has requested that it include the result.
 
     :meta private:
     """

@@ -1,7 +1,8 @@
-"""Results that arrive in their notifications, which saves a request to the store.
+"""Pushed results, which are included in their notifications to save a request to the store.
 
-Any submitter may subscribe to another's notification channel, so results are pushed only on a second channel. Its name
-is as hard to guess as a task ID, and only the workers learn it. A push is an optimization: the result is also stored.
+Any submitter may subscribe to another submitter's public channel, so results are pushed only on a second, secret
+channel. Its name is as hard to guess as a task ID, and only the workers learn it. A push is an optimization: the result
+is also stored.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class Push:
             self._arrival.release()
 
     def wait(self) -> TaskResult | None:
-        """Block for at most `FIRST_READ_S` until the notification arrives, and then call `take`."""
+        """Wait up to `FIRST_READ_S` for the notification, and return the pushed result, if any. See `take`."""
         self._on_wait()
         if not self._has_arrived:
             self._arrival.acquire(timeout=FIRST_READ_S)
@@ -68,10 +69,10 @@ class Pushes:
         self.is_wanted = False
         self._on_wait = on_wait
         self._expected: WeakValueDictionary[tuple[str, str], Push] = WeakValueDictionary()
-        """The pushes, by the result of `notification_of`."""
+        """The pushes, keyed by public channel and token. See `notification_of`."""
 
     def request(self, task: TaskMessage) -> Push:
-        """Ask for the result of a task that is about to be published. The task must have a generated ID."""
+        """Request a push for a task that is about to be published. The task must have a generated ID."""
         task.result_channel, self.is_wanted = self.channel, False
         push = self._expected[notification_of(task.id)] = Push(task.id, self._on_wait)
         return push

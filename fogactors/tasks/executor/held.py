@@ -86,7 +86,7 @@ class HeldTask(Entry, kw_only=True):
 
     @property
     def can_batch_result(self) -> bool:
-        """Return whether a success can be stored with others, which calls no hooks and does not recount crashes."""
+        """Return whether a success can be stored in a batch. A batch calls no hooks and does not recount crashes."""
         has_new_crashes = self.crashes not in (None, self.task.crashes)
         return not (has_new_crashes or any(each.prepares and each.settles for each in self.hooks))
 

@@ -113,7 +113,8 @@ within that time. It also applies during a recall (see `fogactors.workers.shares
 HIGH_HOLD_S: Final = 0.002
 """Seconds to hold a high-priority task, unless its queue is busy enough to be prefetched.
 
-The broker may offer a task to each full process in turn, and other processes start lower-priority tasks until then.
+The hold is short because the broker may offer the task to each full process in turn. Meanwhile, other processes start
+lower-priority tasks.
 """
 MAX_HOLD_S: Final = 1.0
 """The maximum number of seconds that a task may wait for capacity, even if the tasks ahead of it keep starting."""

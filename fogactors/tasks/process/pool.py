@@ -156,7 +156,7 @@ class _Child:
         self.idle_mb, self._measured_at = self.tree.resident_mb(), loop_time()
 
     def check_idle(self) -> bool:
-        """Return whether an idle process is alive, and update `idle_mb` unless it is recent."""
+        """Return whether an idle process is alive, and update `idle_mb` unless it was measured recently."""
         if loop_time() - self._measured_at < self.timings.memory_check_min_s:  # Reading `/proc` is slow.
             return not self.process.channel.is_closed()
         self.measure_idle()

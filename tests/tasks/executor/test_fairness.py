@@ -94,7 +94,7 @@ def test_prefetch_is_large_for_short_tasks_only():
     run_virtual(scenario)
 
 
-def test_high_priority_task_passes_full_workers_quickly():
+def test_full_workers_return_a_high_priority_task_quickly():
     cluster = Cluster()
     for _ in range(8):
         cluster.add_worker(Budget(SLOT))

@@ -38,7 +38,7 @@ async def test_redelivery_of_a_replaced_task_is_a_duplicate():
 
 @pytest.mark.parametrize("is_once", [False, True], ids=["may rerun", "at most once"])
 @virtual
-async def test_steady_results_are_batched_only_if_the_task_may_rerun(is_once, monkeypatch):
+async def test_results_are_batched_only_if_the_task_may_rerun(is_once, monkeypatch):
     sizes, record_new, count = [], Store.record_new, 1000
     monkeypatch.setattr(short, "at_most_once", is_once)
     monkeypatch.setattr(

@@ -1,4 +1,4 @@
--- The part of the recording scripts for tasks that have a submission. See `fogactors.tasks.executor.submissions`.
+-- Shared code for recording tasks that have a submission. See `fogactors.tasks.executor.submissions`.
 
 --- @import fogactors.store.results: FINISHED_HOPS
 

@@ -1,10 +1,10 @@
 -- Stores each result whose task has none. Returns the positions of the other results, which need `record`, and whether
--- it has measured that most of the memory is free.
+-- this call measured the budget and found most of the memory free.
 --
 -- `attempt_keys` has the keys of an attempt and of its starts for each registered attempt. `notifications` has a
 -- channel and then its payload for each channel. The bodies share one argument, because redis-py is slow per argument.
--- Each ends with a NUL byte, which JSON escapes. If any result has a submission, `claim_keys` and `marks` have the attempt's
--- key and the submission of every result.
+-- Each ends with a NUL byte, which JSON escapes. If any result has a submission, `claim_keys` has each result's attempt
+-- key, and `marks` has each result's submission.
 
 --- @include results/_storing
 --- @include results/_submissions
