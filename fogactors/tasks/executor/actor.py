@@ -535,34 +535,39 @@ class TierExecutor(Actor[Any]):
         can_batch = not held.needs_preparation or held.can_batch_result
         if not isinstance(outcome, Succeeded) or not can_batch or held.result is not None:
             self._jobs.start(self._settle(held))
-            return
-        self._succeeded.append((held, outcome))
-        if not self._is_recording:
-            self._is_recording = True
-            self._jobs.start(self._record_results())
+        elif held.definition.at_most_once:  # A crash while it waits for a batch would turn it into a dead letter.
+            self._jobs.start(self._record_batch([(held, outcome)]))
+        else:
+            self._succeeded.append((held, outcome))
+            if not self._is_recording:
+                self._is_recording = True
+                self._jobs.start(self._record_results())
 
     async def _record_results(self) -> None:
         """Record successful results in batches. Results that arrive during one request form the next batch."""
-        state, is_busy = self._state, self._state.rate > BUSY_PER_S
+        is_busy = self._state.rate > BUSY_PER_S
         while self._succeeded:
             is_unawaited = all(_can_wait(held) for held, _ in self._succeeded)
             if (is_busy or is_unawaited) and len(self._succeeded) < RESULT_BATCH:
                 await asyncio.sleep(UNAWAITED_COLLECT_S if is_unawaited else COLLECT_S)
             batch, self._succeeded = _split_batch(self._succeeded)
             is_cut = len(batch) < RESULT_BATCH and bool(self._succeeded)
-            settled: set[HeldTask] = set()
-            with suppress(Exception):  # One task caused this error, and it must not affect the others.
-                await self._settler.settle_successes(batch, settled.add)
-            now = self._now()
-            for held, _ in batch:
-                if held in settled:
-                    state.settled(held, now)
-                else:
-                    self._jobs.start(self._settle(held))
-            self._schedule_step()
-            self._loss.touch()
+            await self._record_batch(batch)
             is_busy = not is_cut
         self._is_recording = False
+
+    async def _record_batch(self, batch: list[tuple[HeldTask, Succeeded]]) -> None:
+        settled: set[HeldTask] = set()
+        with suppress(Exception):  # One task caused this error, and it must not affect the others.
+            await self._settler.settle_successes(batch, settled.add)
+        state, now = self._state, self._now()
+        for held, _ in batch:
+            if held in settled:
+                state.settled(held, now)
+            else:
+                self._jobs.start(self._settle(held))
+        self._schedule_step()
+        self._loss.touch()
 
     async def _settle(self, held: HeldTask) -> None:
         outcome = cast("Outcome", held.outcome)
@@ -707,10 +712,9 @@ def _can_wait(held: HeldTask) -> bool:
     """Return whether storing a task's result later would delay neither a caller nor the next task.
 
     The caller of a task with a `submission` reads the outcome from its own system, such as Celery's result backend.
-    A task that may run only once never waits, because a crash during the wait would turn it into a dead letter.
     """
     source = held.subscription.source
-    return bool(held.task.submission) and not held.definition.at_most_once and source.settling < source.lookahead / 2
+    return held.task.submission is not None and source.settling < source.lookahead / 2
 
 
 def _split_batch(

@@ -1,7 +1,6 @@
 """Tests for tasks that have a `submission`. Like Celery tasks, several of them may share a task ID."""
 
 import anyio
-import pytest
 from msgspec import Raw
 
 from fogactors import task
@@ -27,6 +26,13 @@ replaced.at_most_once = True
 async def short() -> None: ...
 
 
+@task(registry=registry)
+async def once() -> None: ...
+
+
+once.at_most_once = True
+
+
 @virtual
 async def test_redelivery_of_a_replaced_task_is_a_duplicate():
     async with fog(registry=registry) as system:
@@ -36,17 +42,19 @@ async def test_redelivery_of_a_replaced_task_is_a_duplicate():
         assert (len(system.recorder.of(TaskStarted)), len(system.dead_letters)) == (1, 0)
 
 
-@pytest.mark.parametrize("is_once", [False, True], ids=["may rerun", "at most once"])
 @virtual
-async def test_results_are_batched_only_if_the_task_may_rerun(is_once, monkeypatch):
-    sizes, record_new, count = [], Store.record_new, 1000
-    monkeypatch.setattr(short, "at_most_once", is_once)
-    monkeypatch.setattr(
-        Store, "record_new", lambda self, batch, **it: (sizes.append(len(batch)), record_new(self, batch, **it))[1]
-    )
+async def test_results_are_batched_only_if_the_task_may_rerun(monkeypatch):
+    batches, record_new, count = [], Store.record_new, 1000
+
+    def record(self, results, **options):
+        batches.append([each.name for each in results])
+        return record_new(self, results, **options)
+
+    monkeypatch.setattr(Store, "record_new", record)
     async with fog(registry=registry) as system:
-        for _ in range(count):
-            await system.submitter.submit_raw(short.name, Raw(b"{}"), submission="a")
+        for number in range(count):
+            await system.submitter.submit_raw((short if number % 10 else once).name, Raw(b"{}"), submission="a")
             await anyio.sleep(0.002)
         await system.recorder.wait_for(TaskFinished, count=count)
-    assert (sum(sizes), len(sizes) < count / 2) == (count, not is_once)
+    assert len(batches) < count / 2
+    assert [each for each in batches if once.name in each] == [[once.name]] * (count // 10)
