@@ -104,6 +104,8 @@ PIN_AFTER: Final = 2
 
 This applies only before RabbitMQ 4.3, and only to tasks that declare `cpu` or `memory_mb`.
 """
+HIGH_PIN_AFTER: Final = 20
+"""The limit that replaces `PIN_AFTER` for high-priority tasks, which full workers return within milliseconds."""
 MIN_SLEEP_S: Final = 0.001
 """The resolution of the event loop's timers, in seconds."""
 
@@ -423,7 +425,8 @@ class TierExecutor(Actor[Any]):
             held.outcome = held.outcome or Recycled()
         # Before RabbitMQ 4.3, a returned task goes to the back of its queue, so a large task could starve.
         if held.task.hops >= PIN_AFTER and self._bus.version < UNCOUNTED_REQUEUE:
-            held.is_pinned = held.task.cpu is not None or held.task.memory_mb is not None
+            is_due = subscription.source.priority != "high" or held.task.hops >= HIGH_PIN_AFTER
+            held.is_pinned = is_due and (held.task.cpu is not None or held.task.memory_mb is not None)
         if delivery.redelivered and (attempt := self._state.attempt_of(held.key)) is not None:
             # The attempt is still in this process, so the redelivery does not indicate a new crash.
             held.crashes = attempt.crashes or attempt.task.crashes

@@ -2,6 +2,7 @@
 
 import anyio
 import pytest
+from msgspec import Raw
 
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.events import TaskFinished, TaskIsolated, TaskRequeued, TaskStarted
@@ -122,6 +123,17 @@ async def test_requeue_republishes_task_to_avoid_delivery_limit_before_rabbitmq_
         await system.executor().ask(Resume())
         assert (await handle.outcome(5)).attempts == 1
         assert not system.recorder.of(TaskIsolated)
+
+
+@pytest.mark.parametrize(("priority", "is_kept"), [("normal", True), ("high", False)])
+@virtual
+async def test_full_worker_returns_republished_high_priority_task_before_rabbitmq_4_3(priority, is_kept):
+    async with fog(wrap_bus=broker_version((4, 0)), drain_s=0) as system:
+        await system.submit(tasks.hold.options(cpu=0.3), "blocker")
+        await system.recorder.wait_for(TaskStarted)
+        await system.submitter.submit_raw(tasks.note.name, Raw(b'{"name":"a"}'), priority=priority, cpu=0.3, hops=2)
+        await anyio.sleep(0.2)
+        assert unsettled(system) == 1 + is_kept
 
 
 @virtual
