@@ -9,7 +9,7 @@ import anyio
 from fogactors.errors import ConfigError
 from fogactors.store.client import Store
 from fogactors.timings import DEFAULT_TIMINGS, Timings
-from fogactors.util.imports import preload
+from fogactors.util.imports import import_without_gc
 from fogactors.wire.url import MEMORY, is_redis_url, with_quoted_login
 
 CLOSE_S: Final = 3.0
@@ -34,7 +34,7 @@ def create_store(url: str | None, name: str, timings: Timings = DEFAULT_TIMINGS)
     if not is_redis_url(url):
         schemes = "redis://, rediss://, redis+sentinel://, valkey://, unix://, amqp:// or memory://"
         raise ConfigError(f"{name}: the store URL must start with {schemes}")
-    preload("fogactors.store.redis")
+    import_without_gc("fogactors.store.redis")
     from fogactors.store.redis import RedisTransport
 
     try:

@@ -5,7 +5,7 @@ import sys
 from importlib import import_module
 
 
-def preload(module: str) -> None:
+def import_without_gc(module: str) -> None:
     """Import a module with the garbage collector paused, unless the module is already loaded.
 
     Imports create many objects but little garbage. Scanning those objects would take a tenth of a client's startup.
