@@ -79,7 +79,7 @@ class _OpenContext(Generic[A]):
 
     @property
     def is_open(self) -> bool:
-        """Whether the context is open in this process."""
+        """Return whether the context is open in this process."""
         return not self._call.future.done() and self.loop.is_alive
 
     @property

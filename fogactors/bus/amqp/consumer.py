@@ -38,7 +38,7 @@ The delay is fixed because a client cannot detect when the buffer is empty.
 ACK_INTERVAL_S: Final = 0.02
 """The minimum interval in seconds between batches of delayed acks.
 
-A quorum queue writes each batch to disk, which costs a third as much as the message itself and delays the next publish.
+A quorum queue writes each batch to disk. Acknowledging each task separately takes a third of the broker's CPU time.
 """
 CONSUMER_TAG: Final = "fogactors"
 """The tag shared by all consumers. The tag does not have to be unique, because each channel has only one consumer."""
@@ -140,7 +140,7 @@ class AmqpConsumer(AmqpChannel):
 
     @property
     def _needs_credit(self) -> bool:
-        """Whether at least half of the prefetch is used, in which case holding acks could delay deliveries."""
+        """Return whether at least half of the prefetch is used, so that holding acks could delay deliveries."""
         return 2 * self._unsettled >= self._prefetch
 
     def reject(self, tag: int, *, requeue: bool) -> None:

@@ -98,14 +98,14 @@ BUSY_PER_S: Final = 2000
 The overhead of one store request is about the cost of storing ten results.
 """
 UNAWAITED_COLLECT_S: Final = 0.02
-"""How long to batch results that no caller waits for, in seconds. See `_can_wait`."""
+"""The time in seconds for which to batch results that no caller waits for. See `_can_wait`."""
 PIN_AFTER: Final = 2
 """The number of republishes after which a full worker keeps a task instead of returning it to the broker.
 
 This applies only before RabbitMQ 4.3, and only to tasks that declare `cpu` or `memory_mb`.
 """
 HIGH_PIN_AFTER: Final = 20
-"""The limit that replaces `PIN_AFTER` for high-priority tasks, which full workers return within milliseconds."""
+"""The limit that replaces `PIN_AFTER` for high-priority tasks, which full workers requeue within milliseconds."""
 MIN_SLEEP_S: Final = 0.001
 """The resolution of the event loop's timers, in seconds."""
 
@@ -538,7 +538,7 @@ class TierExecutor(Actor[Any]):
         can_batch = not held.needs_preparation or held.can_batch_result
         if not isinstance(outcome, Succeeded) or not can_batch or held.result is not None:
             self._jobs.start(self._settle(held))
-        elif held.definition.at_most_once:  # A crash while it waits for a batch would turn it into a dead letter.
+        elif held.definition.at_most_once:  # A crash while waiting for a batch would make the task a dead letter.
             self._jobs.start(self._record_batch([(held, outcome)]))
         else:
             self._succeeded.append((held, outcome))

@@ -127,7 +127,7 @@ async def test_requeue_republishes_task_to_avoid_delivery_limit_before_rabbitmq_
 
 @pytest.mark.parametrize(("priority", "is_kept"), [("normal", True), ("high", False)])
 @virtual
-async def test_full_worker_returns_republished_high_priority_task_before_rabbitmq_4_3(priority, is_kept):
+async def test_full_worker_requeues_republished_high_priority_task_before_rabbitmq_4_3(priority, is_kept):
     async with fog(wrap_bus=broker_version((4, 0)), drain_s=0) as system:
         await system.submit(tasks.hold.options(cpu=0.3), "blocker")
         await system.recorder.wait_for(TaskStarted)
