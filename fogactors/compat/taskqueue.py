@@ -54,7 +54,7 @@ from fogactors.tasks.context import ProgressReporter, keep, step_decoder
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.retry import MAX_DELAY_S, RetryPolicy
 from fogactors.tasks.routes import TaskRoutes
-from fogactors.tasks.task import Mode, Registry, TaskDef, TaskOptions
+from fogactors.tasks.task import Decoded, Mode, Registry, TaskDef, TaskOptions
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.tasks.times import DRAIN_S, TIME_LIMIT_S, UNKNOWN_FOR_S, longest_s
 from fogactors.tasks.worker import EXECUTOR, build_worker
@@ -637,15 +637,15 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
     def binary(self) -> tuple[str, ...]:
         return binary_paths(self._data, self._result)
 
-    def decode_args(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def decode_args(self, raw: Raw | bytes) -> Decoded:
         try:
             return (decode_value(raw, self._data.ready(), self._data.decode),), {}
         except BAD_VALUE as error:
             text = f"task {self.name}: the data does not match handler {self.qualname}: {reason(error)}"
             raise TaskArgumentError(text) from error
 
-    def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        (data,), _ = self.decode_args(task.args)
+    def bind(self, task: TaskMessage, decoded: Decoded | None = None) -> Decoded:
+        (data,), _ = decoded or self.decode_args(task.args)
         given = QueueTask(
             task.name,
             data,

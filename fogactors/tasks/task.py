@@ -89,6 +89,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
+Decoded = tuple[tuple[Any, ...], dict[str, Any]]
+"""The positional and keyword arguments of a call."""
 Mode = Literal["async", "thread", "process"]
 """The execution mode of a task: the event loop, a thread or a child process."""
 
@@ -628,7 +630,7 @@ class TaskDef(Generic[P, R]):
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
 
-    def decode_args(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def decode_args(self, raw: Raw | bytes) -> Decoded:
         """Decode JSON arguments into `(args, kwargs)`, using the task function's type annotations.
 
         Raises `TaskArgumentError` if the arguments do not match the annotations.
@@ -666,27 +668,34 @@ class TaskDef(Generic[P, R]):
         except Exception as error:  # Reading a property of an argument may raise any exception.
             raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
 
-    def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def bind(self, task: TaskMessage, decoded: Decoded | None = None) -> Decoded:
         """Return the `(args, kwargs)` for one attempt, including the injected context and resources.
 
-        Raises `TaskArgumentError` if the arguments cannot be decoded.
+        `decoded` is the result of `decode_args`, if the caller has it. Raises `TaskArgumentError` if the arguments
+        cannot be decoded.
         """
-        if not self.contexts and not self._uses:
-            return self.decode_args(task.args)
-        args, kwargs = self.fill(task.args, AttemptInfo.of(task))
-        kwargs.update(with_resources(self._uses))
+        args, kwargs = decoded or self.decode_args(task.args)
+        if self.contexts:
+            kwargs.update(self._context_arguments(AttemptInfo.of(task), None))
+        if self._uses:
+            kwargs.update(with_resources(self._uses))
         return args, kwargs
 
     def fill(
         self, raw: Raw | bytes, about: AttemptInfo, on_progress: Callable[[float, str], None] | None = None
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    ) -> Decoded:
         """Return `(args, kwargs)` like `bind`, but omit resources, because a child process opens its own."""
         args, kwargs = self.decode_args(raw)
         if self.contexts:
-            context = next(iter(self.contexts.values())).of(about, self.name)
-            context.on_progress = on_progress
-            kwargs.update(dict.fromkeys(self.contexts, context))
+            kwargs.update(self._context_arguments(about, on_progress))
         return args, kwargs
+
+    def _context_arguments(
+        self, about: AttemptInfo, on_progress: Callable[[float, str], None] | None
+    ) -> dict[str, Any]:
+        context = next(iter(self.contexts.values())).of(about, self.name)
+        context.on_progress = on_progress
+        return dict.fromkeys(self.contexts, context)
 
     def outline(self, returned: object) -> object:
         """Convert a returned flow or call to an `Outline` or, if it is empty, its result. Keep any other value."""

@@ -4,6 +4,7 @@ import asyncio
 import importlib
 import sys
 from dataclasses import dataclass
+from typing import ClassVar
 
 import pytest
 from msgspec import Raw
@@ -118,6 +119,41 @@ async def test_exit_in_a_validator_fails_only_its_task():
     async with shop.testing() as system:
         with pytest.raises(TaskFailed, match="SystemExit"):
             await (await system.submitter.submit_raw("mail", Raw(b'{"user":{}}'))).result(30)
+
+
+@dataclass
+class Counted:
+    items: list[int]
+    validations: ClassVar[int] = 0
+
+    def __post_init__(self):
+        Counted.validations += 1
+
+
+async def test_worker_runs_a_validator_once_per_attempt(monkeypatch):
+    monkeypatch.setattr(Counted, "validations", 0)
+    shop = Service("shop")
+
+    @shop.task(name="count")
+    async def count(given: Counted) -> int:
+        return Counted.validations
+
+    async with shop.testing() as system:
+        assert await (await system.submitter.submit_raw("count", Raw(b'{"given":{"items":[]}}'))).result(30) == 1
+
+
+async def test_retry_does_not_see_arguments_that_an_attempt_modified():
+    shop = Service("shop")
+
+    @shop.task(retry=2)
+    async def pop(items: list[int], ctx: Context = Context()) -> int:
+        last = items.pop()
+        if ctx.attempt == 1:
+            raise RuntimeError("the first attempt fails")
+        return last
+
+    async with shop.testing():
+        assert await (await shop.submit(pop, [1, 2])).result(600) == 2
 
 
 @pytest.mark.real_time

@@ -22,7 +22,7 @@ from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.process.soft_limit import soft_time_limit
 from fogactors.tasks.resources import Use
 from fogactors.tasks.retry import MAX_DELAY_S, Resubmitted, Skip
-from fogactors.tasks.task import Aborted, Mode, SyncTaskDef, TaskOptions
+from fogactors.tasks.task import Aborted, Decoded, Mode, SyncTaskDef, TaskOptions
 from fogactors.wire.calls import Function
 from fogactors.wire.messages import TaskMessage
 
@@ -44,12 +44,12 @@ class CeleryTask(SyncTaskDef[..., str]):
         # A thread cannot be stopped, so a task could succeed after its timeout. Celery also ignores this limit.
         return super().time_limit_of(task) if self.mode == "process" else self.settings.time_limit
 
-    def bind(self, task: TaskMessage) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def bind(self, task: TaskMessage, decoded: Decoded | None = None) -> Decoded:
         return self.fill(task.args, AttemptInfo.of(task))
 
     def fill(
         self, raw: Raw | bytes, about: AttemptInfo, on_progress: Callable[[float, str], None] | None = None
-    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    ) -> Decoded:
         return (Message.decode(raw), Run(about)), {}
 
     @cached_property

@@ -184,7 +184,8 @@ class TierExecutor(Actor[Any]):
 
     async def on_start(self) -> None:
         config, state = self._config, self._state
-        emit, self._now = self.ctx.system.events.emit, self.ctx.system.clock  # Skip the wrappers on the hot path.
+        self._emit = emit = self.ctx.system.events.emit  # Skip the wrappers on the hot path.
+        self._now, self._worker = self.ctx.system.clock, config.worker
         current_node.set(config.node)  # Set this before creating `Jobs`, which copies the context.
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
@@ -192,7 +193,10 @@ class TierExecutor(Actor[Any]):
         self._pool.modules = [each.module for each in self._registry.definitions() if each.mode == "process"]
         self._threads = ThreadPool()
         payloads, rng = Payloads(self._store, config.payloads, config.timings), self.ctx.system.rng
-        self._attempt = Attempt(self._pool, self._threads, self._limits, payloads, config, rng, self._replace)
+        memory_mb = self._capacity.size.memory_mb
+        self._attempt = Attempt(
+            self._pool, self._threads, self._limits, payloads, config, memory_mb, rng, self._replace
+        )
         self._guarded = guarded = GuardedStore(self._store, config, emit)
         self._holds = ResultHolds(self._store, config, emit)
         self._crashes = CrashCounter(guarded, config.worker)
@@ -484,10 +488,10 @@ class TierExecutor(Actor[Any]):
         """Run one attempt until it finishes or is interrupted, and return its outcome."""
         task, source, config = held.task, held.subscription.source, self._config
         held.started = now = config.now()
-        self.ctx.system.events.emit(
+        self._emit(
             TaskStarted(
                 at=now,
-                worker=config.worker,
+                worker=self._worker,
                 task_id=task.id,
                 name=task.name,
                 queue_tier=source.tier,
@@ -500,16 +504,7 @@ class TierExecutor(Actor[Any]):
         if installed:
             held.interceptor = intercept_task(task, source.queue, held.definition, is_started=True)
         try:
-            # A task that declares no memory requirement may use up to the worker's whole capacity.
-            memory_mb = task.memory_mb or self._capacity.size.memory_mb
-            outcome = await self._attempt.run(
-                task,
-                held.definition,
-                slot.abandon_thread,
-                queue=source.queue,
-                interceptor=held.interceptor,
-                memory_mb=memory_mb,
-            )
+            outcome = await self._attempt.run(held, slot)
         except asyncio.CancelledError:
             if held.outcome is None:  # The executor itself is exiting.
                 raise

@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from fogactors.bus.base import Delivery
 from fogactors.errors import MessageTooLarge, TaskDefinitionError, TaskExpired, UnknownTask, WireError, WorkerLost
+from fogactors.payloads.references import has_references
 from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
 from fogactors.tasks.deadletter import DIED, from_delivery, from_task
 from fogactors.tasks.events import TaskRejected
@@ -99,18 +100,22 @@ class Admission:
         if definition.binary:  # Schedules and other clients do not set this field.
             task.binary = definition.binary
         outcome: Outcome | None = None
+        arguments = None
         if definition is UNKNOWN_TASK:
             outcome = Mismatch("")
         elif (detail := time_limit_error(limit_s, self._longest_s)) is not None:
             # With this time limit, the broker would redeliver the task before each run could finish.
             raise TaskDefinitionError(detail)
-        # Skip the check for a flow step, because its input has not been read yet.
-        elif not is_step and (detail := definition.mismatch(task.args)):
-            outcome = Mismatch(detail)
-        if task.cpu is None and task.memory_mb is None and definition.mode != "process":
+        elif not is_step and not has_references(task.args):  # A step's input and payloads have not been read yet.
+            try:
+                arguments = definition.decode_args(task.args)
+            except BaseException:  # The attempt reports any error other than a mismatch, even a validator's exit.
+                outcome = Mismatch(detail) if (detail := definition.mismatch(task.args)) else None
+        is_process = definition.mode == "process"
+        if task.cpu is None and task.memory_mb is None and not is_process:
             amount = self._shares[tier]
         else:
-            capacity, is_process = self._capacity, definition.mode == "process"
+            capacity = self._capacity
             amount = capacity.need(self._tiers.get(tier), task.cpu, task.memory_mb, is_process=is_process)
             if self._config.runs_everything and not capacity.size.fits(amount):
                 amount = capacity.size
@@ -118,16 +123,19 @@ class Admission:
                 outcome = TooLarge(f"the task needs {amount}, but this worker has only {capacity.size}")
         if task.not_before is not None or task.wait_s:
             outcome = self._check_start_time(task, delivery) or outcome
-        hooks = [each for each in self._hooks if each.applies_to(task, definition)]
-        is_hooked = bool(hooks) and any(each.prepares for each in hooks)
+        hooks, needs_preparation = (), delivery.redelivered or is_always_registered(task)
+        for each in self._hooks:
+            if each.applies_to(task, definition):
+                hooks, needs_preparation = (*hooks, each), needs_preparation or each.prepares
         return HeldTask(
             (task.id, task.generation, task.attempt, task.submission or task.not_before),
             subscription,
             amount,
-            needs_preparation=is_hooked or delivery.redelivered or is_always_registered(task),
+            needs_preparation,
             outcome=outcome,
             task=task,
             definition=definition,
+            arguments=None if needs_preparation or is_process else arguments,
             hooks=hooks,
             delivery=delivery,
             since=now,
@@ -211,4 +219,4 @@ def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPer
 def waited_s(task: TaskMessage, now: datetime) -> float:
     """Return the number of seconds since a task was created or, if it was delayed, since it became due."""
     ready = task.created if task.not_before is None else max(task.created, task.not_before)
-    return max(0.0, (now - ready).total_seconds())
+    return (now - ready).total_seconds() if now > ready else 0.0

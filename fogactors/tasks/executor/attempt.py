@@ -50,6 +50,7 @@ from fogactors.tasks.invoke import TimeLimits, invoke
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Resubmitted, Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
+from fogactors.tasks.slot import TaskSlot
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
 from fogactors.util.stacks import coroutine_stack
@@ -59,6 +60,7 @@ from fogactors.wire.ids import node_of
 from fogactors.wire.messages import ErrorInfo, Reason, TaskMessage
 
 _NULL: Final = Raw(b"null")
+_RETURNED_NONE: Final = Succeeded(_NULL)
 _FLOWS: Final = (Work, Outline)
 
 
@@ -91,6 +93,7 @@ class Attempt:
         limits: The timer that enforces the time limits of coroutines and threads.
         payloads: The client that stores large results.
         config: The executor's configuration.
+        memory_mb: The memory limit in MiB for a child process whose task declares none. This is the worker's capacity.
         rng: The random number generator for retry delays.
         replace: A function that replaces a task with the flow that it returned.
     """
@@ -100,6 +103,7 @@ class Attempt:
     limits: TimeLimits
     payloads: Payloads
     config: ExecutorConfig
+    memory_mb: float
     rng: random.Random
     replace: Callable[[TaskMessage, Outline], Awaitable[AttemptOutcome]]
 
@@ -111,45 +115,29 @@ class Attempt:
             return stack
         return coroutine_stack(held.job and held.job.get_coro())
 
-    async def run(
-        self,
-        task: TaskMessage,
-        definition: TaskDef[..., Any],
-        on_abandoned: Callable[[], Callable[[], None]],
-        *,
-        queue: str = "",
-        interceptor: Interceptor | None = None,
-        memory_mb: float | None = None,
-    ) -> AttemptOutcome:
-        """Run a task once and return the outcome.
-
-        Args:
-            task: The task's message.
-            definition: The task's definition.
-            on_abandoned: Called if the task's thread keeps running after a timeout or cancellation. It returns a
-                function to call when the thread exits.
-            queue: The queue that delivered the task.
-            interceptor: The attempt's middleware, if there is any.
-            memory_mb: The memory limit for a task in a child process, in MiB.
-        """
-        limit_s = definition.time_limit_of(task) or self.config.time_limit_s
+    async def run(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
+        """Run a task once and return the outcome. A thread that cannot be stopped keeps `slot` occupied."""
+        task, definition, limit_s = held.task, held.definition, held.limit_s
+        decoded, held.arguments = held.arguments, None  # The function may modify them.
         join(task.correlation_id or task.id, task.id, task.traceparent)
         policy, is_in_user_code = definition.settings.retry, False
-        thread = _InThread(self.threads, task.id, on_abandoned) if definition.mode == "thread" else None
+        thread = _InThread(self.threads, task.id, slot.abandon_thread) if definition.mode == "thread" else None
         try:
             if definition.mode == "process":
-                return await self._in_process(task, definition, limit_s, memory_mb, queue, interceptor)
+                return await self._in_process(held)
             is_in_user_code = True  # Decoding the arguments runs the user's validators.
-            if has_references(task.args):  # Decoding a large value must not block the event loop.
+            if decoded is None and has_references(task.args):  # Decoding a large value must not block the event loop.
                 args, kwargs = await run_local(
                     sum(each.size for each in find_references(task.args) if each.kind != "file"), definition.bind, task
                 )
             else:
-                args, kwargs = definition.bind(task)
+                args, kwargs = definition.bind(task, decoded)
             fn = partial(_outlined, definition) if thread and definition.returns_flow else definition.fn
             call = partial(fn, *args, **kwargs) if args or kwargs else fn
-            returned = await invoke(call, "", limit_s, self.limits, interceptor, thread)
+            returned = await invoke(call, "", limit_s, self.limits, held.interceptor, thread)
             is_in_user_code = False
+            if returned is None:
+                return _RETURNED_NONE
             if isinstance(returned, _FLOWS):
                 returned = definition.outline(cast("object", returned))
                 if isinstance(returned, Outline):
@@ -220,25 +208,18 @@ class Attempt:
         delay_s = next_delay(allowed, task.attempt, self.rng, retryable=retryable, requested_s=requested_s)
         return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)
 
-    async def _in_process(
-        self,
-        task: TaskMessage,
-        definition: TaskDef[..., Any],
-        limit_s: float,
-        memory_mb: float | None,
-        queue: str,
-        interceptor: Interceptor | None,
-    ) -> AttemptOutcome:
+    async def _in_process(self, held: HeldTask) -> AttemptOutcome:
+        task, definition, interceptor = held.task, held.definition, held.interceptor
         outcome = await self.pool.run(
             definition.module,
             definition.name,
             bytes(task.args),
-            timeout=limit_s,
-            memory_mb=memory_mb,
+            timeout=held.limit_s,
+            memory_mb=task.memory_mb or self.memory_mb,
             about=AttemptInfo.of(task),
             resources=[each.name for each in definition.resources.values()],
             service=definition.service,
-            delivery=DeliveryInfo(queue, _flow_id(task), task.headers),
+            delivery=DeliveryInfo(held.subscription.source.queue, _flow_id(task), task.headers),
         )
         match outcome:
             case Done(nodes=list(nodes)):
