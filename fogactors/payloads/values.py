@@ -145,7 +145,8 @@ def encode_result(codec: Decoder, value: Any) -> bytes:
     """Encode a return value, as `Decoder.encode_result` does."""
     if type(value).__name__ in _BINARY_TYPES and _is_large(value, codec.ready()):
         return _detach_binary(value)
-    return shrink(codec.encode_result(value), LARGE_BYTES)
+    raw = codec.encode_result(value)
+    return raw if len(raw) <= LARGE_BYTES else shrink(raw, LARGE_BYTES)
 
 
 def decode_value(raw: Raw | bytes, kind: Any, decode: Callable[[Raw | bytes], Any] | None = None) -> Any:

@@ -91,7 +91,7 @@ else:
 
 def _schema(name: str) -> Any:
     # Use a factory because msgspec omits fields that equal a plain default, and `schema` must always be encoded.
-    return field(default_factory=lambda: name)
+    return field(default_factory=name.__str__)
 
 
 if TYPE_CHECKING:

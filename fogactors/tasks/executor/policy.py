@@ -106,7 +106,7 @@ class SchedulingPolicy:
         for source in sorted(sources, key=self.rank) if len(sources) > 1 else sources:
             if not free.fits(source.need):
                 too_large.append(source)
-            elif blockers := _blockers(source, too_large):
+            elif too_large and (blockers := _blockers(source, too_large)):
                 return None, blockers
             else:
                 return source, []
