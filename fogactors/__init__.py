@@ -6,8 +6,9 @@ task layer in a child process.
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from fogactors.util.imports import import_without_gc
 
 if TYPE_CHECKING:
     from fogactors.actors.context import NamedTimer, TurnContext
@@ -203,7 +204,7 @@ _DEFINED_AS = {"load_settings": "load"}
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_HOME.get(name, 'errors')}"), _DEFINED_AS.get(name, name))
+    return getattr(import_without_gc(f"{__name__}.{_HOME.get(name, 'errors')}"), _DEFINED_AS.get(name, name))
 
 
 def __dir__() -> list[str]:

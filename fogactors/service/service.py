@@ -639,6 +639,7 @@ class Service:
 
         Its methods raise `ConfigError` if they would block a running event loop.
         """
+        import_without_gc("fogactors.service.blocking")
         from fogactors.service.blocking import BlockingService
 
         return BlockingService(self)

@@ -1,6 +1,8 @@
 """`import_without_gc` leaves the garbage collector as it found it."""
 
 import gc
+import subprocess
+import sys
 
 import pytest
 
@@ -16,7 +18,22 @@ def test_collector_is_enabled_again_after_a_failed_import():
 def test_disabled_collector_stays_disabled():
     gc.disable()
     try:
-        import_without_gc("fogactors.missing")
+        with pytest.raises(ModuleNotFoundError):
+            import_without_gc("fogactors.missing")
         assert not gc.isenabled()
     finally:
         gc.enable()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("setup", ["pass", "gc.freeze()"])
+def test_import_neither_freezes_nor_unfreezes_objects(setup):
+    script = f"""
+import gc
+from fogactors.util.imports import import_without_gc
+{setup}
+before = gc.get_freeze_count()
+import_without_gc("colorsys")
+assert before / 2 <= gc.get_freeze_count() <= before
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)  # This process has frozen objects.
