@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import stat
+import sys
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
@@ -169,8 +172,17 @@ def _grant_lines(enrolled: Enrollment) -> list[str]:
     return [f"{key:<9} {', '.join(values) or 'none'}" for key, values in _granted(enrolled).items()]
 
 
+def _protect_output() -> None:
+    """If standard output is a file that every user can read, make it private. A shell creates files that way."""
+    with suppress(AttributeError, OSError):  # Windows has no file modes, and another user may own the file.
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+        if stat.S_ISREG(mode) and mode & stat.S_IROTH:
+            os.fchmod(sys.stdout.fileno(), 0o600)
+
+
 def _print_token(name: str, token: str, json: bool) -> None:
     broker = parse_hosts(decode_token(token)[1])
+    _protect_output()
     if json:
         print_json({"name": name, "token": token})
     else:

@@ -136,3 +136,13 @@ async def test_client_count_can_exceed_soft_file_descriptor_limit():
         await BufferedByteReceiveStream(up.stderr).receive_until(b"the server is up", 65_536)
         for number in range(80):
             await stack.enter_async_context(Session.open(saved_url(), f"client-{number}"))
+
+
+def test_token_that_is_redirected_to_a_file_is_private(tmp_path: Path):
+    (token := tmp_path / "north.token").touch()
+    token.chmod(0o644)
+    add = (sys.executable, "-m", "fogactors", "site", "add", "north", "--submits", "hub", "--address", "center:5671")
+    with running("up", "--listen", f"127.0.0.1:{free_port()}", until="the server is up"), token.open("w") as output:
+        subprocess.run(add, stdout=output, timeout=30, check=True)
+    assert token.read_text()
+    assert token.stat().st_mode & 0o777 == 0o600
