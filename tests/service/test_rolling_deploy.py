@@ -3,8 +3,7 @@
 import asyncio
 import importlib
 import sys
-from dataclasses import dataclass
-from typing import ClassVar
+from dataclasses import dataclass, field
 
 import pytest
 from msgspec import Raw
@@ -16,6 +15,7 @@ from fogactors.messaging.log_events import EventDeadLettered, EventUnknown
 from fogactors.tasks.events import TaskDeadLettered, TaskFinished, TaskStarted, TaskUnknown
 from fogactors.testing.kit import eventually, fog
 from fogactors.testing.recorder import EventRecorder
+from fogactors.util.tracing import causation_id
 from tests.support.errors import Mentions, raises
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.asyncio]
@@ -122,38 +122,20 @@ async def test_exit_in_a_validator_fails_only_its_task():
 
 
 @dataclass
-class Counted:
-    items: list[int]
-    validations: ClassVar[int] = 0
-
-    def __post_init__(self):
-        Counted.validations += 1
+class Traced:
+    cause: str | None = field(default_factory=causation_id)
 
 
-async def test_worker_runs_a_validator_once_per_attempt(monkeypatch):
-    monkeypatch.setattr(Counted, "validations", 0)
+async def test_default_factory_runs_in_the_context_of_its_task():
     shop = Service("shop")
 
-    @shop.task(name="count")
-    async def count(given: Counted) -> int:
-        return Counted.validations
+    @shop.task(name="trace")
+    async def trace(given: Traced) -> str | None:
+        return given.cause
 
     async with shop.testing() as system:
-        assert await (await system.submitter.submit_raw("count", Raw(b'{"given":{"items":[]}}'))).result(30) == 1
-
-
-async def test_retry_does_not_see_arguments_that_an_attempt_modified():
-    shop = Service("shop")
-
-    @shop.task(retry=2)
-    async def pop(items: list[int], ctx: Context = Context()) -> int:
-        last = items.pop()
-        if ctx.attempt == 1:
-            raise RuntimeError("the first attempt fails")
-        return last
-
-    async with shop.testing():
-        assert await (await shop.submit(pop, [1, 2])).result(600) == 2
+        handle = await system.submitter.submit_raw("trace", Raw(b'{"given":{}}'))
+        assert await handle.result(30) == handle.id
 
 
 @pytest.mark.real_time

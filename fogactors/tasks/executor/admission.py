@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
+from types import NoneType
 from typing import Any, Final
 
 from msgspec import Struct
@@ -20,7 +21,7 @@ from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Outcome, TooLarge
 from fogactors.tasks.executor.sources import QueueConsumer
 from fogactors.tasks.retry import close_enough
-from fogactors.tasks.task import Registry, TaskDecorator, TaskDef
+from fogactors.tasks.task import Decoded, Registry, TaskDecorator, TaskDef
 from fogactors.tasks.times import delay_error, longest_s, time_limit_error
 from fogactors.tasks.unknown import duration
 from fogactors.wire.calls import brief, error_info
@@ -31,6 +32,9 @@ from fogactors.wire.topology import delayed_s
 
 GROWTH_BYTES: Final = 1024
 """The allowance in bytes for the counters, timestamp and origin that are added to a message when it is republished."""
+REUSABLE_BYTES: Final = 4096
+"""The maximum size of the arguments that a waiting task also keeps in decoded form, in bytes."""
+_SCALARS: Final = frozenset((NoneType, bool, int, float, str))
 
 
 @TaskDecorator(Registry())(name="unknown")
@@ -106,10 +110,10 @@ class Admission:
         elif (detail := time_limit_error(limit_s, self._longest_s)) is not None:
             # With this time limit, the broker would redeliver the task before each run could finish.
             raise TaskDefinitionError(detail)
-        elif not is_step and not has_references(task.args):  # A step's input and payloads have not been read yet.
+        elif not is_step and not has_references(task.args):  # Step inputs and payloads are fetched later.
             try:
-                arguments = definition.decode_args(task.args)
-            except BaseException:  # The attempt reports any error other than a mismatch, even a validator's exit.
+                arguments = _if_reusable(definition.decode_args(task.args), len(task.args))
+            except BaseException:  # Only a mismatch is handled here. The attempt reports other errors.
                 outcome = Mismatch(detail) if (detail := definition.mismatch(task.args)) else None
         is_process = definition.mode == "process"
         if task.cpu is None and task.memory_mb is None and not is_process:
@@ -135,7 +139,7 @@ class Admission:
             outcome=outcome,
             task=task,
             definition=definition,
-            arguments=None if needs_preparation or is_process else arguments,
+            arguments=arguments,
             hooks=hooks,
             delivery=delivery,
             since=now,
@@ -174,6 +178,16 @@ class Admission:
 
 
 _REASONS: Final[dict[type[Exception], Reason]] = {UnknownTask: "unknown_task", WorkerLost: "worker_lost"}
+
+
+def _if_reusable(decoded: Decoded, size: int) -> Decoded | None:
+    """Return decoded arguments if the attempt can use them instead of decoding them again.
+
+    Only scalars qualify. Other values need many times the memory of their JSON, and may have validators or default
+    factories, which must run in the task's context.
+    """
+    args, kwargs = decoded
+    return decoded if size <= REUSABLE_BYTES and _SCALARS.issuperset(map(type, (*args, *kwargs.values()))) else None
 
 
 def now_of(task: TaskMessage, now: datetime, clock: Clock) -> datetime:

@@ -93,7 +93,7 @@ class Attempt:
         limits: The timer that enforces the time limits of coroutines and threads.
         payloads: The client that stores large results.
         config: The executor's configuration.
-        memory_mb: The memory limit in MiB for a child process whose task declares none. This is the worker's capacity.
+        memory_mb: The worker's memory capacity in MiB, which is the default memory limit of a child process.
         rng: The random number generator for retry delays.
         replace: A function that replaces a task with the flow that it returned.
     """
@@ -118,7 +118,7 @@ class Attempt:
     async def run(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
         """Run a task once and return the outcome. A thread that cannot be stopped keeps `slot` occupied."""
         task, definition, limit_s = held.task, held.definition, held.limit_s
-        decoded, held.arguments = held.arguments, None  # The function may modify them.
+        decoded, held.arguments = held.arguments, None  # `bind` adds the context and resources to them.
         join(task.correlation_id or task.id, task.id, task.traceparent)
         policy, is_in_user_code = definition.settings.retry, False
         thread = _InThread(self.threads, task.id, slot.abandon_thread) if definition.mode == "thread" else None

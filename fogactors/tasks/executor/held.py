@@ -32,7 +32,7 @@ class HeldTask(Entry, kw_only=True):
     Attributes:
         task: The decoded message.
         definition: The task's function and options.
-        arguments: The decoded arguments, from admission until the attempt starts. A task that may wait long has none.
+        arguments: The decoded arguments if they are small scalars, kept from admission until the attempt starts.
         hooks: The hooks of the features that the task uses. A plain task has none.
         delivery: The most recent delivery of the message.
         since: When the task was delivered, on the event loop's clock.
