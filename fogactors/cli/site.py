@@ -173,11 +173,12 @@ def _grant_lines(enrolled: Enrollment) -> list[str]:
 
 
 def _protect_output() -> None:
-    """If standard output is a file that every user can read, make it private. A shell creates files that way."""
+    """Make standard output private if it is a world-readable file, which shell redirection usually creates."""
     with suppress(AttributeError, OSError):  # Windows has no file modes, and another user may own the file.
         mode = os.fstat(sys.stdout.fileno()).st_mode
         if stat.S_ISREG(mode) and mode & stat.S_IROTH:
             os.fchmod(sys.stdout.fileno(), 0o600)
+            print_stderr("the output file was world-readable; changed its mode to 0600")
 
 
 def _print_token(name: str, token: str, json: bool) -> None:

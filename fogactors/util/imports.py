@@ -7,7 +7,7 @@ from types import ModuleType
 
 
 def import_without_gc(module: str) -> ModuleType:
-    """Import and return a module. Unless the module is already loaded, the garbage collector is paused meanwhile.
+    """Import and return a module, pausing the garbage collector unless the module is already loaded.
 
     Imports create many objects but little garbage. Scanning those objects would take a tenth of a client's startup.
     """

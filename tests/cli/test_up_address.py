@@ -138,7 +138,7 @@ async def test_client_count_can_exceed_soft_file_descriptor_limit():
             await stack.enter_async_context(Session.open(saved_url(), f"client-{number}"))
 
 
-def test_token_that_is_redirected_to_a_file_is_private(tmp_path: Path):
+def test_redirected_token_file_is_made_private(tmp_path: Path):
     (token := tmp_path / "north.token").touch()
     token.chmod(0o644)
     add = (sys.executable, "-m", "fogactors", "site", "add", "north", "--submits", "hub", "--address", "center:5671")

@@ -36,4 +36,4 @@ before = gc.get_freeze_count()
 import_without_gc("colorsys")
 assert before / 2 <= gc.get_freeze_count() <= before
 """
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)  # This process has frozen objects.
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)  # The test process has frozen objects.
