@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import random
 import sys
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -12,20 +10,16 @@ import anyio
 import msgspec
 import pytest
 
-from fogactors.errors import MemoryLimitExceeded, StartFailed
+from fogactors.errors import MemoryLimitExceeded, StartFailed, TaskFailed
 from fogactors.tasks.capacity import Budget
-from fogactors.tasks.executor.attempt import Attempt
-from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.tasks.executor.outcomes import FailedPermanently, Outcome, RetryLater
-from fogactors.tasks.invoke import TimeLimits
+from fogactors.tasks.events import TaskDeadLettered, TaskRetried
 from fogactors.tasks.process import memory
 from fogactors.tasks.process.frames import Done
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.task import TaskDef
-from fogactors.tasks.threads import ThreadPool
 from fogactors.tasks.tiers import Amount
+from fogactors.testing.kit import fog
 from fogactors.timings import Timings
-from fogactors.wire.messages import TaskMessage
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 from tests.tasks import memory_tasks as tasks
@@ -203,28 +197,13 @@ def willingness() -> int:
 # -- task outcomes
 
 
-async def attempt(number: int) -> Outcome:
-    task = TaskMessage(
-        id="t-1",
-        name=tasks.eat.name,
-        args=msgspec.Raw(b'{"mb": 256, "hold_s": 60}'),
-        attempt=number,
-        max_attempts=2,
-        created=datetime.now(UTC),
-    )
-    async with ProcessPool(1) as pool:
-        attempts = Attempt(pool, ThreadPool(), TimeLimits(), None, ExecutorConfig(node="n"), random.Random(1), None)
-        return await attempts.run(task, tasks.eat, lambda: pytest.fail("abandoned"), memory_mb=128)
-
-
 async def test_task_over_limit_is_retried_then_fails_permanently() -> None:
-    again = await attempt(1)
-    assert isinstance(again, RetryLater)
-    assert again.error.type == "MemoryLimitExceeded"
-    end = await attempt(2)
-    assert isinstance(end, FailedPermanently)
-    assert (end.reason, end.error.type) == ("memory_limit", "MemoryLimitExceeded")
-    assert end.error.message == Mentions(128)
+    async with fog(registry=tasks.registry) as system:
+        handle = await system.submitter.submit(tasks.eat.options(memory_mb=128), 256, hold_s=60)
+        with raises(TaskFailed, "MemoryLimitExceeded", 128):
+            await handle.result(60)
+        assert [each.error for each in system.recorder.of(TaskRetried)] == [Mentions("MemoryLimitExceeded")]
+        assert [each.reason for each in system.recorder.of(TaskDeadLettered)] == ["memory_limit"]
 
 
 async def test_exited_process_uses_no_memory() -> None:
