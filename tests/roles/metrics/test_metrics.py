@@ -19,7 +19,7 @@ from fogactors.errors import StartFailed
 from fogactors.roles.metrics.reporter import MetricsLost, MetricsRecovered
 from fogactors.roles.metrics.sink import ReportRejected
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
-from fogactors.tasks.events import DeadLetterStored
+from fogactors.tasks.events import DeadLetterStored, TaskStarted
 from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
@@ -86,7 +86,7 @@ async def test_report_describes_node_and_process_activity():
     async with fog(serve=("light", "heavy")) as system:
         gates["a"] = anyio.Event()
         handle = await system.submit(hold, "a")
-        await eventually(lambda: system.broker.depths()["tasks.normal"].unsettled == 1, "it runs")
+        await system.recorder.wait_for(TaskStarted)
         report = await fresh(system)
         gates["a"].set()
         await handle.result(5)
