@@ -110,9 +110,11 @@ class Timings(Struct, frozen=True, kw_only=True):
     payload_lease_s: float = 120.0
     """Time after which an upload is considered abandoned if its process has died."""
     payload_wait_s: float = 60.0
-    """Time for which an upload waits for memory, or a result waits out an outage. This exceeds `MIN_RETENTION_S`."""
+    """Time for which an upload waits for memory. This exceeds `MIN_RETENTION_S`."""
     payload_retry_s: float = 20.0
-    """Time for which a transfer retries one part."""
+    """Time for which a transfer retries without making progress."""
+    payload_result_s: float = 3600.0
+    """Time for which a worker repeats the upload of a value that a task or a step has returned."""
 
     supervisor_timeout_s: float = 30.0
     """Timeout for a request to a session's supervisor, which may be busy reconnecting."""

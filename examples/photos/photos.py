@@ -22,7 +22,7 @@ def jpeg(image: Image.Image, name: str) -> File:
 
 @photos.task(cpu=1)
 def thumbnail(photo: File) -> File:
-    with Image.open(photo.path) as image:
+    with Image.open(photo.readonly_path) as image:
         image.thumbnail((SIZE, SIZE))
         return jpeg(ImageOps.exif_transpose(image).convert("RGB"), f"{Path(photo.name).stem}.jpg")
 
@@ -37,7 +37,7 @@ def contact_sheet(thumbnails: list[Outcome[File]], names: list[str]) -> File:
         if outcome.value is None:
             draw.text((left + SIZE / 2, top + SIZE / 2), "This file is not an image.", "salmon", anchor="mm")
         else:
-            with Image.open(outcome.value.path) as image:
+            with Image.open(outcome.value.readonly_path) as image:
                 sheet.paste(image, (left + (SIZE - image.width) // 2, top + (SIZE - image.height) // 2))
         draw.text((left + SIZE / 2, top + SIZE + 4), name[:50], "white", anchor="ma")
     return jpeg(sheet, "contact-sheet.jpg")

@@ -47,7 +47,7 @@ from fogactors.journal import NAME as JOURNAL_FILE
 from fogactors.journal import Journal, copy
 from fogactors.messaging.session import Session
 from fogactors.observe.probe import probing
-from fogactors.payloads.backends import FOLDER, backing_up
+from fogactors.payloads.served import FOLDER, backing_up
 from fogactors.roles import CONSOLE, ROLES, UP
 from fogactors.roles.health import OK
 from fogactors.runtime.boot import RESTART, Stopping, notify_ready, retry_start, with_exit_deadline

@@ -9,13 +9,17 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from fogactors.edge.protocol import Blob
 from fogactors.errors import PayloadLost
 from fogactors.payloads.backends import run_local
-from fogactors.payloads.cache import SEALED_AT, content_id, local_cache, seal, writing
+from fogactors.payloads.cache import SEALED_AT, Pin, content_id, local_cache, seal, writing
 from fogactors.payloads.references import Reference
 from fogactors.util.files import link_or_copy
+
+LEASE_S: Final = 120.0
+"""The time in seconds for which a blob stays in the cache after each part, even if disk space is short."""
 
 
 def received(blob: Blob, peer: str) -> Path | None:
@@ -27,26 +31,40 @@ def received(blob: Blob, peer: str) -> Path | None:
 
 
 async def append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
-    """Add a part if it is the next one, and return the number of bytes received. Raises `StoreFull`, `PayloadLost`."""
+    """Add a part if it is the next one, and return the number of bytes received.
+
+    Raises:
+        MessageTooLarge: The blob is larger than the disk.
+        StoreFull: The rest of the blob does not fit on the disk.
+        PayloadLost: The complete blob does not match its hash.
+    """
     cache = local_cache()
     if blob.size and not data and not (cache.root / blob.id).exists():
         return 0
-    with writing(cache.root):
-        path = cache.entry(blob.id) / _name(blob, peer)
-        if received(blob, peer) is None:
-            with path.open("ab") as file:
-                if file.tell() == offset <= blob.size - len(data):
-                    file.write(data)
-                if file.tell() < blob.size:
-                    return file.tell()
-            if await run_local(blob.size, content_id, path) != blob.id:
-                path.unlink(missing_ok=True)
-                raise PayloadLost("a large value does not match its hash, so it will be transferred again")
-            await run_local(blob.size, seal, path)
-        if cache.find(Reference("bytes", blob.id, blob.size)) is None:
-            with cache.replacing(path.with_name("data")) as draft:
-                link_or_copy(path, draft)
-                seal(draft)
+    with writing(cache.root), Pin(cache, blob.id):
+        size = await _append(blob, peer, offset, data)
+        cache.entry(blob.id, LEASE_S)
+    return size
+
+
+async def _append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
+    cache = local_cache()
+    path = cache.entry(blob.id) / _name(blob, peer)
+    if received(blob, peer) is None:
+        with path.open("ab") as file:
+            if file.tell() == offset <= blob.size - len(data):
+                cache.free_space(blob.size - offset)
+                file.write(data)
+            if file.tell() < blob.size:
+                return file.tell()
+        if await run_local(blob.size, content_id, path) != blob.id:
+            path.unlink(missing_ok=True)
+            raise PayloadLost("a large value does not match its hash, so it will be transferred again")
+        await run_local(blob.size, seal, path)
+    if cache.find(Reference("bytes", blob.id, blob.size), may_borrow=False) is None:
+        with cache.replacing(path.with_name("data")) as draft:
+            link_or_copy(path, draft)
+            seal(draft)
     return blob.size
 
 
@@ -60,6 +78,13 @@ def read_part(source: Path | bytes, offset: int, size: int) -> bytes:
             return file.read(size)
     except OSError as error:
         raise PayloadLost(f"cannot read {source}: {error.strerror}") from error
+
+
+def take_body(blob: Blob, path: Path) -> bytes:
+    """Return a received message, and allow its eviction from the cache. Raises `PayloadLost`."""
+    body = read_part(path, 0, blob.size)
+    local_cache().end_lease(blob.id)
+    return body
 
 
 def _name(blob: Blob, peer: str) -> str:

@@ -34,19 +34,28 @@ from fogactors.edge.protocol import (
     is_permanent,
     rank_of,
 )
-from fogactors.edge.results import final_result, store_value
+from fogactors.edge.results import final_result, store_value, undeliverable
 from fogactors.edge.uplink import Uplink
-from fogactors.errors import FogError, PayloadLost, ResultExpired, StoreError, StoreUnavailable, WorkerLost
+from fogactors.errors import (
+    FogError,
+    MessageTooLarge,
+    PayloadLost,
+    ResultExpired,
+    StoreError,
+    StoreUnavailable,
+    WorkerLost,
+)
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.journal import Journal
 from fogactors.runtime.connect import Clients, create_submitter, routes_of
 from fogactors.tasks.client.tracker import Tracker
+from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.executor.crashes import start_of
 from fogactors.tasks.placement import Placement
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.messages import TaskMessage, TaskResult
-from fogactors.wire.topology import Topology
+from fogactors.wire.messages import DeadLetter, TaskMessage, TaskResult
+from fogactors.wire.topology import DLX, Topology
 
 CHECK_S: Final = 0.1
 """The interval at which the site checks for finished commands while it has any, in seconds."""
@@ -195,15 +204,22 @@ class Inbox:
                     TaskResult(task_id=task_id, name="", state="expired", finished=self._store.clock.now()), ttl_s=0
                 )
             else:
-                result = decode(await self._uplink.unpack(parcel, 1), TaskResult)
+                result = await self._download_result(task_id, parcel)
                 result.result_ttl = self.result_ttl_of(task_id)
-                await store_value(self._uplink.payloads, result, self._settings.bus.max_body_bytes)
                 await self._store.record(result, ttl_s=self._settings.store.result_ttl_s)
             self.errors.pop("save a result", None)
         except FogError as error:
             self.errors["save a result"] = error
             await anyio.sleep(RETRY_S)
         self._awaited.pop(task_id, None)  # After an error, the client's next lookup requests the result again.
+
+    async def _download_result(self, task_id: str, parcel: Parcel) -> TaskResult:
+        try:
+            result = decode(await self._uplink.unpack(parcel, 1), TaskResult)
+            await store_value(self._uplink.payloads, result, self._settings.bus.max_body_bytes)
+        except MessageTooLarge as error:
+            return undeliverable(task_id, error, self._store.clock.now())
+        return result
 
     # -- commands
 
@@ -240,7 +256,13 @@ class Inbox:
     async def _save_command(self, command: Command, shift: timedelta) -> None:
         ticket, rank, known = command.ticket, rank_of(command.queue), self._commands.get(command.ticket.task_id)
         if known is None or (known.ticket.generation, known.is_queued) < (ticket.generation, True):
-            task = decode(await self._uplink.unpack(command.task, rank), TaskMessage)
+            body = await self._uplink.download_body(command.task, rank)
+            oversized = None
+            try:
+                await self._uplink.download_payloads(body, rank)
+            except MessageTooLarge as error:
+                oversized = error
+            task = decode(body, TaskMessage)
             for name in ("created", "not_before", "deadline"):
                 setattr(task, name, (at := getattr(task, name)) and at + shift)
             task.tier, task.clock_offset = Placement.parse(task.tier).size, self._store.clock.offset
@@ -252,15 +274,36 @@ class Inbox:
             self._new_tickets.append(ticket)
             self._has_commands.set()
             try:
+                if oversized is not None:
+                    raise oversized
                 if not await self._has_result(ticket):
                     await self._submitter(command.service).resubmit(Message(encode(task)))
             except FogError as error:
                 if not is_permanent(error):
                     raise
-                await self._store.record(self._failure(ticket, error))
+                await self._dead_letter(command, task, error)
             saved.is_queued = True
             if self._commands.get(task.id) is saved:  # Its outcome may already have been reported.
                 self._save(saved)
+
+    async def _dead_letter(self, command: Command, task: TaskMessage, error: FogError) -> None:
+        """Fail a command that the site can never accept."""
+        failure = self._failure(command.ticket, error)
+        dead_letter = DeadLetter(
+            id=task.id,
+            reason="rejected",
+            body=encode(task),
+            error=failure.error,
+            task_id=task.id,
+            name=task.name,
+            generation=task.generation,
+            worker=f"{self._uplink.name}/uplink",
+            origin=routes_of(self._settings, command.service).of(task.priority, task.tier).queue,
+            first=task.created,
+            last=failure.finished,
+        )
+        await self._store.record(failure)
+        await publish_dead_letter(self._bus, DLX, dead_letter, timeout=self._settings.bus.publish_timeout_s)
 
     def _save(self, saved: _Saved) -> None:
         self._commands[saved.ticket.task_id] = saved

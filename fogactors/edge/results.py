@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from functools import partial
 
 from msgspec import Raw
@@ -45,6 +46,13 @@ async def _read(tracker: Tracker, task_id: str) -> TaskResult | None:
     if (result := await tracker.result(task_id)) is None and await tracker.has_expired(task_id):
         raise ResultExpired
     return result
+
+
+def undeliverable(task_id: str, error: Exception, finished: datetime) -> TaskResult:
+    """Return the result that a site records if the payloads of the actual result can never reach it."""
+    info = error_info(error)
+    info = replace(info, message=f"the task ran, but its result cannot be sent to the site: {info.message}")
+    return TaskResult(task_id=task_id, name="", state="failed", error=info, finished=finished)
 
 
 async def store_value(payloads: Payloads, result: TaskResult, limit: int) -> None:

@@ -26,8 +26,9 @@ from fogactors.edge.protocol import (
     rank_of,
 )
 from fogactors.edge.uplink import Uplink
-from fogactors.errors import FogError, PayloadLost, StoreFull, StoreUnavailable
+from fogactors.errors import FogError, StoreFull, StoreUnavailable
 from fogactors.payloads.references import has_references
+from fogactors.payloads.retries import PERMANENT
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
@@ -81,7 +82,7 @@ class UplinkSender:
         delivery = outbound.delivery
         try:
             body, outbound.payload_bytes = await self._uplink.pack(delivery.body, rank_of(delivery.queue))
-        except PayloadLost as error:
+        except PERMANENT as error:
             await self._dead_letter(delivery, error)
             outbound.task = None
         else:

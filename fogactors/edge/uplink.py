@@ -8,7 +8,6 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -260,8 +259,9 @@ class Uplink:
 
         Raises:
             PayloadLost: The site's payload store no longer has a payload.
+            MessageTooLarge: The gateway cannot accept a payload of this size.
         """
-        pins = await self.payloads.fetch(body) if has_references(body) else {}
+        pins = await self.payloads.fetch(body, may_borrow=True) if has_references(body) else {}
         for each in pins:
             await self._upload(Blob(each.id, each.size), local_cache().require(each), rank, on_sent)
         size = sum(each.size for each in pins)
@@ -272,14 +272,23 @@ class Uplink:
 
     async def unpack(self, parcel: Parcel, rank: float) -> bytes:
         """Return the body of a message from the center, after downloading its payloads to the cache."""
-        download = partial(self._download, rank)
-        body = parcel if isinstance(parcel, bytes) else blobs.read_part(await download(parcel), 0, parcel.size)
+        body = await self.download_body(parcel, rank)
+        await self.download_payloads(body, rank)
+        return body
+
+    async def download_body(self, parcel: Parcel, rank: float) -> bytes:
+        """Return the body of a message from the center."""
+        if isinstance(parcel, bytes):
+            return parcel
+        return blobs.take_body(parcel, await self._download(rank, parcel))
+
+    async def download_payloads(self, body: bytes, rank: float) -> None:
+        """Download a message's payloads to the cache. Raises `MessageTooLarge` if one is larger than the disk."""
         references = find_references(body)
         for each in references:  # The loop also visits the references that it appends.
-            path = await download(Blob(each.id, each.size))
+            path = await self._download(rank, Blob(each.id, each.size))
             if each.kind == "json":
                 references += set(find_references(blobs.read_part(path, 0, each.size))).difference(references)
-        return body
 
     async def _upload(self, blob: Blob, source: Path | bytes, rank: float, on_sent: Callable[[int], None]) -> None:
         async def send(offset: int, size: int) -> int:
@@ -301,7 +310,7 @@ class Uplink:
             return await blobs.append(blob, _CENTER, offset, await self.request(Download(blob, offset, size), bytes))
 
         start = await blobs.append(blob, _CENTER, 0, b"")
-        await self.payloads.trim(blob.size - start)
+        await self.payloads.keeper.count(blob.size - start)
         await _transfer(self._download_window, rank, start, blob.size, receive)
         if (path := blobs.received(blob, _CENTER)) is None:
             raise PayloadLost("a large value was removed from the cache during its download")

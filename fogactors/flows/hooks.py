@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 import anyio
-from msgspec import Raw
+from msgspec import Raw, structs
 from msgspec.structs import replace
 
 from fogactors.clock import loop_time
@@ -72,8 +72,8 @@ class FlowHooks(ExecutorHooks):
         self._advancer = Advancer.of(executor.bus, store, config, executor.emit, executor.history, config.step_ttl_s)
         longest = longest_s(config.consumer_timeout_s)
         options: dict[str, Any] = {"max_time_limit_s": longest, "routes": config.routes, "timings": config.timings}
-        options["payloads"] = config.payloads
-        self._replacer = Replacer(Submitter(executor.bus, store, executor.tiers, ClientHooks(), **options).direct)
+        direct = Submitter(executor.bus, store, executor.tiers, ClientHooks(), **options).direct
+        self._replacer = Replacer(structs.replace(direct, payloads=executor.payloads))
         self._flows = FlowStore(store)
         self._window = config.timings.flow_window
         self._store = executor.guarded
@@ -302,6 +302,7 @@ class FlowHooks(ExecutorHooks):
                     return await self._flows.results(flow_id, node, start)
                 await anyio.sleep(self._advancer.timings.retry_s)
 
-        async for each in read_items(read, gather, self._executor.payloads):
-            _pins = has_references(each) and await self._executor.payloads.fetch(each)
+        payloads = self._executor.payloads
+        async for each in read_items(read, gather, payloads):
+            _pins = has_references(each) and await payloads.retry_transfer(partial(payloads.fetch, each))
             yield decode_value(each, item)

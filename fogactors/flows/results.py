@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, get_args, get_origin
 
 from msgspec import Raw, Struct
@@ -120,7 +121,7 @@ async def read_items(read: ReadPage, node: int, payloads: Payloads) -> AsyncGene
         if page.is_gather:
             yield item
         else:  # The step returned a plain list instead of a gather.
-            _pins = has_references(item) and await payloads.fetch(item)
+            _pins = has_references(item) and await payloads.retry_transfer(partial(payloads.fetch, item))
             for each in from_json(inflate(item), list[Raw]):
                 yield bytes(each)
 

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from fogactors.clock import loop_time, utc_now
 from fogactors.entropy import random_hex
-from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailable
+from fogactors.errors import BusUnavailable, FlowDefinitionError, StoreUnavailable, StoreUnreachable
 from fogactors.flows.define import Flow, Outlined, Plan, chain, empty_result
 from fogactors.flows.model import END, PAGE, PAGE_BYTES, START, FlowHead, FlowNode, Replacement, Reservation
 from fogactors.flows.store import FlowStore
@@ -114,14 +114,17 @@ class Replacer:
             nodes.append(node)
             if len(nodes) % PAGE == 0:
                 await anyio.lowlevel.checkpoint()
+        uploads = (node for node in nodes if has_references(node.task))
+        try:
+            await store_payloads(self.direct, flow_id, uploads, f"returned {number} ")
+        except StoreUnreachable:
+            return "wait"
         token, deadline = random_hex(8), loop_time() + self.direct.timings.flow_submit_s
 
         async def attempt() -> Replacement:
             with suppress(StoreUnavailable, BusUnavailable):
                 for placement in placements:
                     await self.direct.prepare(placement)
-                uploads = (node for node in nodes if has_references(node.task))
-                await store_payloads(self.direct, flow_id, uploads, f"returned {number} ")
                 return await submit_in_worker(partial(self._store, head, number, step.generation, token, nodes))
             return "wait"
 

@@ -12,6 +12,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.clock import loop_time, monotonic
+from fogactors.core.scopes import background
 from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
 from fogactors.flows.advance import Advancer, as_task, failure_of
 from fogactors.flows.define import Flow, Plan, Planned
@@ -19,7 +20,6 @@ from fogactors.flows.handle import FlowClient, FlowHandle
 from fogactors.flows.model import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
 from fogactors.flows.store import FlowStore
 from fogactors.logs.events import log_event
-from fogactors.payloads.client import running
 from fogactors.payloads.index import Holder
 from fogactors.payloads.references import has_references
 from fogactors.payloads.values import shrink
@@ -142,7 +142,7 @@ class Submission(Generic[R]):
         while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
             await self._direct.prepare(self._new_placements.pop())
         if uploads := [node for node in batch if has_references(node.task)]:
-            async with running(self._renew):
+            async with background(self._renew):
                 await store_payloads(self._direct, head.id, uploads)
         self._last_batch = batch
         async with announcing(batch):

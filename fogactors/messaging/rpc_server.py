@@ -42,7 +42,6 @@ from fogactors.errors import (
     ConfigError,
     MessageTooLarge,
     NoSuchChild,
-    PayloadLost,
     StoreError,
     TimeLimitExceeded,
     WireError,
@@ -51,7 +50,9 @@ from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.log_events import RequestDropped, RequestFailed
 from fogactors.messaging.session import Connected, Session
 from fogactors.payloads.index import Holder
+from fogactors.payloads.local import private_directory
 from fogactors.payloads.references import has_references
+from fogactors.payloads.retries import PERMANENT
 from fogactors.payloads.values import decode_arguments, decode_value
 from fogactors.tasks.interception import intercept
 from fogactors.tasks.resources import Use
@@ -382,7 +383,9 @@ class _ServerActor(ConcurrentConsumer):
         if not await self._take_slot():
             return await delivery.requeue()
         try:
-            if not await self._execute(received):
+            async with private_directory():
+                has_started = await self._execute(received)
+            if not has_started:
                 return await delivery.requeue()
         except Exception as error:  # An internal error fails this request but must not stop the server.
             with suppress(Exception):
@@ -430,7 +433,7 @@ class _ServerActor(ConcurrentConsumer):
         except TimeoutError:
             self._dropped(request, "expired")
             return True
-        except (PayloadLost, StoreError) as error:
+        except (StoreError, *PERMANENT) as error:
             await self._reply(request, error_info(error), left)
             return True
         except WireError as error:
@@ -497,7 +500,7 @@ class _ServerActor(ConcurrentConsumer):
             return self._dropped(request, "malformed")
         try:
             await self._send(request, outcome, left)
-        except (MessageTooLarge, PayloadLost, StoreError) as error:
+        except (StoreError, *PERMANENT) as error:
             self._failed(request, f"{type(error).__name__}: {error}")
             problem = "is too large" if isinstance(error, MessageTooLarge) else "cannot be stored"
             text = f"{self._handler.name} ran, but its reply {problem}: {error}"

@@ -35,12 +35,14 @@ from fogactors.bus.consuming import CLOSE_S, retry_publish
 from fogactors.clock import loop_time, utc_now
 from fogactors.core import ChildSpec
 from fogactors.entropy import random_hex
-from fogactors.errors import BusError, PayloadLost, StoreError, TimeLimitExceeded, WireError
+from fogactors.errors import BusError, StoreError, TimeLimitExceeded, WireError
 from fogactors.messaging.consumer import ConcurrentConsumer
 from fogactors.messaging.event import Event, event_of
 from fogactors.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
 from fogactors.payloads.index import Holder
+from fogactors.payloads.local import private_directory
 from fogactors.payloads.references import has_references
+from fogactors.payloads.retries import PERMANENT
 from fogactors.payloads.values import decode_value
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
@@ -397,11 +399,15 @@ class Subscriber(ConcurrentConsumer):
         return loop_time() + longest_s() - self._spec.time_limit
 
     async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
+        async with private_directory():
+            await self._run_handler(delivery, wire, start_by)
+
+    async def _run_handler(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         spec = self._spec
         try:
             _pins = has_references(wire.data) and await self._options.session.fetch(wire.data)
             event = spec.decode(wire)
-        except PayloadLost as error:
+        except PERMANENT as error:
             return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
         except StoreError as error:
             return await self._postpone(delivery, wire, error, "failed", DOWNLOAD_RETRY_S)

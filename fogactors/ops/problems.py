@@ -234,7 +234,7 @@ def _check_payloads(snapshot: SystemStatus) -> Iterator[Problem]:
     fix = f"set [payloads] url to an object store or a shared folder, or {_more_memory(snapshot.store)}"
     if usage.error:
         impact = "tasks with large values or files wait or fail, and unused payloads may not be deleted"
-        advice = "give every worker and dlq-reaper the same valid [payloads] url, and check their disk space"
+        advice = "give every process the same valid [payloads] url, and check the free disk space"
         yield Problem("payload_store_error", f"the payload store failed: {usage.error}", impact, advice)
     if usage.evicted_dead_letters:
         summary = (

@@ -10,9 +10,12 @@ Encoding and decoding are therefore synchronous, and work in child processes, wh
 | Module | Purpose |
 |---|---|
 | `references` | The JSON form of a reference |
-| `cache` | The directory that the processes on a machine share |
+| `cache`, `disk`, `local` | The directory that the processes on a machine share, its disk space and its upkeep |
+| `private` | The directory of each attempt |
 | `file`, `values` | Encoding and decoding |
-| `client`, `backends` | Uploads and downloads, and the storage backends |
+| `client`, `retries` | Uploads and downloads, and the rule for their errors |
+| `backends`, `served` | The storage backends, including the folder of `fogactors up` |
+| `readers` | The check that a client and its workers use the same store |
 | `index`, `reaper` | The record of what needs each payload, the memory budget, and deletion |
 
 Tasks, flows, steps, events and calls all depend on this package, so it is below the task kernel.

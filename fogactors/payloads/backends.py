@@ -3,40 +3,45 @@
 A backend holds *copies* of payloads. Each copy is named `<payload ID>-<token>`, and consists of numbered *parts*.
 
 A failed request raises `StoreUnavailable` if it can be retried, `PayloadStoreFull` if there is no space, or
-`StoreRejected` if the configuration is wrong.
+`StoreRejected` if the configuration is wrong. A payload that can never fit raises `MessageTooLarge`.
 """
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import math
 import os
 import re
-import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import anyio
 import anyio.to_thread
 
-from fogactors import errors
 from fogactors.clock import is_simulated
-from fogactors.errors import PayloadStoreFull, StoreError, StoreRejected, StoreUnavailable
+from fogactors.entropy import random_hex
+from fogactors.errors import (
+    MessageTooLarge,
+    PayloadStoreFull,
+    StoreError,
+    StoreRejected,
+    StoreUnavailable,
+    StoreUnsupported,
+)
+from fogactors.payloads.cache import local_cache
+from fogactors.payloads.disk import disk_space
 from fogactors.payloads.index import PART_BYTES, PayloadIndex
-from fogactors.util.files import link_or_copy, sync_directory
+from fogactors.util.files import sync_directory
 from fogactors.wire.binary import format_size
 
 if TYPE_CHECKING:
     from fogactors.store import Store
-    from fogactors.store.embedded.keyspace import Keyspace
 
 T = TypeVar("T")
 
@@ -44,14 +49,12 @@ INLINE_BYTES: Final = 256 * 1024
 """The amount of data above which local files are read and written in a thread."""
 CHECKSUM_BYTES: Final = 4
 """The size of the checksum that follows the data of each part."""
-RESERVE_BYTES: Final = 256 << 20
-"""The disk space that payloads leave free for the journal. The reserve is capped at a tenth of the disk."""
 REQUEST_S: Final = 120.0
 """The timeout for one request to a folder or an object store, in seconds."""
-FOLDER: Final = "payloads"
-"""The name of the folder in the data directory of `fogactors up`."""
 COPY: Final = re.compile(r"[0-9a-f]{32}-[0-9a-f]{8}")
-_COMMAND: Final = b"PAYLOAD"
+DATA: Final = ".data"
+CHECKSUMS: Final = ".crc"
+DRAFT: Final = ".draft"
 _LOGINS: Final = {"s3": ("access_key_id", "secret_access_key"), "az": ("account_name", "account_key")}
 
 
@@ -94,6 +97,14 @@ class Backend(ABC):
         return []
 
 
+class ExternalBackend(Backend):
+    """A backend that `[payloads] url` selects."""
+
+    @abstractmethod
+    async def identity(self, *, may_create: bool) -> str:
+        """Return a name that is the same in all processes that use this store. It contains no credentials."""
+
+
 class Memory(Backend):
     """The backend that keeps payloads in the store's memory."""
 
@@ -107,21 +118,20 @@ class Memory(Backend):
         return await self._index.read_part(copy, number)
 
 
-class Folder(Backend):
-    """A directory with one file for each copy. A shared folder has a marker file, which shows that it is mounted."""
+class Folder(ExternalBackend):
+    """A shared directory with one file for each copy. A marker file shows that it is mounted.
 
-    def __init__(self, path: Path, *, is_shared: bool = False) -> None:
+    It can also read the layout of a `DataFolder`, because `fogactors migrate` tells users to copy that folder.
+    """
+
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._marker = path / ".fogactors" if is_shared else path
+        self._marker = path / ".fogactors"
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray | memoryview) -> None:
         def write() -> None:
-            total, _, free = shutil.disk_usage(self._path)
-            if rest > (spare := max(0, free - min(RESERVE_BYTES, total // 10))):
-                raise OSError(
-                    errno.ENOSPC, f"{format_size(rest)} is needed, but only {format_size(spare)} is available"
-                )
-            with os.fdopen(os.open(self._file(copy), os.O_WRONLY | os.O_CREAT, 0o666), "wb") as stream:
+            self._free_space(rest)
+            with open_for_update(self._file(copy)) as stream:
                 stream.seek(number * (self.part_bytes + CHECKSUM_BYTES))
                 stream.write(data)
                 stream.flush()
@@ -136,29 +146,67 @@ class Folder(Backend):
 
     async def read(self, copy: str, number: int) -> bytes | None:
         def read() -> bytes | None:
-            with suppress(FileNotFoundError), self._file(copy).open("rb") as stream:
-                stream.seek(number * (self.part_bytes + CHECKSUM_BYTES))
-                return stream.read(self.part_bytes + CHECKSUM_BYTES)
+            with suppress(FileNotFoundError):
+                data = read_block(self._file(copy, DATA), number, self.part_bytes)
+                return data + read_block(self._file(copy, CHECKSUMS), number, CHECKSUM_BYTES)
+            with suppress(FileNotFoundError):
+                return read_block(self._file(copy), number, self.part_bytes + CHECKSUM_BYTES)
             self._check_mounted()
             return None
 
         return await self._run(read)
 
     async def delete(self, copy: str, size: int = 0) -> None:
-        await self._run(partial(self._file(copy).unlink, missing_ok=True))
+        def delete() -> None:
+            for suffix in ("", DATA, CHECKSUMS, DRAFT):
+                self._file(copy, suffix).unlink(missing_ok=True)
+
+        await self._run(delete)
 
     async def copies(self, prefix: str) -> list[str]:
-        names = await self._run(partial(os.listdir, self._path))
-        return [name for name in names if name.startswith(prefix) and COPY.fullmatch(name)]
+        names = {name.partition(".")[0] for name in await self._run(partial(os.listdir, self._path))}
+        return sorted(name for name in names if name.startswith(prefix) and COPY.fullmatch(name))
+
+    async def identity(self, *, may_create: bool) -> str:
+        """Return a random ID that is stored in the folder, because its path may differ between machines."""
+
+        def identify() -> str:
+            path = self._path / ".fogactors.id"
+            if may_create and not (path.exists() and path.stat().st_size):
+                with path.open("a") as stream:  # If several processes append an ID, the first one applies.
+                    stream.write(f"{random_hex(8)}\n")
+            return path.read_text(errors="replace").partition("\n")[0]
+
+        return f"folder {await self._run(identify)}"
+
+    def _free_space(self, size: int, headroom: int = 0) -> None:
+        """Check that `size` and `headroom` bytes fit. If the cache is on the same disk, evict entries as necessary."""
+        space = disk_space(self._path)
+        needed = size + headroom
+        if needed <= max(0, space.spare):
+            return
+        if size > space.capacity:
+            raise MessageTooLarge(
+                f"a payload of {format_size(size)} exceeds the capacity ({format_size(space.capacity)}) of the disk "
+                f"that holds {self._path}; set [payloads] url to a larger store"
+            )
+        cache = local_cache()
+        with suppress(FileNotFoundError):
+            if cache.root.stat().st_dev == self._path.stat().st_dev:
+                cache.trim(math.inf, needed)
+        available = max(0, disk_space(self._path).spare - headroom)
+        if size > available:
+            text = f"{format_size(size)} is needed, but only {format_size(available)} is available"
+            raise OSError(errno.ENOSPC, text)
 
     def _check_mounted(self) -> None:
         if not self._marker.exists():
             raise OSError(errno.ENOENT, "no payload has been written to it; check its path, and that it is mounted")
 
-    def _file(self, copy: str) -> Path:
+    def _file(self, copy: str, suffix: str = "") -> Path:
         if not COPY.fullmatch(copy):
             raise StoreRejected(f"invalid payload name {copy!r:.80}")
-        return self._path / copy
+        return self._path / f"{copy}{suffix}"
 
     async def _run(self, function: Callable[[], Any]) -> Any:
         try:
@@ -173,86 +221,19 @@ class Folder(Backend):
             raise kind(f"cannot use the payload folder {self._path}: {reason}") from error
 
 
-class ServedFolder(Backend):
-    """The folder in the data directory of `fogactors up`, which is reached through the store's connection."""
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-
-    async def write(self, copy: str, number: int, rest: int, data: bytearray) -> None:
-        reuse_buffers()
-        await self._ask(f"write {copy} {number} {rest}", data)
-
-    async def read(self, copy: str, number: int) -> bytes | None:
-        return await self._ask(f"read {copy} {number}")
-
-    async def delete(self, copy: str, size: int = 0) -> None:
-        await self._ask(f"delete {copy}")
-
-    async def copies(self, prefix: str) -> list[str]:
-        return await self._ask(f"copies {prefix}")
-
-    async def _ask(self, request: str, data: bytes | bytearray = b"") -> Any:
-        argument = b"%b\n%b" % (request.encode(), data)
-        error, value = await self._store.transport.command("transfer a payload", _COMMAND, argument, durable=False)
-        if error:
-            raise getattr(errors, error, StoreUnavailable)(value)
-        return value
+def open_for_update(path: Path) -> BinaryIO:
+    """Open a file for reading and writing. Create it if necessary, but do not truncate it."""
+    return os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o666), "r+b")
 
 
-def serve_folder(keyspace: Keyspace, path: Path) -> None:
-    """Make an embedded store keep new payloads in a directory, and reply to the requests of `ServedFolder`."""
-    folder, running = Folder(path.absolute()), set[asyncio.Task[None]]()
-
-    def start(argument: bytes) -> Awaitable[Any]:
-        end = argument.index(b"\n")
-        match argument[:end].decode().split(" "):
-            case ["write", copy, number, rest]:
-                return folder.write(copy, int(number), int(rest), memoryview(argument)[end + 1 :])
-            case ["read", copy, number]:
-                return folder.read(copy, int(number))
-            case ["delete", copy]:
-                return folder.delete(copy)
-            case words:
-                return folder.copies(words[-1])
-
-    async def reply(argument: bytes, respond: Callable[[Any], None]) -> None:
-        try:
-            respond(["", await start(argument)])
-        except (StoreError, ValueError, OverflowError) as error:
-            respond([type(error).__name__, str(error)])
-
-    def handle(argument: bytes, respond: Callable[[Any], None]) -> None:
-        running.add(task := asyncio.create_task(reply(argument, respond)))
-        task.add_done_callback(running.remove)
-
-    path.mkdir(0o700, exist_ok=True)
-    keyspace.extensions[_COMMAND] = handle
+def read_block(path: Path, number: int, size: int) -> bytes:
+    """Return one of a file's blocks, which have `size` bytes each."""
+    with path.open("rb") as stream:
+        stream.seek(number * size)
+        return stream.read(size)
 
 
-@contextmanager
-def backing_up(data: Path, target: Path) -> Generator[None]:
-    """Copy the payloads of a data directory to a backup. The caller copies the journal inside the `with` block.
-
-    The payloads are hard-linked both before and after the block, so that the backup includes every payload that the
-    copied journal refers to, even if the reaper deletes it in the meantime.
-    """
-
-    def keep() -> None:
-        for each in (data / FOLDER).glob("*"):
-            with suppress(FileNotFoundError):
-                Path(links, each.name).unlink(missing_ok=True)
-                link_or_copy(each, Path(links, each.name))
-
-    is_writable = os.access(data, os.W_OK)
-    with TemporaryDirectory(prefix=".backup-", dir=data if is_writable else None) as links:
-        keep()
-        yield
-        keep()
-        shutil.copytree(links, target / FOLDER)
-
-
-class ObjectStore(Backend):
+class ObjectStore(ExternalBackend):
     """A bucket in S3, Google Cloud Storage or Azure Blob Storage, with one object for each part."""
 
     part_bytes = 4 << 20
@@ -260,20 +241,25 @@ class ObjectStore(Backend):
     """The process in which obstore started its threads. In a fork of that process, every request would hang."""
 
     def __init__(self, url: str) -> None:
+        self._url = urlsplit(url)
+        self._name = f"{self._url.scheme}://{self._url.netloc.rpartition('@')[2]}{self._url.path}"
+
+    @cached_property
+    def _bucket(self) -> Any:
+        """The client. It is created on first use, because most processes need only the store's identity."""
         try:
             from obstore.store import from_url
         except ImportError as error:
-            raise StoreRejected("[payloads] url requires obstore; install 'fogactors[cloud]'") from error
-        parts = urlsplit(url)
-        self._name = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
+            raise StoreUnsupported("[payloads] url requires obstore; install 'fogactors[cloud]'") from error
+        parts = self._url
         config: Any = dict(parse_qsl(parts.query))
         if parts.password:
             login = unquote(parts.username or ""), unquote(parts.password)
             config |= dict(zip(_LOGINS.get(parts.scheme, ()), login, strict=False))
         options: Any = {"allow_http": True, "timeout": timedelta(seconds=REQUEST_S)}
-        with self._explained(StoreRejected):
+        with self._explained(StoreUnsupported):
             retries: Any = {"max_retries": 1}  # `Payloads` has a separate, longer retry loop.
-            self._bucket: Any = from_url(self._name, config=config, client_options=options, retry_config=retries)
+            return from_url(self._name, config=config, client_options=options, retry_config=retries)
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray) -> None:
         with self._explained():
@@ -297,6 +283,10 @@ class ObjectStore(Backend):
     async def copies(self, prefix: str) -> list[str]:
         return list(filter(COPY.fullmatch, {name.partition(".")[0] for name in await self._objects(prefix)}))
 
+    async def identity(self, *, may_create: bool) -> str:
+        """Return the bucket and the prefix. The endpoint is omitted, because it may differ between networks."""
+        return self._name.rstrip("/")
+
     async def _objects(self, prefix: str) -> list[str]:
         names: list[str] = []
         with self._explained():
@@ -311,9 +301,11 @@ class ObjectStore(Backend):
         ObjectStore._first_pid = ObjectStore._first_pid or os.getpid()
         if ObjectStore._first_pid != os.getpid():
             text = "this process was forked after its parent had used an object store, which obstore does not support"
-            raise StoreRejected(f"{text}; transfer payloads only after the fork, or use the spawn start method")
+            raise StoreUnsupported(f"{text}; transfer payloads only after the fork, or use the spawn start method")
         try:
             yield
+        except StoreError:
+            raise
         except Exception as error:
             text = " ".join(str(error).partition("\n\nDebug source")[0].split())
             code = re.search(r"<Code>(\w+)</Code>", text)
@@ -325,8 +317,8 @@ class ObjectStore(Backend):
             raise kind(f"cannot use the payload store {self._name}: {text[:400]}") from None
 
 
-def open_url(url: str) -> Backend:
+def open_url(url: str) -> ExternalBackend:
     """Return the backend for `[payloads] url`."""
     if not url:
-        raise StoreRejected("a payload is in an external store, but this process has no [payloads] url")
-    return Folder(Path(unquote(urlsplit(url).path)), is_shared=True) if url.startswith("file:") else ObjectStore(url)
+        raise StoreUnsupported("a payload is in an external store, but this process has no [payloads] url")
+    return Folder(Path(unquote(urlsplit(url).path))) if url.startswith("file:") else ObjectStore(url)

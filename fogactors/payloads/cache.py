@@ -7,34 +7,44 @@ Each payload has a directory that is named after its ID:
 | `data` | The complete payload. It is *sealed*: its modification time is fixed, so that any change is detected. |
 | `partial` | The data downloaded so far, which allows an interrupted download to resume |
 | `source-<hash>` | The path and `stamp` of a `File` that is uploaded from its original location |
-| `snapshot` | A hard link to a temporary `File`, which is used if the original is deleted |
-| `named/<name>` | A hard link to `data`, for `File.path` |
+| `snapshot-<hash>` | A hard link to a temporary `File`, which is used if the original is deleted |
+| `from-<peer>-<size>` | The data received over an uplink (see `fogactors.edge.blobs`) |
 
 Such a directory is an *entry*, and its modification time is the time of its last use. An entry that has not been
 uploaded yet has a *lease*: its modification time is set in the future. `Cache.trim` skips entries that have a lease or
 a `Pin`. Pins are byte-range locks, so they are released when their process exits.
+
+**Disk space.** The cache uses at most half of the space that is available to it, which leaves the rest for the files
+that tasks write. Every write evicts unused entries if necessary, and fails rather than use the disk's reserve.
+
+**Links.** On the machine of `fogactors up`, `data` is a link to the file in the data directory. Such an entry is
+*transient*: it is listed in the directory `transient`, and is removed soon after its last use. Across file systems,
+the link is symbolic. That copy is *borrowed*, because it is valid only until the reaper deletes the payload.
 """
 
 from __future__ import annotations
 
+import errno
 import hashlib
+import math
 import os
-import shutil
 import tempfile
 import threading
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from functools import cache
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
-from time import time  # noqa: TID251 - file times are real even if the clock is simulated
+from time import monotonic, sleep, time  # noqa: TID251 - file times are real even if the clock is simulated
 from typing import Final
 
 from fogactors.clock import is_simulated
-from fogactors.errors import PayloadLost, StoreFull
+from fogactors.errors import MessageTooLarge, PayloadLost, StoreFull
+from fogactors.payloads.disk import WORKING_COPIES, disk_space
 from fogactors.payloads.references import Kind, Reference
-from fogactors.util.files import lock_byte
+from fogactors.util.files import lock_byte, reflink, remove_tree
+from fogactors.wire.binary import format_size
 
 CACHE_DIR: Final = "FOGACTORS_CACHE_DIR"
 """The environment variable for the cache's location. It is not a setting, because encoders cannot read the settings."""
@@ -42,6 +52,13 @@ LEASE_S: Final = 3600.0
 """The time in seconds for which an encoded value is kept for its upload, even if the cache exceeds its budget."""
 MAX_IDLE_S: Final = 86_400.0
 """The time in seconds after which an unused entry is removed, even if the cache is within its budget."""
+TRANSIENT_S: Final = 3.0
+"""The time in seconds after which an unused transient entry is removed."""
+SPACE_WAIT_S: Final = 30.0
+"""The time in seconds for which a thread waits for other tasks to release disk space."""
+SPACE_POLL_S: Final = 0.2
+MAX_PERMITS: Final = 256
+"""The number of concurrent tasks above which disk space is considered plentiful."""
 ENTRY_BYTES: Final = 16_384
 """The disk space that an entry is assumed to need in addition to its files."""
 SEALED_AT: Final = 946_684_800
@@ -50,6 +67,7 @@ REHASHED_BYTES: Final = 16 << 20
 """The size up to which a file is hashed again to detect a change. For a larger file, its `stamp` is sufficient, because
 hashing it has taken longer than a tick of the file system's clock."""
 _CHUNK_BYTES: Final = 1 << 20
+_WRITE_BYTES: Final = 256 << 10
 
 
 def content_id(content: bytes | memoryview | Path) -> str:
@@ -90,6 +108,15 @@ def seal(path: Path) -> None:
             os.fsync(stream.fileno())
     os.utime(path, (SEALED_AT, SEALED_AT))
     path.chmod(0o444)
+
+
+def is_sealed(path: Path, size: int, *, follow_symlinks: bool = False) -> bool:
+    """Return whether a file exists, and its metadata shows that it is a complete, unchanged copy of `size` bytes."""
+    try:
+        info = path.stat(follow_symlinks=follow_symlinks)
+    except OSError:
+        return False
+    return info.st_size == size and info.st_mtime == SEALED_AT
 
 
 def local_cache() -> Cache:
@@ -148,12 +175,15 @@ class Cache:
         with suppress(OSError):
             os.utime(self.root / payload_id)
 
-    def find(self, reference: Reference) -> Path | None:
+    def find(self, reference: Reference, *, may_borrow: bool = True) -> Path | None:
         """Return the path of a payload's complete copy, if there is one."""
         path = self.root / reference.id / "data"
-        with suppress(OSError):
-            return path if ((info := path.stat()).st_size, info.st_mtime) == (reference.size, SEALED_AT) else None
-        return None
+        return path if is_sealed(path, reference.size, follow_symlinks=may_borrow) else None
+
+    def has_intact(self, reference: Reference) -> bool:
+        """Return whether the cache has an undamaged copy of a payload that is not borrowed."""
+        path = self.find(reference, may_borrow=False)
+        return path is not None and has_content(path, reference, stamp(path))
 
     def require(self, reference: Reference) -> Path:
         """Return the path of a payload's complete copy. Raises `PayloadLost` if there is none."""
@@ -164,12 +194,35 @@ class Cache:
     def add(self, kind: Kind, data: bytes | memoryview, name: str = "") -> Reference:
         """Keep data until it is uploaded, and return its reference. Raises `StoreFull`."""
         reference = Reference(kind, content_id(data), len(data), name)
-        with self.staging(reference) as entry:
-            if (path := self.find(reference)) is None or not has_content(path, reference, stamp(path)):
-                with self.replacing(entry / "data") as draft:
-                    draft.write_bytes(data)
-                    seal(draft)
+        with self.staging(reference):
+            self.store(reference, data)
         return reference
+
+    def store(self, reference: Reference, data: bytes | memoryview) -> None:
+        """Write a payload's copy, unless the cache has one. The caller must hold a pin. Raises `StoreFull`."""
+        with writing(self.root), self.editing(reference.id) as entry:
+            if self.has_intact(reference):
+                return
+            view = memoryview(data)
+            chunks = (view[start : start + _WRITE_BYTES] for start in range(0, len(view), _WRITE_BYTES))
+            with self.replacing(entry / "data") as draft:
+                self._write(draft, chunks, reference.size)
+                seal(draft)
+
+    def copy(self, source: Path, target: Path) -> None:
+        """Copy a file to a path in the cache directory, with a reflink if possible. Raises `StoreFull`."""
+        with writing(self.root), source.open("rb") as stream:
+            with target.open("wb") as clone:
+                if reflink(stream, clone):
+                    return
+            self._write(target, iter(partial(stream.read, _WRITE_BYTES), b""), source.stat().st_size)
+
+    def _write(self, path: Path, chunks: Iterable[bytes | memoryview], size: int) -> None:
+        """Write a file. The space is checked before each chunk, because other threads and processes also write."""
+        with path.open("wb") as stream:
+            for chunk in chunks:
+                self._wait_for_space(size - stream.tell())
+                stream.write(chunk)
 
     @contextmanager
     def staging(self, reference: Reference) -> Generator[Path]:
@@ -177,6 +230,14 @@ class Cache:
         with writing(self.root), Pin(self, reference.id):
             yield self.entry(reference.id)
             self.entry(reference.id, LEASE_S)  # Adding a file has reset the directory's modification time.
+
+    @contextmanager
+    def editing(self, payload_id: str) -> Generator[Path]:
+        """Yield the directory of a payload, and afterward restore its lease, which adding a file would end."""
+        entry = self.entry(payload_id)
+        lease_s = entry.stat().st_mtime - time()
+        yield entry
+        self.entry(payload_id, max(0.0, lease_s))
 
     @contextmanager
     def replacing(self, path: Path) -> Generator[Path]:
@@ -210,17 +271,133 @@ class Cache:
                 lock_byte(self._locks, offset, "unlock")
                 self._claims.remove(payload_id)
 
-    def trim(self, budget: int) -> int:
-        """Remove the least recently used entries until the rest fit in `budget` bytes. Return the remaining size."""
-        entries, now = list[tuple[float, int, Path]](), time()
+    def disk_permit(self, size: int) -> ExitStack | None:
+        """Try to get permission to work on inputs of `size` bytes. Close the result to release it.
+
+        Without a limit, the inputs of concurrent tasks could fill the disk, and no task would have the space to finish.
+        The permits are locks, so the limit covers all processes. Each power of two has separate permits, and at least
+        one, so that neither large nor small inputs can starve.
+        """
+        count = self.spare_bytes() // max(1, size * (1 + WORKING_COPIES))
+        if not size or count > MAX_PERMITS:
+            return ExitStack()
+        for number in range(max(1, count)):
+            with ExitStack() as permit:
+                if permit.enter_context(self.claim(f"{size.bit_length():08x}{number:04x}")):
+                    return permit.pop_all()
+        return None
+
+    # -- links to the data directory of `fogactors up`
+
+    def link(self, reference: Reference, stored: Path, *, may_borrow: bool) -> None:
+        """Use a sealed file as a payload's copy. Raises `OSError` if it cannot be linked."""
+        with self.replacing(self.entry(reference.id) / "data") as draft:
+            try:
+                os.link(stored, draft)
+            except OSError:
+                if not may_borrow:
+                    raise
+                draft.symlink_to(stored)
+
+    def duplicates(self, reference: Reference, original: Path) -> list[Path]:
+        """Return the files in an entry that are separate, complete copies of `original`. Raises `OSError`."""
+        entry = self.root / reference.id
+        copies = list(entry.glob("snapshot*"))
+        for path in (entry / "data", *entry.glob("from-*")):
+            if is_sealed(path, reference.size):
+                copies.append(path)
+        return [path for path in copies if not path.samefile(original)]
+
+    def deduplicate(self, reference: Reference, original: Path) -> None:
+        """Replace an entry's copies with hard links to a sealed file. Raises `OSError` if it cannot be linked."""
+        for path in self.duplicates(reference, original):
+            with self.replacing(path) as draft:
+                os.link(original, draft)
+
+    def mark_transient(self, payload_id: str) -> None:
+        """Have an entry removed soon after its last use, unless it saves another transfer over an uplink."""
+        if not any((self.root / payload_id).glob("from-*")):
+            (self.root / "transient").mkdir(exist_ok=True)
+            (self.root / "transient" / payload_id).touch()
+
+    def transient_markers(self) -> list[Path]:
+        """Return the files that mark entries as transient."""
+        return list(self.root.glob("transient/*"))
+
+    def remove_transient(self) -> None:
+        """Remove the transient entries that are no longer in use."""
+        for marker in self.transient_markers():
+            entry = self.root / marker.name
+            with suppress(OSError):
+                if entry.exists() and (used := entry.stat().st_mtime) < time() - TRANSIENT_S:
+                    self._remove(entry, used)
+                if not entry.exists():
+                    marker.unlink()
+
+    # -- eviction
+
+    def spare_bytes(self) -> int:
+        """Return the free disk space beyond the reserve. Raises `StoreFull`."""
+        with writing(self.root):
+            if not self.root.exists():
+                self.root.mkdir(0o700, parents=True, exist_ok=True)
+            return disk_space(self.root).spare
+
+    def free_space(self, size: int) -> None:
+        """Evict entries until `size` more bytes fit on the disk.
+
+        Raises:
+            MessageTooLarge: The data would not fit even if the disk were empty.
+            StoreFull: The space is in use.
+        """
+        if size <= self.spare_bytes() or not size:
+            return
+        with writing(self.root):
+            capacity = disk_space(self.root).capacity
+            if size > capacity:
+                raise MessageTooLarge(
+                    f"a payload of {format_size(size)} exceeds the capacity ({format_size(capacity)}) of the disk "
+                    f"that holds {self.root}; set {CACHE_DIR} to a directory on a larger disk"
+                )
+            self.trim(math.inf, size)
+            spare = max(0, self.spare_bytes())
+            if size > spare:
+                text = f"{format_size(size)} is needed, but only {format_size(spare)} is available"
+                raise OSError(errno.ENOSPC, text)
+
+    def _wait_for_space(self, size: int) -> None:
+        """Call `free_space`, and retry for `SPACE_WAIT_S` unless that would block an event loop."""
+        deadline = monotonic() + SPACE_WAIT_S
+        while True:
+            try:
+                return self.free_space(size)
+            except StoreFull:
+                from fogactors.util.bridge import in_event_loop  # Child processes start without anyio.
+
+                if in_event_loop() or monotonic() >= deadline:
+                    raise
+            sleep(SPACE_POLL_S)
+
+    def trim(self, budget: float, needed: int = 0) -> int:
+        """Remove the least recently used entries, and return the size of the rest in bytes.
+
+        Args:
+            budget: The size in bytes that the remaining entries may have if disk space is plentiful.
+            needed: The number of bytes that are about to be written to the disk.
+        """
+        now = time()
+        entries: list[tuple[float, int, Path]] = []
         for path in self.root.glob("[0-9a-f]" * 32 + "*"):
             with suppress(OSError):
-                files = {(info := each.stat()).st_ino: info.st_size for each in path.iterdir()}
-                used, size = path.stat().st_mtime, sum(files.values())
-                entries.append((used if used <= now + LEASE_S else 0.0, size + ENTRY_BYTES, path))
+                used = path.stat().st_mtime
+                entries.append((used if used <= now + 2 * LEASE_S else 0.0, _size_of(path), path))
         total = sum(size for _, size, _ in entries)
         for used, size, path in sorted(entries):
-            if used <= now and (total > budget or used < now - MAX_IDLE_S) and self._remove(path, used):
+            # Measure the disk each time, because removing a link may not free any space.
+            is_over = total > min(budget, self.spare_bytes() - needed)
+            if used > now or not (is_over or used < now - MAX_IDLE_S):
+                break
+            if self._remove(path, used):
                 total -= size
         return total
 
@@ -238,7 +415,7 @@ class Cache:
                 return False
             finally:
                 lock_byte(self._locks, _offset(payload_id), "unlock")
-        shutil.rmtree(trash, ignore_errors=True)
+        remove_tree(trash)
         return True
 
 
@@ -258,6 +435,15 @@ class Pin:
     def __del__(self) -> None:
         with suppress(Exception):  # The interpreter may be shutting down.
             self._cache.pin(self._id, -1)
+
+
+def _size_of(entry: Path) -> int:
+    sizes: dict[int, int] = {}
+    for parent, _, names in os.walk(entry):
+        for name in names:
+            info = os.lstat(f"{parent}/{name}")
+            sizes[info.st_ino] = info.st_size
+    return ENTRY_BYTES + sum(sizes.values())
 
 
 def _offset(payload_id: str) -> int:

@@ -3,31 +3,44 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import zlib
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, TypeVar
 from weakref import WeakValueDictionary
 
 import anyio
 from msgspec import Raw, Struct, structs
 
 from fogactors.clock import loop_time
+from fogactors.core.scopes import background
 from fogactors.entropy import random_hex
-from fogactors.errors import MessageTooLarge, PayloadLost, PayloadStoreFull, StoreError, StoreFull, StoreUnavailable
-from fogactors.payloads.backends import CHECKSUM_BYTES, Backend, Memory, ServedFolder, open_url, run_local
+from fogactors.errors import (
+    MessageTooLarge,
+    PayloadLost,
+    PayloadStoreFull,
+    StoreError,
+    StoreUnavailable,
+    StoreUnreachable,
+)
+from fogactors.payloads import readers
+from fogactors.payloads.backends import CHECKSUM_BYTES, Backend, ExternalBackend, Memory, open_url, run_local
 from fogactors.payloads.cache import REHASHED_BYTES, Pin, content_id, has_content, local_cache, seal, writing
 from fogactors.payloads.config import PayloadConfig
 from fogactors.payloads.file import locate, reuse_snapshot
 from fogactors.payloads.index import Holder, Location, PayloadIndex, Shortage, StoredCopy
+from fogactors.payloads.local import MAX_VERIFIED, CacheKeeper, Linker
 from fogactors.payloads.references import Reference, find_references, has_references
-from fogactors.payloads.values import all_references, fit
+from fogactors.payloads.retries import Retrier
+from fogactors.payloads.served import ServedFolder
+from fogactors.payloads.values import fit
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.binary import format_size
 from fogactors.wire.codec import encode
@@ -41,7 +54,8 @@ PARALLEL: Final = 4
 """The number of parts that a client uploads, or downloads, at the same time. This bounds its memory usage."""
 POLL_S: Final = 0.05
 """The interval in seconds at which a waiting transfer checks whether it can start."""
-MAX_VERIFIED: Final = 4096
+REPORT_S: Final = 30.0
+"""The minimum interval in seconds between a client's error reports."""
 ADVICE: Final = "set [payloads] url to an object store or a shared folder, or give the store more memory"
 NO_STORE: Final = "a file or an oversized message needs a store; use a Service, or pass store='redis://...'"
 MISSING: Final = (
@@ -68,6 +82,7 @@ class Transfer(Struct, frozen=True):
     size: int
 
 
+_log: Final = logging.getLogger("fogactors.payloads")
 _observer: Final[ContextVar[Callable[[Transfer], object] | None]] = ContextVar("fogactors transfers", default=None)
 
 
@@ -95,9 +110,26 @@ def track_transfers(report: Callable[[Transfer], object]) -> Generator[None]:
 
 
 class Payloads:
-    """A client for the payload store, for use in one event loop."""
+    """A client for the payload store, for use in one event loop.
 
-    def __init__(self, store: Store, config: PayloadConfig | None = None, timings: Timings = DEFAULT_TIMINGS) -> None:
+    Args:
+        store: The store that holds the index.
+        config: The `[payloads]` settings.
+        timings: Internal timeouts and intervals.
+        scope: The name of the service whose workers read the payloads. See `readers.py`.
+        retry_s: The time in seconds for which a failed upload is started again. By default, only its individual
+            requests are retried.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        config: PayloadConfig | None = None,
+        timings: Timings = DEFAULT_TIMINGS,
+        *,
+        scope: str = readers.REAPER,
+        retry_s: float = 0.0,
+    ) -> None:
         self.store = store
         self.config = config or PayloadConfig()
         self.index = PayloadIndex(store)
@@ -108,17 +140,47 @@ class Payloads:
         self._admitted_at = defaultdict[str, float](float)
         self._verified: dict[str, list[Reference]] = {}
         """The references inside each value whose cached copy this client has checked."""
-        self._cache_bytes = math.inf
-        """The estimated size of the cache. It omits the entries that other processes have added since the last trim."""
-        self._untrimmed_bytes = 0
+        self.keeper = CacheKeeper(self.config.cache_mb << 20)
+        self._linker = Linker(store)
+        self._scope = scope
+        self._retry_s = retry_s
+        self._retriers = defaultdict[str, Retrier](partial(Retrier, timings.payload_retry_s, self._report))
+        self._reported_at = -math.inf
 
     @cached_property
-    def _external(self) -> Backend:
+    def _external(self) -> ExternalBackend:
         return open_url(self.config.url)
 
     def backend(self, location: Location) -> Backend:
         """Return the backend for a location. Raises `StoreRejected` if it is not configured."""
         return self._external if location == "url" else (ServedFolder if location == "disk" else Memory)(self.store)
+
+    async def register_reader(self) -> None:
+        """Inform clients of the payload store that this process reads. This method may run until it is cancelled."""
+        if self.store.is_shared:
+            await readers.keep_registered(self.index, self._scope, self._identify)
+
+    async def _identify(self, may_create: bool = True) -> str:
+        return await self._external.identity(may_create=may_create) if self.config.url else readers.NO_URL
+
+    # -- errors
+
+    async def retry_transfer(self, step: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a whole transfer, or its preparation, for up to `retry_s`, and return its result."""
+        return await Retrier(self._retry_s, self._report).run(step)
+
+    async def _retry(self, kind: str, request: Callable[[], Awaitable[T]]) -> T:
+        """Repeat one request during a short outage, so that a large transfer does not have to restart."""
+        return await self._retriers[kind].run(request)
+
+    async def _report(self, error: StoreError) -> None:
+        """Log an error, and record it for `fogactors status`. An outage of the store itself is reported elsewhere."""
+        if isinstance(error, StoreUnreachable) or loop_time() < self._reported_at + REPORT_S:
+            return
+        self._reported_at = loop_time()
+        _log.warning("cannot transfer a payload: %s", error)
+        with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
+            await self.index.report(str(error))
 
     # -- uploading
 
@@ -127,36 +189,64 @@ class Payloads:
 
         Raises:
             MessageTooLarge: The payloads exceed the size limit of the payload store.
-            PayloadStoreFull: There is no space for them, even after waiting for `Timings.payload_wait_s`.
-            StoreError: The payload store is unavailable, or has rejected the request.
+            PayloadStoreFull: There is no space for them, even after waiting.
+            StoreError: The payload store is unavailable, has rejected the request, or is not the one that workers read.
             PayloadLost: A file has changed since it was encoded.
         """
         if len(raw) <= limit and not has_references(raw):
             return raw
-        fitted = await run_local(len(raw), fit, bytes(raw), limit)
+        fitted = await self.retry_transfer(partial(run_local, len(raw), fit, bytes(raw), limit))
         await self.store_references(fitted, holder)
         return Raw(fitted)
 
     async def store_references(self, raw: Raw | bytes, holder: Holder) -> None:
         """Store the payloads that `raw` refers to, and add them to a holder. Raises the same errors as `put`."""
-        size = sum(each.size for each in find_references(raw) if each.kind == "json")
-        if not (references := await run_local(size, all_references, raw)):
+        if not has_references(raw):
             return
         if not self.store.is_shared:
             raise MessageTooLarge(NO_STORE)
-        cache, total = local_cache(), sum(each.size for each in references)
-        pins = {each.id: Pin(cache, each.id) for each in references}
-        hold = partial(self.index.hold, holder, self._ttl_s(holder), list(pins))
+        pins = await self.retry_transfer(partial(self._pin_for_upload, raw))
+        for reference in pins:  # Unlike a lease, a pin is released if this process is killed.
+            local_cache().end_lease(reference.id)
         try:
-            if not await hold():
-                async with self._lease(holder) as lease:
-                    await for_each(references, partial(self._upload, lease=lease, total=total))
-                    if not await self._retried(hold):
-                        raise StoreUnavailable("a payload was deleted during its upload, because the upload stalled")
-                await self.trim(total)
+            await self.retry_transfer(partial(self._store_pinned, list(pins), holder))
+            await for_each(list(pins), self._linker.deduplicate)
         finally:
-            for each in pins:
-                cache.end_lease(each)
+            pins.clear()  # A traceback must not keep the payloads pinned.
+
+    async def _pin_for_upload(self, raw: Raw | bytes) -> dict[Reference, Pin]:
+        """Pin the payloads that `raw` refers to, including those inside its values."""
+        cache = local_cache()
+        pins: dict[Reference, Pin] = {}
+        pending = find_references(raw)
+        for reference in pending:  # The loop also visits the references that it appends.
+            if reference in pins:
+                continue
+            pins[reference] = Pin(cache, reference.id)
+            if reference.kind != "json":
+                continue
+            path = cache.find(reference)
+            if path is None:  # The value was evicted after an earlier upload.
+                pending += await self._cached(reference, may_borrow=True)
+            else:
+                with writing(cache.root):
+                    pending += await run_local(reference.size, _references_in, path)
+        return pins
+
+    async def _store_pinned(self, references: list[Reference], holder: Holder) -> None:
+        if self.config.url and holder.kind != "result":
+            registered = await self._retry("index", partial(readers.registered_stores, self.index, self._scope))
+            readers.check_store(await self._retry("identify", self._identify), registered)
+        ids = list(dict.fromkeys(reference.id for reference in references))
+        hold = partial(self._retry, "hold", partial(self.index.hold, holder, self._ttl_s(holder), ids))
+        if await hold():
+            return
+        total = sum(reference.size for reference in references)
+        async with self._lease(holder) as lease:
+            await for_each(references, partial(self._upload, lease=lease, total=total))
+            if not await hold():
+                raise StoreUnavailable("a payload was deleted during its upload, because the upload stalled")
+        await self.keeper.count(total)
 
     async def attach(self, message: Struct, field: str, limit: int, holder: Holder) -> None:
         """Apply `put` to a field of a message, so that the whole message has at most `limit` bytes."""
@@ -180,11 +270,6 @@ class Payloads:
         with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
             await self.index.finish(task_id)
 
-    async def report(self, error: Exception) -> None:
-        """Record an error for `fogactors status`, if the store is available."""
-        with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
-            await self.index.report(str(error))
-
     def _ttl_s(self, holder: Holder) -> float:
         return holder.delay_s + (self.config.max_age_s if holder.ttl_s is None else holder.ttl_s)
 
@@ -199,7 +284,7 @@ class Payloads:
                 await self.renew((), lease)
 
         try:
-            async with running(renew):
+            async with background(renew):
                 yield lease
         finally:
             await self.release(lease.name)
@@ -214,25 +299,27 @@ class Payloads:
             async def send(number: int) -> None:
                 async with self._slots["upload"]:
                     data = await run_local(reference.size, _read_part, path, reference, number, size)
-                    await self._retried(partial(backend.write, copy.name, number, reference.size - number * size, data))
+                    await backend.write(copy.name, number, reference.size - number * size, data)
                 advance(len(data) - CHECKSUM_BYTES)
 
-            await for_each(_numbers(reference, size), send)
+            # A part waits without a slot, because a smaller upload may still fit.
+            await for_each(_numbers(reference, size), lambda number: self._retry("write", partial(send, number)))
             is_intact = await run_local(reference.size, has_content, path, reference, hashed)
-            await self._retried(partial(self.index.mark, copy, is_complete=is_intact))
+            await self._retry("index", partial(self.index.mark, copy, is_complete=is_intact))
             if not is_intact:
                 raise PayloadLost(f"{path} was changed or deleted during its upload")
 
     async def _admit(self, reference: Reference, lease: Holder, total: int) -> StoredCopy:
         """Start an upload. If memory is short, wait in line for as long as the uploads ahead make progress."""
-        start = partial(self.index.start, reference, lease, self._ttl_s(lease), has_url=bool(self.config.url))
+        request = partial(self.index.start, reference, lease, self._ttl_s(lease), has_url=bool(self.config.url))
+        start = partial(self._retry, "start", lambda: request(random_hex(4)))
         started, kind, line = loop_time(), lease.kind, self._waiting_lines[lease.kind]
-        if not line.locked() and isinstance(reply := await start(random_hex(4)), StoredCopy):
+        if not line.locked() and isinstance(reply := await start(), StoredCopy):
             return reply
         # The payloads of events are freed only when they expire, so a long wait would not help an event.
         wait_s = self._timings.payload_wait_s / (20 if kind == "event" else 1)
         async with line:
-            while isinstance(reply := await start(random_hex(4)), Shortage):
+            while isinstance(reply := await start(), Shortage):
                 if total > reply.largest:
                     text = (
                         f"{format_size(total)} of data ({reference}) exceeds the limit of {format_size(reply.largest)}"
@@ -246,17 +333,6 @@ class Payloads:
                 await anyio.sleep(POLL_S + (loop_time() - max(started, self._admitted_at[kind])) / 20)
             self._admitted_at[kind] = loop_time()
             return reply
-
-    async def _retried(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Retry a request during a short outage, so that a large transfer does not have to restart."""
-        deadline = loop_time() + self._timings.payload_retry_s
-        while True:
-            try:
-                return await request()
-            except StoreUnavailable as error:
-                if isinstance(error, StoreFull) or loop_time() >= deadline:
-                    raise
-            await anyio.sleep(self._timings.retry_s)
 
     # -- downloading
 
@@ -278,21 +354,28 @@ class Payloads:
             found += self._verified.get(each.id, ()) if each.kind == "json" else ()
         return list(dict.fromkeys(found))
 
-    async def fetch(self, raw: Raw | bytes) -> dict[Reference, Pin]:
+    async def fetch(self, raw: Raw | bytes, *, may_borrow: bool = False) -> dict[Reference, Pin]:
         """Download the payloads that `raw` refers to, and return the pins that keep them in the cache.
+
+        Set `may_borrow` if a holder keeps the payloads stored for as long as the caller uses them. See `cache.py`.
 
         Raises:
             PayloadLost: A payload is missing or corrupt.
+            MessageTooLarge: A payload is larger than the disk of the cache.
             StoreError: The payload store is unavailable or has rejected the request, or the cache is full.
         """
         pins: dict[Reference, Pin] = {}
-        await for_each(find_references(raw), partial(self._fetch, pins))
-        return pins
 
-    async def _fetch(self, pins: dict[Reference, Pin], reference: Reference) -> None:
-        if reference not in pins:
-            pins[reference] = Pin(local_cache(), reference.id)
-            await for_each(await self._cached(reference), partial(self._fetch, pins))
+        async def fetch_one(reference: Reference) -> None:
+            if reference not in pins:
+                pins[reference] = Pin(local_cache(), reference.id)
+                await for_each(await self._cached(reference, may_borrow=may_borrow), fetch_one)
+
+        try:
+            await for_each(find_references(raw), fetch_one)
+            return dict(pins)
+        finally:
+            pins.clear()  # A traceback or a reference cycle must not keep the payloads pinned.
 
     async def stream(self, reference: Reference) -> AsyncIterator[memoryview]:
         """Find a payload, and return an iterator over its content that bypasses the cache. See `fetch` for errors."""
@@ -304,7 +387,7 @@ class Payloads:
 
         return parts()
 
-    async def _cached(self, reference: Reference) -> list[Reference]:
+    async def _cached(self, reference: Reference, *, may_borrow: bool) -> list[Reference]:
         """Ensure that the cache has an intact copy of a payload. Return the references that the payload contains."""
         cache = local_cache()
         while True:
@@ -312,7 +395,10 @@ class Payloads:
                 if is_claimed:
                     if reference.kind == "file":
                         await run_local(reference.size, reuse_snapshot, reference)
-                    nested = await self._verify(reference)
+                    if cache.find(reference) is None:
+                        await self._linker.link(reference, may_borrow=may_borrow)
+                    is_cached = cache.find(reference, may_borrow=may_borrow) is not None
+                    nested = await self._verify(reference) if is_cached else None
                     return await self._download(reference) if nested is None else nested
             await anyio.sleep(POLL_S)  # This wait is bounded, because the other download has timeouts.
 
@@ -332,9 +418,10 @@ class Payloads:
         return self._verified[reference.id] if reference.kind == "json" else []
 
     async def _download(self, reference: Reference) -> list[Reference]:
-        cache, copy = local_cache(), await self._find(reference)
+        cache = local_cache()
+        copy = await self._retry("find", partial(self._find, reference))
         backend = self.backend(copy.location)
-        await self.trim(reference.size)
+        await self.keeper.count(reference.size)
         with writing(cache.root):
             size, draft = backend.part_bytes, cache.entry(reference.id) / "partial"
             draft.touch()
@@ -348,11 +435,15 @@ class Payloads:
         )
         written[numbers[0] - 1].set()
 
+        async def wait_for_space(number: int) -> None:
+            await self._retry("space", partial(self.keeper.free_space, reference.size - number * size))
+
         async def receive(number: int) -> None:
             async with self._slots["download"]:
-                part = await self._retried(partial(backend.read, copy.name, number))
+                part = await self._retry("read", partial(backend.read, copy.name, number))
                 # Parts are written in order, so that the size of the file shows where to resume.
                 await written[number - 1].wait()
+                await wait_for_space(number)
                 with writing(cache.root):
                     await run_local(reference.size, _write_part, draft, reference, number, size, part)
             del written[number - 1]
@@ -360,6 +451,7 @@ class Payloads:
             advance(min(size, reference.size - number * size))
 
         try:
+            await wait_for_space(numbers[0])
             await for_each(numbers, receive)
             with writing(cache.root):
                 await run_local(reference.size, seal, draft)
@@ -388,32 +480,8 @@ class Payloads:
                     return StoredCopy("url", name)
         if copy is None:
             raise problem
+        self.backend(copy.location)  # This raises an error if the payload needs a URL that this process lacks.
         return copy
-
-    @property
-    def is_cache_over_budget(self) -> bool:
-        """True if this client has added more to the cache than its budget allows."""
-        return self.config.cache_mb << 20 < self._cache_bytes < math.inf
-
-    async def trim(self, added: int = 0) -> None:
-        """Count `added` bytes toward the cache, and remove old entries if it may exceed its budget."""
-        budget = self.config.cache_mb << 20
-        self._cache_bytes += added
-        self._untrimmed_bytes += added
-        if self._cache_bytes > budget or self._untrimmed_bytes > budget // 16:
-            self._cache_bytes = self._untrimmed_bytes = 0
-            size = await run_local(math.inf, local_cache().trim, max(0, budget * 7 // 8 - added))
-            self._cache_bytes += added + min(size, budget)
-
-
-@asynccontextmanager
-async def running(work: Callable[[], Coroutine[Any, Any, None]]) -> AsyncGenerator[None]:
-    """Run a coroutine function for the duration of the `with` block."""
-    with _unwrapped():
-        async with anyio.create_task_group() as group:
-            group.start_soon(work)
-            yield
-            group.cancel_scope.cancel()
 
 
 @contextmanager
@@ -495,6 +563,10 @@ def _write_part(path: Path, reference: Reference, number: int, part_bytes: int, 
 def _is_trusted(reference: Reference) -> bool:
     """Return whether a payload is too large to hash again. Its parts have checksums, and its cached copy is sealed."""
     return reference.kind == "file" and reference.size > REHASHED_BYTES
+
+
+def _references_in(path: Path) -> list[Reference]:
+    return find_references(path.read_bytes())
 
 
 def _check_value(path: Path, reference: Reference) -> list[Reference] | None:

@@ -34,7 +34,7 @@ dead letters, and finally evicts the oldest results that have payloads.
 | `fog:payload:due` | sorted set | Holders, scored by the time of their next check |
 | `fog:payload:evictable` | sorted set | Holders that may be evicted, in eviction order |
 | `fog:payload:idle` | sorted set | Idle payloads, scored by the time at which they became idle |
-| `fog:payload:state` | hash | The total sizes by location and by kind, and the most recent problems |
+| `fog:payload:state` | hash | The total sizes by location and by kind, recent problems, and `readers <scope>` |
 | `fog:payload:part:<copy>:<n>` | string | A part of a payload that is in memory |
 
 Only the reaper may list payloads. Other roles can read a payload only if a message has given them its ID.
@@ -58,6 +58,7 @@ PART_BYTES: Final = (1 << 20) - 64
 """The size of a part in the store. With its checksum and Redis's header, it fills an allocation of 1 MiB."""
 BATCH: Final = 200
 """The maximum number of payloads or holders that one request handles."""
+INDEX: Final = "fog:payload:index"
 STATE: Final = "fog:payload:state"
 SHORTAGES: Final = "fog:payload:shortages"
 """The channel on which a waiting upload publishes a `Shortage`."""
@@ -110,12 +111,13 @@ class Holder(Struct, frozen=True):
 
 
 class StoredCopy(Struct, frozen=True):
-    """The location of a stored payload, and whether all of its parts have been written."""
+    """The location of a stored payload, whether all of its parts have been written, and its `HolderKind`."""
 
     location: Location
     name: str
     size: int = 0
     is_complete: bool = True
+    kind: str = ""
 
 
 class Shortage(Struct, frozen=True):
@@ -152,7 +154,7 @@ class PayloadUsage(Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         size: The size of all payloads in bytes.
-        error: The most recent payload store error that a worker or the reaper reported in the last two minutes.
+        error: The most recent payload store error that any process reported in the last two minutes.
         is_short: Whether an upload had to wait for memory in the last minute.
         evicted_dead_letters: The number of dead letters whose payloads were evicted. It is reset after a day without
             such an eviction.
@@ -213,8 +215,20 @@ class PayloadIndex(FeatureStore):
 
     async def find(self, payload_id: str) -> StoredCopy | None:
         """Return a payload's copy, or `None` if the index has none."""
-        entry = await self.transport.command("find a payload", "HGET", "fog:payload:index", payload_id, durable=False)
-        return _copy(payload_id, entry) if entry and _ENTRY.fullmatch(entry) else None
+        entry = await self.transport.command("find a payload", "HGET", INDEX, payload_id, durable=False)
+        return parse_entry(payload_id, entry)
+
+    async def readers(self, scope: str) -> set[str]:
+        """Return the identities of the payload stores that are registered for a scope. See `readers.py`."""
+        text = await self.transport.command("check the payload store", "HGET", STATE, f"readers {scope}", durable=False)
+        return set(text.decode(errors="replace").splitlines()) if text else set()
+
+    async def set_readers(self, scope: str, identities: set[str]) -> None:
+        """Replace the identities that are registered for a scope."""
+        text = "\n".join(sorted(identities))
+        await self.transport.command(
+            "register the payload store", "HSET", STATE, f"readers {scope}", text, durable=False
+        )
 
     async def has_folder(self) -> bool:
         """Return whether the store belongs to `fogactors up`, which keeps payloads in its data directory."""
@@ -244,7 +258,12 @@ class PayloadIndex(FeatureStore):
         return PayloadUsage(size, text.decode(errors="replace"), bool(rest[0]), rest[1], bool(rest[2]))
 
 
+def parse_entry(payload_id: str, entry: bytes | None) -> StoredCopy | None:
+    """Return the copy that an entry in the index describes, or `None` if the entry is missing or damaged."""
+    return _copy(payload_id, entry) if entry and _ENTRY.fullmatch(entry) else None
+
+
 def _copy(payload_id: str, entry: bytes) -> StoredCopy:
     location: Any
-    size, location, token, _, state, _ = entry.decode(errors="replace").split(" ")
-    return StoredCopy(location, f"{payload_id}-{token}", int(size), state == "complete")
+    size, location, token, kind, state, _ = entry.decode(errors="replace").split(" ")
+    return StoredCopy(location, f"{payload_id}-{token}", int(size), state == "complete", kind)

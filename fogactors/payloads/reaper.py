@@ -11,9 +11,9 @@ import anyio
 from msgspec import Struct
 
 from fogactors.core import Actor, StopRequested
-from fogactors.core.scopes import move_on_when
+from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import StoreError
-from fogactors.payloads.client import Payloads, for_each, running
+from fogactors.payloads.client import Payloads, for_each
 from fogactors.payloads.index import BATCH, SHORTAGES, Location, Shortage, StoredCopy
 from fogactors.timings import Timings
 
@@ -59,7 +59,8 @@ class PayloadReaper(Actor[None]):
 
     async def run(self) -> None:
         subscribe = partial(self._payloads.store.subscribe, SHORTAGES, Shortage, self._notice)
-        async with move_on_when(self.ctx.wait_stop), running(partial(subscribe, retry_s=self._timings.budget_s)):
+        listen = partial(subscribe, retry_s=self._timings.budget_s)
+        async with move_on_when(self.ctx.wait_stop), background(listen, self._payloads.register_reader):
             audit_at = self.ctx.now() + self._timings.budget_s
             while True:
                 with anyio.move_on_after(self._timings.budget_s):
@@ -71,6 +72,8 @@ class PayloadReaper(Actor[None]):
                         await self._free(shortage)
                     if self.ctx.now() >= audit_at and await self._audit():
                         audit_at = self.ctx.now() + min(AUDIT_S, self._payloads.config.max_age_s)
+                if self._payloads.keeper.needs_cleanup():  # An uplink or a gateway may have no worker on its machine.
+                    await self._payloads.keeper.clean_up()
         raise StopRequested
 
     def _notice(self, shortage: Shortage) -> None:

@@ -119,8 +119,13 @@ def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, 
         raw = Raw(join_json(split_json(bytes(raw)) | detached, b"{}"))
     if len(raw) <= LARGE_BYTES and not has_references(raw):
         return raw
+    return shrink_and_pin(raw)
+
+
+def shrink_and_pin(raw: Raw) -> Raw:
+    """Reduce JSON to `LARGE_BYTES`, and keep its payloads in the cache for as long as the result is referenced."""
     pinned = _Pinned(shrink(bytes(raw), LARGE_BYTES))
-    pinned.pins = [Pin(local_cache(), each.id) for each in all_references(pinned)]
+    pinned.pins = [Pin(local_cache(), reference.id) for reference in all_references(pinned)]
     return Raw(pinned)
 
 
@@ -207,7 +212,7 @@ def _detach_binary(value: Any) -> bytes:
         return cache.add("bytes", array_to_bytes(value)).encode()
     if (reference := _recent.get(key := (id(value), len(value), hash(value)))) is not None:
         with cache.staging(reference):
-            if cache.find(reference) is not None:
+            if cache.find(reference, may_borrow=False) is not None:
                 return reference.encode()
     if len(_recent) >= MAX_MEMBERS:
         _recent.clear()

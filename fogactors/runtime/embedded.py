@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.clock import is_simulated
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.journal import Journal
-from fogactors.payloads.backends import FOLDER, serve_folder
+from fogactors.payloads.served import FOLDER, serve_folder
 from fogactors.runtime.timekeeping import following_clock
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.registry import embedded_store
@@ -54,6 +55,7 @@ async def embedded_servers(
         if journal
         else TemporaryDirectory(prefix="fogactors-", ignore_cleanup_errors=True) as directory
     ):
-        serve_folder(keyspace, Path(directory, FOLDER))
+        # A client may outlive a temporary directory, and simulated machines must not share their files.
+        serve_folder(keyspace, Path(directory, FOLDER), allows_links=journal is not None and not is_simulated())
         async with broker.running(), following_clock(broker, keyspace) if journal or is_shared else nullcontext():
             yield broker, keyspace

@@ -41,7 +41,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
     async with AsyncExitStack() as stack:
         if service.has_messaging or service.actor_types:
             session = await stack.enter_async_context(open_session(settings, f"{service.name}-events"))
-            session.payloads = Payloads(program.clients.store, settings.payloads, settings.timings)
+            session.payloads = Payloads(program.clients.store, settings.payloads, settings.timings, scope=service.name)
             actors = serve_actors(
                 service,
                 program.system,

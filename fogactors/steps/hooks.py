@@ -5,25 +5,26 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
 import anyio
 from msgspec import Raw
 
+from fogactors.clock import loop_time
 from fogactors.errors import (
-    MessageTooLarge,
-    PayloadStoreFull,
     StepStoreUnavailable,
     StoreError,
     StoreFull,
     StoreUnavailable,
+    StoreUnreachable,
     TaskResultError,
 )
 from fogactors.payloads.index import Holder
 from fogactors.payloads.references import has_references
+from fogactors.payloads.retries import PERMANENT
 from fogactors.steps.store import StepStore, steps_key
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.tasks import slot
@@ -31,7 +32,7 @@ from fogactors.tasks.executor.admission import UNKNOWN_TASK
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Cancelled
-from fogactors.tasks.executor.transfers import upload_value
+from fogactors.tasks.executor.transfers import MAX_WAITING_UPLOADS, SLOW_UPLOAD_S
 from fogactors.tasks.process.relay import current_steps
 from fogactors.tasks.task import TaskDef
 from fogactors.timings import Timings
@@ -42,6 +43,7 @@ from fogactors.wire.messages import TaskMessage
 T = TypeVar("T")
 
 RETRY_S: Final = 0.5
+REQUEUE_MARGIN_S: Final = 1.0
 _TASK_ID: Final = re.compile(rf'"({GENERATED}(?:(?:_[0-9a-f]+)?\.flow)?)"')
 """The JSON of the ID that `Submitter` gives to a task or a flow."""
 
@@ -63,12 +65,20 @@ class StepHooks(ExecutorHooks):
         """The IDs of the tasks that have run steps and are not yet settled."""
         self._is_writable = True
         self._writes: set[asyncio.Task[str]] = set()
+        self._uploads: dict[tuple[str, str], asyncio.Task[str]] = {}
+        """The unfinished writes that have payloads, by task ID and step name."""
+        self._deadlines: dict[str, float] = {}
+        """The time at which each running task reaches its time limit."""
 
     def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
         return bool(definition.contexts) or definition is UNKNOWN_TASK
 
     def enter(self, held: HeldTask) -> None:
         current_steps.set(self)
+        self._deadlines[held.task.id] = loop_time() + held.limit_s
+
+    def finished(self, held: HeldTask) -> None:
+        self._deadlines.pop(held.task.id, None)
 
     def forget(self, held: HeldTask) -> None:
         self._pins.pop(held.task.id, None)
@@ -84,6 +94,8 @@ class StepHooks(ExecutorHooks):
 
     async def get(self, task_id: str, name: str) -> str | None:
         self._users.add(task_id)
+        if upload := self._uploads.get((task_id, name)):  # An earlier attempt has run the step.
+            return await self._wait_for_upload(task_id, name, upload)
         value = await _with_retry(name, self._timings, partial(self._get, task_id, name))
         return value and await self._fetched(task_id, name, value)
 
@@ -92,21 +104,43 @@ class StepHooks(ExecutorHooks):
         write = asyncio.create_task(self._write(task_id, name, value))
         self._writes.add(write)
         write.add_done_callback(self._finish_write)
-        return await asyncio.shield(write)
+        raw = value.encode()
+        if len(raw) <= self._executor.config.result_inline_bytes and not has_references(raw):
+            return await asyncio.shield(write)
+        self._uploads[task_id, name] = write
+        write.add_done_callback(lambda _: self._uploads.pop((task_id, name), None))
+        return await self._wait_for_upload(task_id, name, write)
+
+    async def _wait_for_upload(self, task_id: str, name: str, upload: asyncio.Task[str]) -> str:
+        """Wait for a write that has payloads. Just before the task's time limit, requeue the task instead."""
+        await asyncio.wait([upload], timeout=SLOW_UPLOAD_S)
+        if not upload.done():
+            rest_s = self._deadlines.get(task_id, 0.0) - loop_time() - REQUEUE_MARGIN_S
+            wait = partial(asyncio.wait, [upload], timeout=max(0.0, rest_s))
+            await (slot.waiting(wait) if len(self._uploads) <= MAX_WAITING_UPLOADS else wait())
+        if not upload.done():
+            raise StepStoreUnavailable(f"step {name!r} ran, and its result is still being uploaded")
+        return upload.result()
 
     async def _write(self, task_id: str, name: str, value: str) -> str:
         config, task_ids = self._executor.config, _TASK_ID.findall(value)
         holder = Holder(f"steps {task_id}", "result", [steps_key(task_id)], ttl_s=2 * self._timings.step_wait_s)
-        with _transferring(name):
-            value = bytes(await upload_value(self._executor.payloads, config, Raw(value), holder)).decode()
+        try:
+            value = bytes(await self._executor.payloads.put(Raw(value), config.result_inline_bytes, holder)).decode()
+        except StoreUnreachable as error:
+            raise StepStoreUnavailable(f"step {name!r}: {error}") from error
+        except (StoreError, *PERMANENT) as error:
+            raise TaskResultError(f"step {name!r} ran, but its result cannot be stored: {error}") from error
         stored = await _with_retry(name, self._timings, partial(self._put, task_id, name, value, task_ids))
         return await self._fetched(task_id, name, stored)
 
     async def _fetched(self, task_id: str, name: str, value: str) -> str:
         """Download the payloads of a step's result, and return the result."""
         if has_references(raw := value.encode()):
-            with _transferring(name):
-                pins = await self._executor.payloads.fetch(raw)
+            try:
+                pins = await self._executor.payloads.fetch(raw, may_borrow=True)
+            except StoreError as error:  # An outage must not use up an attempt.
+                raise StepStoreUnavailable(f"step {name!r}: {error}") from error
             if task_id in self._users:
                 self._pins[task_id].append(pins)
         return value
@@ -156,17 +190,6 @@ class StepHooks(ExecutorHooks):
         # that thread's step must still be stored. The call waits at most `step_wait_s` for the store. It then waits for
         # a slot, but not beyond the task's time limit.
         return LoopCall(self._loop, method, *args).result()
-
-
-@contextmanager
-def _transferring(name: str) -> Generator[None]:
-    """Convert payload store errors to step errors. An outage does not use up an attempt."""
-    try:
-        yield
-    except (MessageTooLarge, PayloadStoreFull) as error:
-        raise TaskResultError(f"step {name!r} ran, but its result cannot be stored: {error}") from error
-    except StoreError as error:
-        raise StepStoreUnavailable(f"step {name!r}: {error}") from error
 
 
 async def _with_retry(name: str, timings: Timings, call: Callable[[], Awaitable[T]]) -> T:

@@ -11,8 +11,11 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
+from fogactors.payloads.private import DirectoryFinder
+
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from fogactors.wire.messages import TaskMessage
 
@@ -103,6 +106,7 @@ class AttemptContext(ProgressReporter):
     """
 
     __slots__ = (
+        "_directories",
         "_fingerprint",
         "_steps",
         "attempt",
@@ -149,6 +153,16 @@ class AttemptContext(ProgressReporter):
         self.log = logging.getLogger(name)
         self._steps: set[str] = set()
         self._fingerprint: str | None = None
+        self._directories = DirectoryFinder()
+
+    @property
+    def scratch_dir(self) -> Path:
+        """A private directory for this attempt's temporary files, which is created on first use.
+
+        The worker removes it when the attempt finishes, even if the process is killed. A task can return a `File` from
+        this directory. Raises `StoreFull` if the directory cannot be created.
+        """
+        return self._directories.require().scratch()
 
     def __repr__(self) -> str:
         return f"<Context of {self.id or 'no task'}, attempt {self.attempt}>"

@@ -16,6 +16,7 @@ from weakref import ref
 import anyio
 
 from fogactors.errors import TaskError
+from fogactors.payloads.private import AttemptDirectory
 from fogactors.tasks.output import Sink, Tail, renew_capture
 from fogactors.tasks.process import is_child_process
 from fogactors.util.bridge import LoopCall
@@ -46,10 +47,11 @@ class TaskSlot:
         loop: The executor's event loop.
 
     Attributes:
+        directory: The attempt's private directory.
         is_over: Whether the task has finished. Background work that outlives the task has no slot to release.
     """
 
-    __slots__ = ("_abandon", "_held", "_leave", "_loop", "_take", "_waits", "is_over")
+    __slots__ = ("_abandon", "_held", "_leave", "_loop", "_take", "_waits", "directory", "is_over")
 
     def __init__(
         self,
@@ -65,6 +67,7 @@ class TaskSlot:
         self._abandon = abandon
         self._loop = loop
         self._waits = 0
+        self.directory = AttemptDirectory()
         self.is_over = False
         renew_capture()
 

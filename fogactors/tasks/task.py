@@ -455,7 +455,7 @@ class TaskDef(Generic[P, R]):
             TaskArgumentError: The arguments do not match the function's signature or cannot be encoded.
         """
         try:
-            args = Raw(values.shrink(bytes(self._arguments.encode_partial(kwargs)), values.LARGE_BYTES))
+            args = values.shrink_and_pin(self._arguments.encode_partial(kwargs))
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
         return PartialCall(self, args, tuple(name for name in self.parameters if name not in kwargs))

@@ -1,13 +1,14 @@
-"""File locks and durable renames."""
+"""File locks, links, durable renames and the removal of directories."""
 
 from __future__ import annotations
 
 import errno
 import os
 import shutil
+import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, Literal
+from typing import IO, Any, Final, Literal
 
 from fogactors.errors import ConfigError
 
@@ -15,6 +16,8 @@ try:
     import fcntl
 except ImportError:  # Windows
     fcntl = None
+
+_FICLONE: Final = 0x40049409  # `fcntl.FICLONE` requires Python 3.12.
 
 
 def lock(file: IO[Any], *, shared: bool = False) -> bool:
@@ -78,3 +81,26 @@ def link_or_copy(source: Path, target: Path) -> None:
         os.link(source, target)
     except OSError:
         shutil.copyfile(source, target)
+
+
+def reflink(source: IO[bytes], target: IO[bytes]) -> bool:
+    """Make `target` a copy-on-write clone of `source`. Return `False` if the file system does not support that."""
+    if fcntl is None or sys.platform != "linux":
+        return False
+    try:
+        fcntl.ioctl(target, _FICLONE, source.fileno())
+    except OSError:
+        return False
+    return True
+
+
+def remove_tree(path: Path) -> None:
+    """Remove a directory, even if it has read-only subdirectories. Errors are ignored."""
+    shutil.rmtree(path, ignore_errors=True)
+    for parent, names, _ in os.walk(path):
+        for name in names:
+            subdirectory = Path(parent, name)
+            with suppress(OSError):
+                if not subdirectory.is_symlink():
+                    subdirectory.chmod(0o700)
+    shutil.rmtree(path, ignore_errors=True)

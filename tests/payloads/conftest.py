@@ -9,6 +9,7 @@ import pytest
 from fogactors import Service
 from fogactors.payloads.cache import CACHE_DIR
 from fogactors.timings import Timings
+from tests.payloads.support import RESULT_BUDGET_S
 
 
 @pytest.fixture(autouse=True)
@@ -28,5 +29,5 @@ def service() -> Service:
 def rare_polls(monkeypatch) -> None:
     """Lengthen the poll intervals unrelated to payloads, because polling dominates CPU time in long virtual waits."""
     polls = ("result_poll_s", "cancel_poll_s", "loss_poll_s", "index_poll_s", "flow_repair_s", "executor_tick_s")
-    timings = Timings(**dict.fromkeys(polls, 10.0))
+    timings = Timings(payload_result_s=RESULT_BUDGET_S, **dict.fromkeys(polls, 10.0))
     monkeypatch.setattr(Service, "testing", partialmethod(Service.testing, timings=timings))

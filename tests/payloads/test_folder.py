@@ -7,8 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors import StoreUnavailable, track_transfers
+from fogactors.errors import StoreRejected
 from fogactors.payloads.backends import Folder
 from fogactors.payloads.client import Payloads
+from fogactors.payloads.config import PayloadConfig
+from fogactors.payloads.readers import REFRESH_S
 from tests.payloads.support import MIB, clear_cache, data, pass_time
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time, pytest.mark.usefixtures("rare_polls")]
@@ -18,8 +21,8 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time, pytest.mark.usefixt
 def share(tmp_path, monkeypatch) -> Path:
     """Make the test kit use a shared folder, although it ignores `[payloads] url`."""
 
-    def initialize(self, *args):
-        original(self, *args)
+    def initialize(self, *args, **kwargs):
+        original(self, *args, **kwargs)
         self.config = replace(self.config, url=path.as_uri())
 
     (path := tmp_path / "share").mkdir()
@@ -74,3 +77,43 @@ async def test_failed_deletion_is_retried(service, measure, share, monkeypatch):
             assert list(share.glob("*-*"))
         await pass_time()
         assert not list(share.glob("*-*"))
+
+
+def use_url(fog, url: str) -> None:
+    """Give the client another `[payloads] url` than the workers."""
+    fog.submitter.direct.payloads.config = PayloadConfig(url=url)
+
+
+async def test_client_with_another_folder_is_rejected(service, measure, share, tmp_path):
+    async with service.testing() as fog:
+        use_url(fog, tmp_path.as_uri())
+        with pytest.raises(StoreRejected, match="cannot read this process's payload store"):
+            await measure.submit(data(2))
+
+
+@pytest.mark.parametrize("url", ["file://{}", "s3://key:secret@bucket/prefix"])
+async def test_client_url_is_rejected_if_the_workers_have_none(service, measure, tmp_path, url):
+    async with service.testing() as fog:
+        use_url(fog, url.format(tmp_path))
+        with pytest.raises(StoreRejected, match="theirs: none") as error:
+            await measure.submit(data(2))
+    assert "secret" not in str(error.value)
+
+
+@pytest.mark.parametrize("url", ["", "file://{}/mount"], ids=["no URL", "another path"])
+async def test_client_may_use_any_store_that_workers_read(service, measure, share, tmp_path, url):
+    (tmp_path / "mount").symlink_to(share)
+    async with service.testing(skip_delays=False) as fog:
+        use_url(fog, url.format(tmp_path))
+        handle = await measure.options(delay_s=2).submit(data(2))
+        clear_cache()
+        assert await handle.result(30) == 2 * MIB
+
+
+async def test_misconfigured_worker_does_not_block_clients_permanently(service, measure, share):
+    async with service.testing() as fog:
+        misconfigured = Payloads(fog.submitter.direct.store, scope=service.name)
+        misconfigured.config = PayloadConfig()
+        await misconfigured.register_reader()
+        await asyncio.sleep(REFRESH_S + 1)
+        assert await (await measure.submit(data(2))).result(30) == 2 * MIB

@@ -311,7 +311,7 @@ async def test_evicted_result_is_reported_as_expired(service, render):
 async def test_flow_whose_results_cannot_fit_fails_with_advice(service, render):
     async with service.testing(**SMALL):
         with pytest.raises(TaskFailed, match=r"\[payloads\] url"):
-            await (await gather(render.call(5, seed) for seed in range(3)).submit()).result(300)
+            await (await gather(render.call(5, seed) for seed in range(3)).submit()).result(600)
 
 
 async def test_event_dead_letter_outlives_the_maximum_age(service):

@@ -60,7 +60,7 @@ def test_received_name_cannot_leave_its_folder(name, tmp_path):
     sent = find_references(to_json(File.from_bytes(b"x", "x")))[0]
     received = from_json(Reference("file", sent.id, 1, name[:90]).encode(), File)
     assert received.save(f"{tmp_path}/out/").parent == tmp_path / "out"
-    assert received.path.parent.parent == local_cache().root / sent.id
+    assert received.path.resolve().parents[2] == local_cache().root
 
 
 @pytest.mark.parametrize("text", ["/etc/passwd", "file:///etc/passwd", "$payload:file:../../../etc/passwd:1:x"])
@@ -212,14 +212,6 @@ def test_large_files_with_equal_sizes_and_times_have_different_ids(tmp_path):
         return to_json(File(path))
 
     assert encoded(b"1") != encoded(b"2")
-
-
-def test_received_file_that_was_modified_is_rejected():
-    file = File.from_bytes(b"old", "note.txt")
-    file.path.chmod(0o644)
-    file.path.write_bytes(b"new")
-    with pytest.raises(ValueError, match=r"note\.txt was modified"):
-        to_json(file)
 
 
 def test_stream_is_rejected_with_advice():

@@ -196,8 +196,11 @@ def _add_tasks(app: SimpleNamespace, history: History, version: int) -> None:
 
     @task(retry=retry)
     async def render(source: File, job: str, size: int, failures: int = 0, ctx: Context = Context()) -> File:
+        # The result is correct only if no other task or attempt shares the input or its directory.
+        source.path.write_bytes(source.path.read_bytes().ljust(size, b".")[::-1])
+        output = source.path.rename(source.path.with_suffix(".png"))
         await sleep("render", job, 0.05, ctx, failures)
-        return File.from_bytes(source.path.read_bytes().ljust(size, b".")[::-1], source.name)
+        return File(output)
 
     @task()
     async def unpack(source: File, job: str, ctx: Context = Context()) -> bytes:

@@ -25,9 +25,9 @@ from fogactors.edge.gateway import start_gateway
 from fogactors.edge.site import Site
 from fogactors.errors import FogError, StartFailed, leaves
 from fogactors.logs.events import Log
-from fogactors.payloads.backends import FOLDER
 from fogactors.payloads.cache import Cache
 from fogactors.payloads.index import STATE
+from fogactors.payloads.served import FOLDER
 from fogactors.runtime.boot import retry_start
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import Program

@@ -18,14 +18,14 @@ from fogactors.bus.consuming import close_all
 from fogactors.clock import loop_time
 from fogactors.edge.gateway.peer import Peer
 from fogactors.edge.protocol import MAX_WATCHED, POLL_S, Command, Mail, Outcome, Parcel, Poll, Ticket
-from fogactors.edge.results import final_result, store_value
+from fogactors.edge.results import final_result, store_value, undeliverable
 from fogactors.errors import (
     AccessRefused,
     BusError,
     FogError,
-    PayloadLost,
     QueueMissing,
     ResultExpired,
+    StoreError,
     TaskResultError,
     WireError,
 )
@@ -34,15 +34,18 @@ from fogactors.flows.hooks import TURNS
 from fogactors.flows.results import read_value
 from fogactors.flows.store import FlowStore
 from fogactors.flows.submit import FlowSubmitter
+from fogactors.payloads.retries import PERMANENT
 from fogactors.runtime.connect import routes_of
 from fogactors.store import placements_key
 from fogactors.store.budget import Backpressure
+from fogactors.tasks.deadletter import from_task, publish_dead_letter
 from fogactors.tasks.executor.admission import early_by, now_of
 from fogactors.tasks.placement import Placement
 from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, flow_of, node_of, scoped
 from fogactors.wire.messages import TaskMessage, TaskResult
+from fogactors.wire.topology import DLX
 
 PREFETCH: Final = 16
 MAIL_ITEMS: Final = 16
@@ -175,13 +178,27 @@ class Deliveries:
             try:
                 if (result := await final_result(self._store, self._center.tracker, task_id)) is None:
                     continue
-                results[local_id] = await self._peer.pack(encode(replace(result, task_id=local_id, result_ttl=None)))
-            except (ResultExpired, PayloadLost, WireError):
+                if (parcel := await self._pack_result(replace(result, task_id=local_id, result_ttl=None))) is None:
+                    continue
+                results[local_id] = parcel
+            except (ResultExpired, WireError):
                 results[local_id] = None
             self._peer.remember(task_id)  # The reply may be lost.
         for local_id in results:
             self.awaited.pop(scoped(local_id, self._peer.name), None)
         return results
+
+    async def _pack_result(self, result: TaskResult) -> Parcel | None:
+        try:
+            return await self._try_pack(encode(result))
+        except PERMANENT as error:
+            return encode(undeliverable(result.task_id, error, result.finished))
+
+    async def _try_pack(self, body: bytes) -> Parcel | None:
+        """Call `Peer.pack`. Return `None` if the payload store is unavailable, which must not delay other messages."""
+        with suppress(StoreError):
+            return await self._peer.pack(body)
+        return None
 
     async def _cancelled(self) -> list[str]:
         owners = {task_id: (node_of(task_id) or (task_id,))[0] for task_id in self._tickets}
@@ -252,21 +269,36 @@ class Deliveries:
 
     async def _commands(self, receiving: list[str]) -> list[Command]:
         commands, order = dict[str, Command](), ("high", "normal", "low")
+        paused: set[str] = set()  # The commands of one queue must stay in order.
         for held in sorted(self._held, key=lambda each: order.index(each.task.priority)):
             if held.key in receiving or held.key in commands or len(commands) >= MAIL_ITEMS:
+                continue
+            if held.delivery.queue in paused:
                 continue
             task, clock = held.task, self._store.clock
             try:
                 prepared = await self._prepare(held)
                 if prepared is not None:
-                    now, parcel = now_of(task, clock.now(), clock), await self._peer.pack(encode(prepared))
+                    now = now_of(task, clock.now(), clock)
+                    parcel = await self._try_pack(encode(prepared))
+                    if parcel is None:
+                        paused.add(held.delivery.queue)
+                        continue
                     ticket, queue = self._peer.sign(task), held.delivery.queue
                     commands[held.key] = Command(held.key, held.service, queue, ticket, parcel, now.timestamp())
                     continue
-            except (PayloadLost, TaskResultError, *BAD_VALUE) as error:
-                await self._record(replace(self._result_of(task), state="failed", error=error_info(error)))
+            except (TaskResultError, *PERMANENT, *BAD_VALUE) as error:
+                await self._dead_letter(held, error)
             await self._acknowledge(held)
         return list(commands.values())
+
+    async def _dead_letter(self, held: _Held, error: Exception) -> None:
+        """Fail a task whose arguments can never be sent to the site."""
+        info = error_info(error)
+        dead_letter = from_task(held.task, held.delivery, "bad_arguments", info, attempts=0, at=self._store.clock.now())
+        timeout_s = self._center.settings.bus.publish_timeout_s
+        await publish_dead_letter(self._center.bus, DLX, dead_letter, timeout=timeout_s)
+        await self._record(replace(self._result_of(held.task), state="failed", error=info))
 
     async def _prepare(self, held: _Held) -> TaskMessage | None:
         """Return a task prepared for the site to run, or `None` if it has finished or was cancelled."""

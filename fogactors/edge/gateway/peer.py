@@ -50,6 +50,7 @@ MAX_BODY_BYTES: Final = 64 << 20
 REFERENCE_BYTES: Final = 16 * 1024
 """The minimum size that a payload counts toward `MAX_BODY_BYTES`. This limits the number of files to read."""
 MAX_DEPTH: Final = 16
+PAYLOAD_RETRY_S: Final = 5.0
 MAX_OFFERED: Final = 10_000
 MAX_RECENT: Final = 1000
 NAMES_S: Final = 30.0
@@ -84,7 +85,8 @@ class Center:
     def __init__(self, settings: Settings, bus: Bus, store: Store, tasks: TaskGroup) -> None:
         self.settings, self.bus, self.store, self.tasks = settings, bus, store, tasks
         self.sites: dict[str, Enrollment] = {}
-        self.payloads = Payloads(store, settings.payloads, settings.timings)
+        # Sites repeat their requests. A long wait at the gateway would delay their other messages.
+        self.payloads = Payloads(store, settings.payloads, replace(settings.timings, payload_retry_s=PAYLOAD_RETRY_S))
         self.tracker = Tracker(bus, store, CLIENT_HOOKS, result_ttl_s=settings.store.result_ttl_s, now=store.clock.now)
         self.submitter = cache(partial(create_submitter, settings, bus, store))
         self.replies = ReplyQueue[PendingCall](bus, "reply")
@@ -175,7 +177,7 @@ class Peer:
             text = f"a payload of {format_size(request.blob.size)} exceeds [payloads] cache_mb at the site's gateway"
             raise MessageTooLarge(text)
         size = await blobs.append(request.blob, self.name, request.offset, request.data)
-        await payloads.trim(len(request.data) + INLINE_BYTES * (not request.offset))
+        await payloads.keeper.count(len(request.data) + INLINE_BYTES * (not request.offset))
         return size
 
     def unpack(self, parcel: Parcel) -> bytes:
@@ -184,7 +186,7 @@ class Peer:
             return parcel
         if parcel.size > MAX_BODY_BYTES:
             raise MessageTooLarge(f"a message of {format_size(parcel.size)} is too large for the site's gateway")
-        return blobs.read_part(self._uploaded(parcel), 0, parcel.size)
+        return blobs.take_body(parcel, self._uploaded(parcel))
 
     def require_payloads(self, body: bytes) -> None:
         """Check that the site has uploaded the payloads that a message refers to, so that it cannot use any others.
@@ -215,22 +217,31 @@ class Peer:
     # -- to the site
 
     async def pack(self, body: bytes) -> Parcel:
-        """Let the site download a message's payloads, and the message itself if it is large. Raises `PayloadLost`."""
-        for each in await self.center.payloads.fetch(body) if has_references(body) else ():
-            _add(self._offered, Blob(each.id, each.size), MAX_OFFERED)
+        """Let the site download a message's payloads, and the message itself if it is large.
+
+        Raises the errors of `Payloads.fetch`.
+        """
+        for reference in await self.center.payloads.fetch(body, may_borrow=True) if has_references(body) else ():
+            self._offer(reference)
         if len(body) <= INLINE_BYTES:
             return body
-        reference = local_cache().add("bytes", body)
-        local_cache().end_lease(reference.id)
-        await self.center.payloads.trim(len(body))
-        _add(self._offered, blob := Blob(reference.id, reference.size), MAX_OFFERED)
+        blob = self._offer(local_cache().add("bytes", body))
+        await self.center.payloads.keeper.count(len(body))
+        return blob
+
+    def _offer(self, reference: Reference) -> Blob:
+        blob = Blob(reference.id, reference.size)
+        local_cache().entry(blob.id, blobs.LEASE_S)
+        _add(self._offered, blob, MAX_OFFERED)
         return blob
 
     def download(self, request: Download) -> bytes:
         if (blob := request.blob) not in self._offered:
             raise PayloadLost(f"this gateway has not sent that value to site {self.name}")
-        local_cache().entry(blob.id)
+        local_cache().entry(blob.id, blobs.LEASE_S)
         path = local_cache().require(Reference("bytes", blob.id, blob.size))
+        if request.offset + request.size >= blob.size:
+            local_cache().end_lease(blob.id)
         return blobs.read_part(path, request.offset, request.size)
 
 

@@ -173,7 +173,7 @@ class Submitter:
         self.direct = DirectRoute(
             bus,
             store,
-            Payloads(store, payloads, timings),
+            Payloads(store, payloads, timings, scope=self._routes.name),
             self._now,
             result_ttl_s,
             self._history,

@@ -20,6 +20,7 @@ from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery
 from fogactors.core import Actor, Exit, StopRequested
 from fogactors.errors import TaskDefinitionError
 from fogactors.payloads.client import Payloads
+from fogactors.payloads.private import current_directory
 from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import current_node
@@ -55,6 +56,7 @@ from fogactors.tasks.executor.state import STARTED, WAITING, Action, WorkerState
 from fogactors.tasks.executor.statuses import StatusWriter
 from fogactors.tasks.executor.store import GuardedStore
 from fogactors.tasks.executor.stuck import StuckThreads
+from fogactors.tasks.executor.transfers import ResultUploader
 from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.invoke import TimeLimits
@@ -192,10 +194,12 @@ class TierExecutor(Actor[Any]):
         self._pool = self._create_pool()
         self._pool.modules = [each.module for each in self._registry.definitions() if each.mode == "process"]
         self._threads = ThreadPool()
-        payloads, rng = Payloads(self._store, config.payloads, config.timings), self.ctx.system.rng
+        retry_s = config.timings.payload_result_s
+        payloads = Payloads(self._store, config.payloads, config.timings, scope=config.scope, retry_s=retry_s)
+        uploader = ResultUploader(payloads, config)
         memory_mb = self._capacity.size.memory_mb
         self._attempt = Attempt(
-            self._pool, self._threads, self._limits, payloads, config, memory_mb, rng, self._replace
+            self._pool, self._threads, self._limits, uploader, memory_mb, self.ctx.system.rng, self._replace
         )
         self._guarded = guarded = GuardedStore(self._store, config, emit)
         self._holds = ResultHolds(self._store, config, emit)
@@ -468,6 +472,7 @@ class TierExecutor(Actor[Any]):
     async def _run(self, held: HeldTask) -> None:
         slot = TaskSlot(held, self._suspend, self._request_resume, self._on_abandoned, self._jobs.loop)
         current.set(slot)
+        current_directory.set(slot.directory)
         for hooks in held.hooks:
             hooks.enter(held)
         if self._quarantine.suspects:
@@ -525,6 +530,7 @@ class TierExecutor(Actor[Any]):
 
     def _release(self, held: HeldTask, slot: TaskSlot) -> None:
         slot.is_over = True
+        slot.directory.close()
         for hooks in held.hooks:
             hooks.finished(held)
 

@@ -7,6 +7,7 @@ attempt, `run` either raises `CancelledError` or returns an outcome, depending o
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -20,20 +21,20 @@ from fogactors.errors import (
     ChildCrashed,
     FogError,
     MemoryLimitExceeded,
-    PayloadStoreFull,
     SoftTimeLimitExceeded,
     StartFailed,
     StepStoreUnavailable,
     StoreError,
+    StoreFull,
+    StoreUnreachable,
     TaskArgumentError,
     TaskResultError,
     TimeLimitExceeded,
 )
 from fogactors.payloads.backends import run_local
-from fogactors.payloads.client import Payloads
+from fogactors.payloads.local import close_directory
 from fogactors.payloads.references import find_references, has_references
 from fogactors.tasks.context import AttemptInfo
-from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
@@ -44,7 +45,7 @@ from fogactors.tasks.executor.outcomes import (
     RetryLater,
     Succeeded,
 )
-from fogactors.tasks.executor.transfers import upload_result
+from fogactors.tasks.executor.transfers import ResultUploader
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept
 from fogactors.tasks.invoke import TimeLimits, invoke
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
@@ -91,8 +92,7 @@ class Attempt:
         pool: The child processes, for tasks with `process=True`.
         threads: The threads for other synchronous tasks.
         limits: The timer that enforces the time limits of coroutines and threads.
-        payloads: The client that stores large results.
-        config: The executor's configuration.
+        uploader: The uploader for large results.
         memory_mb: The worker's memory capacity in MiB, which is the default memory limit of a child process.
         rng: The random number generator for retry delays.
         replace: A function that replaces a task with the flow that it returned.
@@ -101,8 +101,7 @@ class Attempt:
     pool: ProcessPool
     threads: ThreadPool
     limits: TimeLimits
-    payloads: Payloads
-    config: ExecutorConfig
+    uploader: ResultUploader
     memory_mb: float
     rng: random.Random
     replace: Callable[[TaskMessage, Outline], Awaitable[AttemptOutcome]]
@@ -117,6 +116,15 @@ class Attempt:
 
     async def run(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
         """Run a task once and return the outcome. A thread that cannot be stopped keeps `slot` occupied."""
+        outcome = await self._call(held, slot)
+        if slot.directory.path is not None and not held.stuck_threads:
+            # The upload may need the space. The cache has links to the files that the task has returned.
+            await close_directory(slot.directory)
+        if isinstance(outcome, Succeeded) and self.uploader.is_needed(outcome.value):
+            return await self._upload(held, slot, outcome.value)
+        return outcome
+
+    async def _call(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
         task, definition, limit_s = held.task, held.definition, held.limit_s
         decoded, held.arguments = held.arguments, None  # `bind` adds the context and resources to them.
         join(task.correlation_id or task.id, task.id, task.traceparent)
@@ -124,7 +132,7 @@ class Attempt:
         thread = _InThread(self.threads, task.id, slot.abandon_thread) if definition.mode == "thread" else None
         try:
             if definition.mode == "process":
-                return await self._in_process(held)
+                return await self._in_process(held, slot)
             is_in_user_code = True  # Decoding the arguments runs the user's validators.
             if decoded is None and has_references(task.args):  # Decoding a large value must not block the event loop.
                 args, kwargs = await run_local(
@@ -141,7 +149,7 @@ class Attempt:
             if isinstance(returned, _FLOWS):
                 returned = definition.outline(cast("object", returned))
                 if isinstance(returned, Outline):
-                    return await self.replace(task, returned)
+                    return await self._submit_flow(task, slot, returned)
         except Skip:
             return Succeeded(_NULL, skipped=True)
         except ChildCrashed as error:
@@ -165,29 +173,34 @@ class Attempt:
             requested_s = error.delay_s if isinstance(error, Retry) else None
             return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
         try:
-            value = definition.encode_result(returned)
+            try:
+                return Succeeded(definition.encode_result(returned))
+            except StoreFull:  # The cache has no space for a large value.
+                encode = partial(run_local, math.inf, definition.encode_result, returned)
+                return Succeeded(await self.uploader.payloads.retry_transfer(encode))
         except (TaskResultError, StoreError) as error:
             return self._not_stored(task, policy, error)
-        return await self._succeeded(task, policy, value)
 
-    async def _succeeded(self, task: TaskMessage, policy: RetryPolicy, value: Raw) -> AttemptOutcome:
-        """Return the outcome of an attempt that has returned a value, after uploading the value if it is large."""
-        if len(value) <= self.config.result_inline_bytes and not has_references(value):
-            return Succeeded(value)
-        if not self.payloads.store.is_shared:
+    async def _submit_flow(self, task: TaskMessage, slot: TaskSlot, flow: Outline) -> AttemptOutcome:
+        async with self.uploader.releasing_capacity(slot):
+            return await self.replace(task, flow)
+
+    async def _upload(self, held: HeldTask, slot: TaskSlot, value: Raw) -> AttemptOutcome:
+        """Upload the payloads of a return value, and return the attempt's outcome."""
+        if not self.uploader.payloads.store.is_shared:
             return Succeeded(_NULL, "the value is too large for a task queue without a store")
         try:
-            return Succeeded(await upload_result(self.payloads, self.config, task, value))
+            return Succeeded(await self.uploader.upload(held.task, slot, value))
         except FogError as error:
-            return self._not_stored(task, policy, error)
+            return self._not_stored(held.task, held.definition.settings.retry, error)
 
     def _not_stored(self, task: TaskMessage, policy: RetryPolicy, error: FogError) -> AttemptOutcome:
         """Return the outcome of an attempt whose value cannot be stored. It is retried only if that could help."""
         text = f"the task ran, but its result cannot be stored: {error}"
-        if isinstance(error, StoreError) and not isinstance(error, PayloadStoreFull):
+        if isinstance(error, StoreUnreachable):  # This worker may be cut off, and another may have finished the task.
             return NotRun(text)
         info = ErrorInfo(type=TaskResultError.__name__, message=text[:MESSAGE_LIMIT])
-        return self._failed(task, policy, info, isinstance(error, PayloadStoreFull), None)
+        return self._failed(task, policy, info, isinstance(error, StoreError), None)
 
     def _failed(
         self,
@@ -208,7 +221,7 @@ class Attempt:
         delay_s = next_delay(allowed, task.attempt, self.rng, retryable=retryable, requested_s=requested_s)
         return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)
 
-    async def _in_process(self, held: HeldTask) -> AttemptOutcome:
+    async def _in_process(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
         task, definition, interceptor = held.task, held.definition, held.interceptor
         outcome = await self.pool.run(
             definition.module,
@@ -223,14 +236,14 @@ class Attempt:
         )
         match outcome:
             case Done(nodes=list(nodes)):
-                return await self.replace(task, Outline(nodes))
+                return await self._submit_flow(task, slot, Outline(nodes))
             case Done(skipped=True):
                 return Succeeded(_NULL, skipped=True)
             case Done(value, error):
                 policy = definition.settings.retry
                 if error is not None:
                     return self._not_stored(task, policy, error.exception())
-                return await self._succeeded(task, policy, Raw(value))
+                return Succeeded(Raw(value))
             case Mismatched(reason):
                 return Mismatch(reason)
             case Failed(error=error, is_import=True) if task.submission:  # The adapter has not seen this error.

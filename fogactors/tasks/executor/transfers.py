@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
+import asyncio
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
+from typing import Any, Final
 
 import anyio
 from msgspec import Raw
 
 from fogactors.clock import loop_time
-from fogactors.errors import FogError, PayloadLost, PayloadStoreFull, StoreError, StoreUnavailable
-from fogactors.payloads.cache import Pin
+from fogactors.core.scopes import background
+from fogactors.errors import (
+    MessageTooLarge,
+    PayloadLost,
+    StoreError,
+    StoreFull,
+)
+from fogactors.payloads.cache import Pin, local_cache
 from fogactors.payloads.client import Payloads
 from fogactors.payloads.index import Holder
 from fogactors.payloads.references import Reference, has_references
@@ -31,10 +39,23 @@ from fogactors.tasks.executor.outcomes import (
     Succeeded,
 )
 from fogactors.tasks.executor.state import Verdict
+from fogactors.tasks.slot import TaskSlot
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.calls import error_info
 from fogactors.wire.ids import flow_key, flow_of
 from fogactors.wire.messages import TaskMessage
+
+PERMIT_WAIT_S: Final = 60.0
+"""The time in seconds for which a task waits for a disk permit, before it is requeued for another worker."""
+PERMIT_POLL_S: Final = {"high": 0.01, "normal": 0.1, "low": 0.3}
+"""The interval in seconds at which a waiting task requests a disk permit, by priority."""
+OVERSIZED_HOPS: Final = 3
+"""The number of times that a task is requeued for a worker with a larger disk, before it becomes a dead letter."""
+MAX_WAITING_UPLOADS: Final = 16
+"""The number of tasks that may release their capacity while they wait for uploads. Any others keep their capacity,
+so that a worker stops producing results that it cannot store."""
+SLOW_UPLOAD_S: Final = 1.0
+"""The time in seconds after which a task that is waiting for an upload releases its capacity."""
 
 
 class Downloads(ExecutorHooks):
@@ -45,6 +66,7 @@ class Downloads(ExecutorHooks):
         self._payloads = executor.payloads
         self._pins: dict[HeldTask, dict[Reference, Pin]] = {}
         self._jobs: dict[HeldTask, Job] = {}
+        self._permits: dict[HeldTask, ExitStack] = {}
 
     def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
         return task.parameter is not None or has_references(task.args) is not None  # A step's input is added later.
@@ -52,20 +74,41 @@ class Downloads(ExecutorHooks):
     async def acquire(self, held: HeldTask) -> Verdict | None:
         if held in self._pins or not has_references(held.task.args):
             return None
-        try:
-            self._pins[held] = self._payloads.pin(held.task.args)
-        except (LookupError, StoreError):
-            self._jobs[held] = self._executor.jobs.start(self._download(held))
-            return "download"
-        return None
+        with suppress(LookupError, StoreError):
+            if self._take_permit(held):
+                self._pins[held] = self._payloads.pin(held.task.args)
+                return None
+        self._jobs[held] = self._executor.jobs.start(self._download(held))
+        return "download"
+
+    def _take_permit(self, held: HeldTask) -> bool:
+        """Try to get a disk permit for a task. Inputs that other tasks share, such as a model, do not count."""
+        if held not in self._permits:
+            references = set(self._payloads.known(held.task.args)).difference(*self._pins.values())
+            permit = local_cache().disk_permit(sum(reference.size for reference in references))
+            if permit is not None:
+                self._permits[held] = permit
+        return held in self._permits
+
+    async def _wait_for_permit(self, held: HeldTask) -> None:
+        deadline = loop_time() + PERMIT_WAIT_S
+        while not self._take_permit(held):
+            if loop_time() >= deadline:
+                raise StoreFull("the files of other tasks are using the worker's disk")
+            await anyio.sleep(PERMIT_POLL_S[held.task.priority])
 
     async def _download(self, held: HeldTask) -> None:
         try:
-            self._pins[held] = await self._payloads.fetch(held.task.args)
+            await self._wait_for_permit(held)
+            self._pins[held] = await self._payloads.fetch(held.task.args, may_borrow=True)
         except PayloadLost as error:
             self._executor.stop(held, await self._without_payload(held.task, error))
+        except MessageTooLarge as error:
+            if held.task.hops < OVERSIZED_HOPS:
+                self._executor.stop(held, NotRun(str(error)))
+            else:
+                self._executor.stop(held, FailedPermanently("bad_arguments", error_info(error)))
         except StoreError as error:
-            await self._payloads.report(error)
             self._executor.stop(held, NotRun(f"its payload cannot be downloaded: {error}"))
         except Exception as error:  # A bug in fogactors must fail only this task.
             self._executor.stop(held, FailedPermanently("failed", error_info(error)))
@@ -104,30 +147,55 @@ class Downloads(ExecutorHooks):
         self._pins.pop(held, None)
         if (job := self._jobs.pop(held, None)) is not None:
             job.cancel()
+        if (permit := self._permits.pop(held, None)) is not None:
+            permit.close()
+
+    async def run(self) -> None:
+        await self._payloads.register_reader()
 
     def tick(self) -> None:
-        if not self._pins and self._payloads.is_cache_over_budget:
-            self._executor.jobs.start(self._payloads.trim())
+        for held, permit in self._permits.items():
+            if _awaits_other_task(held):  # That task may need the permit.
+                permit.close()
+        if self._payloads.keeper.needs_cleanup():
+            self._executor.jobs.start(self._payloads.keeper.clean_up())
+
+    async def close(self) -> None:
+        for permit in self._permits.values():
+            permit.close()
 
 
-async def upload_result(payloads: Payloads, config: ExecutorConfig, task: TaskMessage, value: Raw) -> Raw:
-    """Store the payloads of a task's return value, and return the JSON for its result. See `upload_value`."""
-    keys = [result_key(task.id)]
-    if (flow_id := flow_of(task)) is not None:
-        keys += flow_key(flow_id), result_key(flow_id)
-    return await upload_value(payloads, config, value, Holder(f"result {task.id}", "result", keys, task.generation))
+def _awaits_other_task(held: HeldTask) -> bool:
+    return held.stage == "limited" or (held.stage == "suspended" and held.handles is not None)
 
 
-async def upload_value(payloads: Payloads, config: ExecutorConfig, value: Raw, holder: Holder) -> Raw:
-    """Apply `Payloads.put` to a value that a task has computed, and retry during an outage of up to a minute."""
-    deadline = loop_time() + config.timings.payload_wait_s
-    while True:
-        try:
-            return await payloads.put(value, config.result_inline_bytes, holder)
-        except FogError as error:
-            if isinstance(error, StoreError):
-                await payloads.report(error)
-            is_outage = isinstance(error, StoreUnavailable) and not isinstance(error, PayloadStoreFull)
-            if not is_outage or loop_time() >= deadline:
-                raise
-        await anyio.sleep(config.timings.retry_s)
+class ResultUploader:
+    """The part of an executor that stores the payloads of return values."""
+
+    def __init__(self, payloads: Payloads, config: ExecutorConfig) -> None:
+        self.payloads = payloads
+        self._inline_bytes = config.result_inline_bytes
+        self._waiting = asyncio.Semaphore(MAX_WAITING_UPLOADS)
+
+    def is_needed(self, value: Raw) -> bool:
+        """Return whether an encoded value has payloads, or is too large for a result."""
+        return len(value) > self._inline_bytes or has_references(value) is not None
+
+    async def upload(self, task: TaskMessage, slot: TaskSlot, value: Raw) -> Raw:
+        """Store a value's payloads, and return the JSON for the task's result. See `Payloads.put` for the errors."""
+        keys = [result_key(task.id)]
+        if (flow_id := flow_of(task)) is not None:
+            keys += flow_key(flow_id), result_key(flow_id)
+        holder = Holder(f"result {task.id}", "result", keys, task.generation)
+        async with self.releasing_capacity(slot):
+            return await self.payloads.put(value, self._inline_bytes, holder)
+
+    def releasing_capacity(self, slot: TaskSlot) -> AbstractAsyncContextManager[None]:
+        """Release the capacity of a task whose function has returned, if the `with` block is slow."""
+
+        async def release() -> None:
+            await anyio.sleep(SLOW_UPLOAD_S)
+            async with self._waiting:
+                await slot.released_during(anyio.sleep_forever)
+
+        return background(release)

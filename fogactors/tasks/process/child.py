@@ -17,7 +17,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from contextvars import copy_context
 from functools import cache, partial
 from importlib import import_module
@@ -36,6 +36,7 @@ from fogactors.errors import (
     UnknownTask,
 )
 from fogactors.logs.records import configure_logging
+from fogactors.payloads.private import AttemptDirectory, current_directory
 from fogactors.tasks.interception import Interceptor
 from fogactors.tasks.middleware import Execution, installed
 from fogactors.tasks.output import capture_output, renew_capture
@@ -194,7 +195,8 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
 def _handle(command: Command, resources: ProcessResources) -> Reply:
     match command:
         case RunTask():
-            with channel.running(command):
+            with channel.running(command), closing(AttemptDirectory()) as directory:
+                current_directory.set(directory)
                 return _run(command, resources)
         case OpenResource():
             return _open(command, resources)
