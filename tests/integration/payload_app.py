@@ -77,3 +77,36 @@ def split(text: str) -> list[File]:
 @service.task(name="parse")
 def parse(number: File) -> int:
     return int(number.path.read_text())
+
+
+@service.task(name="sign", retry=1)
+def sign(contract: File, customer: str, failures: int, ctx: Context = Context()) -> File:
+    """Edit and rename the input, which gives a wrong result if another attempt shares it."""
+    with contract.path.open("a") as stream:
+        stream.write(customer)
+    signed = contract.path.rename(contract.path.with_suffix(".pdf"))
+    time.sleep(0.1)
+    if ctx.attempt <= failures:
+        raise ConnectionError("the notary is unavailable")
+    return File(signed)
+
+
+@service.task(name="sign_in_child", retry=1, process=True)
+def sign_in_child(contract: File, customer: str, failures: int, ctx: Context = Context()) -> File:
+    return sign(contract, customer, failures, ctx)
+
+
+@service.task(name="hang_once")
+def hang_once(source: File, ctx: Context = Context()) -> str:
+    """Create a scratch file. In the first run, record the process ID and wait to be killed."""
+    work = source.path.rename(ctx.scratch_dir / "work")
+    mark = Path(__file__).with_name("hanging")
+    if not mark.exists():
+        mark.write_text(str(os.getpid()))
+        time.sleep(300)
+    return hashlib.sha256(work.read_bytes()).hexdigest()
+
+
+@service.task(name="hang_in_child", process=True)
+def hang_in_child(source: File, ctx: Context = Context()) -> str:
+    return hang_once(source, ctx)

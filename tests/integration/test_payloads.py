@@ -23,14 +23,23 @@ import psutil
 import pytest
 from PIL import Image
 
-from fogactors import File, StoreFull, StoreUnavailable, TaskFailed, chain, gather, track_transfers
+from fogactors import (
+    File,
+    MessageTooLarge,
+    Settings,
+    StoreUnavailable,
+    chain,
+    gather,
+    track_transfers,
+)
 from fogactors.errors import StoreRejected
 from fogactors.payloads.backends import open_url
 from fogactors.payloads.cache import CACHE_DIR, content_id
+from fogactors.timings import Timings
 from tests.integration.deployment import Deployment
 from tests.integration.fog import Command, Fog, Services, open_store, with_empty_store
 from tests.integration.page import free_port
-from tests.payloads.support import MIB, data
+from tests.payloads.support import MIB, data, used_bytes
 from tests.services.errors import ServiceUnavailable, skip_or_fail
 from tests.services.seaweedfs import SeaweedFS
 from tests.support.polling import eventually
@@ -239,7 +248,8 @@ async def test_s3_payload_survives_the_loss_of_its_index(app, s3):
         assert await handle.result(60) == sha256(data(5, 77))
 
 
-async def test_wrong_credentials_give_a_clear_error(app, s3):
+async def test_wrong_credentials_give_a_clear_error(app, s3, monkeypatch):
+    monkeypatch.setattr(Settings, "timings", Timings(payload_retry_s=1.0))
     app.configure(PAYLOADS__URL=s3.url(secret="incorrect"))
     await app.node()
     async with app.service:
@@ -288,13 +298,81 @@ async def test_full_disk_gives_a_clear_error_and_spares_the_journal(tmp_path, mo
         await up.line(" is up ")
         app.service.url = app.service.store = f"amqp://fog:a-long-password@127.0.0.1:{port}/%2F"
         async with app.service:
-            with pytest.raises(StoreFull, match=r"disk of the payload folder .* is full: .* MiB is needed"):
+            with pytest.raises(MessageTooLarge, match=r"exceeds the capacity \(36\.0 MiB\)"):
                 await app.code.digest.submit(app.file(50))
-            with pytest.raises(TaskFailed, match=r"its result cannot be stored.*is full"):
-                await (await app.code.flip.submit(app.file(20))).result(60)
+            handle = await app.code.flip.submit(app.file(20))
+            assert re.search(r"disk of the payload folder .* is full", await up.line("cannot transfer a payload"))
+            assert not (await handle.status()).is_finished
             assert await (await app.code.reverse.submit(b"ab")).result(60) == b"ba"
     finally:
         fog.clean_up()
+
+
+async def test_mixed_workload_survives_a_kill_on_a_small_disk(tmp_path, monkeypatch):
+    """Run more data than the disk holds through tasks of all sizes, with retries and flows."""
+    if (await anyio.run_process(["unshare", "--mount", "true"], check=False)).returncode:
+        skip_or_fail(ServiceUnavailable("mounting a small disk requires root"))
+    fog = Fog(Services("", ""), tmp_path)
+    app = App(fog, monkeypatch)
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "sitecustomize.py").write_text(QUICK)
+    mount = 'mount -t tmpfs -o size=200m,mode=700 tmpfs disk && exec "$@"'
+    via = ("env", f"PYTHONPATH={tmp_path}", "unshare", "--mount", "sh", "-c", mount, "sh")
+    settings = {"RUNTIME_DIR": str(tmp_path), "CACHE_DIR": "disk/cache", "UP__PASSWORD": "a-long-password"}
+    settings["STORE__RESULT_TTL_S"] = "10"
+    address = f"127.0.0.1:{free_port()}"
+    app.service.url = app.service.store = f"amqp://fog:a-long-password@{address}/%2F"
+    contract = data(2)
+    signers = (app.code.sign, app.code.sign.options(cpu=1), app.code.sign_in_child)
+
+    async def sign(number: int) -> None:
+        task = signers[number % 3]
+        call = task.call(File.from_bytes(contract, "contract.odt"), f"customer {number}", failures=number % 2)
+        handle = await chain(call, app.code.digest).submit()
+        assert await handle.result(120) == sha256(contract + b"customer %d" % number)
+
+    async def scan(seeds: range) -> None:
+        for seed in seeds:
+            content = data(10, seed)
+            handle = await app.code.digest.submit(File.from_bytes(content, "scan.tif"))
+            assert await handle.result(120) == sha256(content)
+
+    async def run_small_tasks() -> None:
+        words = [b"word %d" % number for number in range(100)]
+        handle = await gather(app.code.reverse.call(word) for word in words).submit()
+        assert await handle.result(120) == [word[::-1] for word in words]
+
+    async def kill_a_process() -> None:
+        handle = await app.code.hang_once.submit(File.from_bytes(data(15, 99), "video.mp4"))
+        await eventually(lambda: app.recorded("hanging"), timeout=120)
+        os.kill(app.recorded("hanging")[0], signal.SIGKILL)
+        assert await handle.result(120) == sha256(data(15, 99))
+
+    try:
+        up = fog.start("up", app.target, "--data", "disk/data", "-p", "2", "--listen", address, via=via, **settings)
+        await up.line(f"worker-{app.service.name} is up", timeout=60)
+        disk = Path(f"/proc/{up.process.pid}/cwd/disk")
+        async with app.service:
+            scans = (scan(range(1, 11)), scan(range(11, 21)))
+            await asyncio.gather(kill_a_process(), run_small_tasks(), *scans, *map(sign, range(18)))
+        await eventually(lambda: not any(disk.glob("data/payloads/*")), "the payloads are deleted", timeout=60)
+        journal_bytes = used_bytes(disk / "data")
+        await eventually(lambda: shutil.disk_usage(disk).used < journal_bytes + MIB, "the space is free", timeout=60)
+        await eventually(lambda: not any(disk.glob("cache/attempts/*")), "the private directories are removed")
+    finally:
+        fog.clean_up()
+        shutil.rmtree(tmp_path / "client", ignore_errors=True)
+
+
+async def test_directory_of_a_killed_child_process_is_removed(app):
+    await app.node()
+    attempts = app.fog.folder / "worker" / "attempts"
+    async with app.service:
+        handle = await app.code.hang_in_child.submit(app.file(0.1))
+        await eventually(lambda: app.recorded("hanging"), timeout=60)
+        assert any(attempts.glob("*/scratch/work"))
+        await handle.cancel()
+        await eventually(lambda: not any(attempts.iterdir()))
 
 
 async def test_command_submits_and_saves_files(app):
