@@ -9,17 +9,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 from fogactors.edge.protocol import Blob
 from fogactors.errors import PayloadLost
 from fogactors.payloads.backends import run_local
-from fogactors.payloads.cache import SEALED_AT, Pin, content_id, local_cache, seal, writing
+from fogactors.payloads.cache import LEASE_S, SEALED_AT, Pin, content_id, local_cache, seal, writing
 from fogactors.payloads.references import Reference
 from fogactors.util.files import link_or_copy
-
-LEASE_S: Final = 120.0
-"""The time in seconds for which a blob stays in the cache after each part, even if disk space is short."""
 
 
 def received(blob: Blob, peer: str) -> Path | None:
@@ -39,9 +35,11 @@ async def append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
         PayloadLost: The complete blob does not match its hash.
     """
     cache = local_cache()
-    if blob.size and not data and not (cache.root / blob.id).exists():
+    if blob.size and (offset or not data) and not (cache.root / blob.id).exists():
         return 0
     with writing(cache.root), Pin(cache, blob.id):
+        if data and received(blob, peer) is None:
+            cache.free_space(max(0, blob.size - offset))
         size = await _append(blob, peer, offset, data)
         cache.entry(blob.id, LEASE_S)
     return size
@@ -53,7 +51,6 @@ async def _append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
     if received(blob, peer) is None:
         with path.open("ab") as file:
             if file.tell() == offset <= blob.size - len(data):
-                cache.free_space(blob.size - offset)
                 file.write(data)
             if file.tell() < blob.size:
                 return file.tell()

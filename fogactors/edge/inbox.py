@@ -42,6 +42,7 @@ from fogactors.errors import (
     PayloadLost,
     ResultExpired,
     StoreError,
+    StoreFull,
     StoreUnavailable,
     WorkerLost,
 )
@@ -57,6 +58,8 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, TaskMessage, TaskResult
 from fogactors.wire.topology import DLX, Topology
 
+SPACE_WAIT_S: Final = 1200.0
+"""The time in seconds for which a command may delay its queue for lack of disk space. Results expire sooner."""
 CHECK_S: Final = 0.1
 """The interval at which the site checks for finished commands while it has any, in seconds."""
 RETRY_S: Final = 2.0
@@ -102,6 +105,8 @@ class Inbox:
         entries = journal.entries.get(_COMMANDS, {})
         self._commands = {task_id: msgpack.decode(value, type=_Saved) for task_id, (_, value) in entries.items()}
         self._awaited: dict[str, float] = {}
+        self._lacking_space: dict[str, tuple[str, float]] = {}
+        """The key of the last command of each queue that did not fit on the disk, and when it first failed."""
         self._has_commands, self._must_poll = asyncio.Event(), asyncio.Event()
         self._reset()
 
@@ -257,11 +262,7 @@ class Inbox:
         ticket, rank, known = command.ticket, rank_of(command.queue), self._commands.get(command.ticket.task_id)
         if known is None or (known.ticket.generation, known.is_queued) < (ticket.generation, True):
             body = await self._uplink.download_body(command.task, rank)
-            oversized = None
-            try:
-                await self._uplink.download_payloads(body, rank)
-            except MessageTooLarge as error:
-                oversized = error
+            oversized = await self._download_arguments(command, body, rank)
             task = decode(body, TaskMessage)
             for name in ("created", "not_before", "deadline"):
                 setattr(task, name, (at := getattr(task, name)) and at + shift)
@@ -285,6 +286,21 @@ class Inbox:
             saved.is_queued = True
             if self._commands.get(task.id) is saved:  # Its outcome may already have been reported.
                 self._save(saved)
+
+    async def _download_arguments(self, command: Command, body: bytes, rank: int) -> MessageTooLarge | None:
+        """Download a command's payloads. Return an error if they are too large for the site's disk."""
+        try:
+            await self._uplink.download_payloads(body, rank)
+        except MessageTooLarge as error:
+            return error
+        except StoreFull as error:
+            key, since = self._lacking_space.get(command.queue, ("", 0.0))
+            if key != command.key:
+                self._lacking_space[command.queue] = (command.key, loop_time())
+            elif loop_time() > since + SPACE_WAIT_S:
+                return MessageTooLarge(str(error))
+            raise
+        return None
 
     async def _dead_letter(self, command: Command, task: TaskMessage, error: FogError) -> None:
         """Fail a command that the site can never accept."""

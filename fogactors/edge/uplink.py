@@ -283,8 +283,10 @@ class Uplink:
         return blobs.take_body(parcel, await self._download(rank, parcel))
 
     async def download_payloads(self, body: bytes, rank: float) -> None:
-        """Download a message's payloads to the cache. Raises `MessageTooLarge` if one is larger than the disk."""
+        """Download a message's payloads to the cache. Raises `MessageTooLarge` if they are larger than the disk."""
         references = find_references(body)
+        if references:
+            local_cache().check_capacity(sum({reference.id: reference.size for reference in references}.values()))
         for each in references:  # The loop also visits the references that it appends.
             path = await self._download(rank, Blob(each.id, each.size))
             if each.kind == "json":

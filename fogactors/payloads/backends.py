@@ -104,6 +104,10 @@ class ExternalBackend(Backend):
     async def identity(self, *, may_create: bool) -> str:
         """Return a name that is the same in all processes that use this store. It contains no credentials."""
 
+    @abstractmethod
+    async def exists(self, copy: str) -> bool:
+        """Return whether the store has any part of a copy."""
+
 
 class Memory(Backend):
     """The backend that keeps payloads in the store's memory."""
@@ -179,6 +183,9 @@ class Folder(ExternalBackend):
 
         return f"folder {await self._run(identify)}"
 
+    async def exists(self, copy: str) -> bool:
+        return await self._run(lambda: self._file(copy).exists() or self._file(copy, DATA).exists())
+
     def _free_space(self, size: int, headroom: int = 0) -> None:
         """Check that `size` and `headroom` bytes fit. If the cache is on the same disk, evict entries as necessary."""
         space = disk_space(self._path)
@@ -194,9 +201,9 @@ class Folder(ExternalBackend):
         with suppress(FileNotFoundError):
             if cache.root.stat().st_dev == self._path.stat().st_dev:
                 cache.trim(math.inf, needed)
-        available = max(0, disk_space(self._path).spare - headroom)
-        if size > available:
-            text = f"{format_size(size)} is needed, but only {format_size(available)} is available"
+        available = max(0, disk_space(self._path).spare)
+        if needed > available:
+            text = f"{format_size(needed)} is needed, but only {format_size(available)} is available"
             raise OSError(errno.ENOSPC, text)
 
     def _check_mounted(self) -> None:
@@ -286,6 +293,12 @@ class ObjectStore(ExternalBackend):
     async def identity(self, *, may_create: bool) -> str:
         """Return the bucket and the prefix. The endpoint is omitted, because it may differ between networks."""
         return self._name.rstrip("/")
+
+    async def exists(self, copy: str) -> bool:
+        with self._explained(), suppress(FileNotFoundError):
+            await self._bucket.head_async(f"{copy}.0")
+            return True
+        return False
 
     async def _objects(self, prefix: str) -> list[str]:
         names: list[str] = []

@@ -50,6 +50,8 @@ CACHE_DIR: Final = "FOGACTORS_CACHE_DIR"
 """The environment variable for the cache's location. It is not a setting, because encoders cannot read the settings."""
 LEASE_S: Final = 3600.0
 """The time in seconds for which an encoded value is kept for its upload, even if the cache exceeds its budget."""
+FIRM_LEASE_S: Final = 300.0
+"""The first part of a lease in seconds. After it, the entry is evicted if a write would otherwise fail."""
 MAX_IDLE_S: Final = 86_400.0
 """The time in seconds after which an unused entry is removed, even if the cache is within its budget."""
 TRANSIENT_S: Final = 3.0
@@ -59,6 +61,8 @@ SPACE_WAIT_S: Final = 30.0
 SPACE_POLL_S: Final = 0.2
 MAX_PERMITS: Final = 256
 """The number of concurrent tasks above which disk space is considered plentiful."""
+UNLIMITED: Final = ExitStack()
+"""The disk permit that all tasks share while space is plentiful."""
 ENTRY_BYTES: Final = 16_384
 """The disk space that an entry is assumed to need in addition to its files."""
 SEALED_AT: Final = 946_684_800
@@ -280,7 +284,7 @@ class Cache:
         """
         count = self.spare_bytes() // max(1, size * (1 + WORKING_COPIES))
         if not size or count > MAX_PERMITS:
-            return ExitStack()
+            return UNLIMITED
         for number in range(max(1, count)):
             with ExitStack() as permit:
                 if permit.enter_context(self.claim(f"{size.bit_length():08x}{number:04x}")):
@@ -343,6 +347,16 @@ class Cache:
                 self.root.mkdir(0o700, parents=True, exist_ok=True)
             return disk_space(self.root).spare
 
+    def check_capacity(self, size: int) -> None:
+        """Raise `MessageTooLarge` if `size` bytes would not fit even if the disk were empty."""
+        with writing(self.root):
+            capacity = disk_space(self.root).capacity
+        if size > capacity:
+            raise MessageTooLarge(
+                f"{format_size(size)} of data exceeds the capacity ({format_size(capacity)}) of the disk that holds "
+                f"{self.root}; set {CACHE_DIR} to a directory on a larger disk"
+            )
+
     def free_space(self, size: int) -> None:
         """Evict entries until `size` more bytes fit on the disk.
 
@@ -352,13 +366,8 @@ class Cache:
         """
         if size <= self.spare_bytes() or not size:
             return
+        self.check_capacity(size)
         with writing(self.root):
-            capacity = disk_space(self.root).capacity
-            if size > capacity:
-                raise MessageTooLarge(
-                    f"a payload of {format_size(size)} exceeds the capacity ({format_size(capacity)}) of the disk "
-                    f"that holds {self.root}; set {CACHE_DIR} to a directory on a larger disk"
-                )
             self.trim(math.inf, size)
             spare = max(0, self.spare_bytes())
             if size > spare:
@@ -394,8 +403,12 @@ class Cache:
         total = sum(size for _, size, _ in entries)
         for used, size, path in sorted(entries):
             # Measure the disk each time, because removing a link may not free any space.
-            is_over = total > min(budget, self.spare_bytes() - needed)
-            if used > now or not (is_over or used < now - MAX_IDLE_S):
+            spare = self.spare_bytes() - needed
+            if used <= now:
+                may_remove = total > min(budget, spare) or used < now - MAX_IDLE_S
+            else:
+                may_remove = needed > 0 and spare < 0 and used < now + LEASE_S - FIRM_LEASE_S
+            if not may_remove:
                 break
             if self._remove(path, used):
                 total -= size

@@ -7,7 +7,7 @@ import logging
 import math
 import os
 import zlib
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
@@ -27,6 +27,7 @@ from fogactors.errors import (
     PayloadLost,
     PayloadStoreFull,
     StoreError,
+    StoreFull,
     StoreUnavailable,
     StoreUnreachable,
 )
@@ -140,6 +141,8 @@ class Payloads:
         self._admitted_at = defaultdict[str, float](float)
         self._verified: dict[str, list[Reference]] = {}
         """The references inside each value whose cached copy this client has checked."""
+        self._present = deque[str](maxlen=MAX_VERIFIED)
+        """The copies that this client has seen in its external store."""
         self.keeper = CacheKeeper(self.config.cache_mb << 20)
         self._linker = Linker(store)
         self._scope = scope
@@ -237,6 +240,8 @@ class Payloads:
         if self.config.url and holder.kind != "result":
             registered = await self._retry("index", partial(readers.registered_stores, self.index, self._scope))
             readers.check_store(await self._retry("identify", self._identify), registered)
+        if self.config.url:
+            await for_each(references, self._check_external_copy)
         ids = list(dict.fromkeys(reference.id for reference in references))
         hold = partial(self._retry, "hold", partial(self.index.hold, holder, self._ttl_s(holder), ids))
         if await hold():
@@ -247,6 +252,16 @@ class Payloads:
             if not await hold():
                 raise StoreUnavailable("a payload was deleted during its upload, because the upload stalled")
         await self.keeper.count(total)
+
+    async def _check_external_copy(self, reference: Reference) -> None:
+        """Have a payload uploaded again if the index lists a copy that was stored under an earlier URL."""
+        copy = await self._retry("index", partial(self.index.find, reference.id))
+        if copy is None or copy.location != "url" or not copy.is_complete or copy.name in self._present:
+            return
+        if await self._retry("read", partial(self._external.exists, copy.name)):
+            self._present.append(copy.name)
+        else:
+            await self._retry("index", partial(self.index.mark, copy, is_complete=False))
 
     async def attach(self, message: Struct, field: str, limit: int, holder: Holder) -> None:
         """Apply `put` to a field of a message, so that the whole message has at most `limit` bytes."""
@@ -293,21 +308,31 @@ class Payloads:
         async with self._uploading.setdefault(reference.id, asyncio.Lock()):
             if (copy := await self._admit(reference, lease, total)).is_complete:
                 return
-            backend, (path, hashed) = self.backend(copy.location), await run_local(reference.size, locate, reference)
-            size, advance = backend.part_bytes, _progress("upload", reference, 0)
+            await self._linker.donate(reference, copy)
+            path, hashed = await run_local(reference.size, locate, reference)
+            while not await self._send_file(reference, copy, path, hashed):
+                try:  # The file may have belonged to another task that had the same content.
+                    path, hashed = await run_local(reference.size, locate, reference)
+                except PayloadLost:
+                    raise PayloadLost(f"a payload ({reference}) was changed or deleted during its upload") from None
 
-            async def send(number: int) -> None:
-                async with self._slots["upload"]:
-                    data = await run_local(reference.size, _read_part, path, reference, number, size)
-                    await backend.write(copy.name, number, reference.size - number * size, data)
-                advance(len(data) - CHECKSUM_BYTES)
+    async def _send_file(self, reference: Reference, copy: StoredCopy, path: Path, hashed: bytes) -> bool:
+        """Upload the parts of a file. Return whether the file stayed unchanged, so that the copy is complete."""
+        backend = self.backend(copy.location)
+        size = backend.part_bytes
+        advance = _progress("upload", reference, 0)
 
-            # A part waits without a slot, because a smaller upload may still fit.
-            await for_each(_numbers(reference, size), lambda number: self._retry("write", partial(send, number)))
-            is_intact = await run_local(reference.size, has_content, path, reference, hashed)
-            await self._retry("index", partial(self.index.mark, copy, is_complete=is_intact))
-            if not is_intact:
-                raise PayloadLost(f"{path} was changed or deleted during its upload")
+        async def send(number: int) -> None:
+            async with self._slots["upload"]:
+                data = await run_local(reference.size, _read_part, path, reference, number, size)
+                await backend.write(copy.name, number, reference.size - number * size, data)
+            advance(len(data) - CHECKSUM_BYTES)
+
+        # A part waits without a slot, because a smaller upload may still fit.
+        await for_each(_numbers(reference, size), lambda number: self._retry("write", partial(send, number)))
+        is_intact = await run_local(reference.size, has_content, path, reference, hashed)
+        await self._retry("index", partial(self.index.mark, copy, is_complete=is_intact))
+        return is_intact
 
     async def _admit(self, reference: Reference, lease: Holder, total: int) -> StoredCopy:
         """Start an upload. If memory is short, wait in line for as long as the uploads ahead make progress."""
@@ -374,6 +399,9 @@ class Payloads:
         try:
             await for_each(find_references(raw), fetch_one)
             return dict(pins)
+        except StoreFull:  # Each payload may fit, although they can never fit together.
+            local_cache().check_capacity(sum({reference.id: reference.size for reference in pins}.values()))
+            raise
         finally:
             pins.clear()  # A traceback or a reference cycle must not keep the payloads pinned.
 

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from fogactors.errors import StoreError, StoreFull
-from fogactors.payloads.backends import run_local
+from fogactors.payloads.backends import DATA, run_local
 from fogactors.payloads.cache import content_id, is_sealed, local_cache
-from fogactors.payloads.index import PayloadIndex
+from fogactors.payloads.file import reuse_snapshot
+from fogactors.payloads.index import PayloadIndex, StoredCopy
 from fogactors.payloads.private import AttemptDirectory, current_directory, find_abandoned, remove_abandoned
 from fogactors.payloads.references import Reference
 from fogactors.payloads.served import ServedFolder
@@ -112,6 +113,17 @@ class Linker:
             cache.mark_transient(reference.id)
             if await self._is_intact(stored, reference):
                 cache.link(reference, stored, may_borrow=may_borrow)
+
+    async def donate(self, reference: Reference, copy: StoredCopy) -> None:
+        """Try to link a cached payload into the data directory. Its upload then only compares and flushes the data."""
+        if copy.location != "disk" or self._may_be_local is False:
+            return
+        with suppress(StoreError, OSError):
+            await run_local(reference.size, reuse_snapshot, reference)
+            cached = local_cache().find(reference, may_borrow=False)
+            checksums = cached and await ServedFolder(self._store).create(copy.name)
+            if cached and checksums and checksums.exists():
+                checksums.with_suffix(DATA).hardlink_to(cached)
 
     async def deduplicate(self, reference: Reference) -> None:
         """Try to release the space that an uploaded payload uses in the cache."""

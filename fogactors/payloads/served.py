@@ -57,7 +57,7 @@ class DataFolder(Folder):
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray | memoryview) -> None:
         def write() -> None:
-            self._free_space(rest, headroom)
+            self._free_space(0 if _is_read_only(self._file(copy, DATA)) else rest, headroom)
             with self._sealing:
                 self._write_data(copy, number, memoryview(data)[:-CHECKSUM_BYTES])
             with open_for_update(self._file(copy, CHECKSUMS)) as checksums, self._file(copy, DATA).open("rb") as stream:
@@ -80,7 +80,7 @@ class DataFolder(Folder):
 
     def _write_data(self, copy: str, number: int, data: memoryview) -> None:
         path = self._file(copy, DATA)
-        if path.exists() and _is_read_only(path):
+        if _is_read_only(path):
             # Tasks may be reading this file through links, so neither a second upload nor a repair may change it.
             if read_block(path, number, self.part_bytes) == bytes(data):
                 return
@@ -89,6 +89,12 @@ class DataFolder(Folder):
         with open_for_update(path) as stream:
             stream.seek(number * self.part_bytes)
             stream.write(data)
+
+    async def create(self, copy: str) -> bytes:
+        """Create a copy's checksum file, and return its path. A local client can then link its data next to it."""
+        path = self._file(copy, CHECKSUMS)
+        await self._run(path.touch)
+        return bytes(path)
 
     async def locate(self, payload_id: str) -> bytes | None:
         """Seal a payload's file, and return its path. Return `None` if the folder has no complete file for it."""
@@ -119,7 +125,7 @@ def _headroom(copy: StoredCopy | None, stored_bytes: int) -> int:
 
 
 def _is_read_only(path: Path) -> bool:
-    return not path.stat().st_mode & stat.S_IWUSR
+    return path.exists() and not path.stat().st_mode & stat.S_IWUSR
 
 
 class ServedFolder(Backend):
@@ -143,7 +149,14 @@ class ServedFolder(Backend):
 
     async def locate(self, payload_id: str) -> Path | None:
         """Return the path that a payload's file has on the server's machine, if a cache may link to that file."""
-        path = await self._ask(f"locate {payload_id}")
+        return await self._ask_path(f"locate {payload_id}")
+
+    async def create(self, copy: str) -> Path | None:
+        """Call `DataFolder.create`, if the server allows links."""
+        return await self._ask_path(f"create {copy}")
+
+    async def _ask_path(self, request: str) -> Path | None:
+        path = await self._ask(request)
         return Path(os.fsdecode(path)) if isinstance(path, bytes) else None  # Version 0.3 replies with a list.
 
     async def _ask(self, request: str, data: bytes | bytearray = b"") -> Any:
@@ -170,6 +183,8 @@ def serve_folder(keyspace: Keyspace, path: Path, *, allows_links: bool) -> None:
                 return await folder.delete(copy)
             case ["locate", payload_id]:
                 return await folder.locate(payload_id) if allows_links else None
+            case ["create", copy]:
+                return await folder.create(copy) if allows_links else None
             case words:
                 return await folder.copies(words[-1])
 

@@ -703,9 +703,14 @@ class TaskDef(Generic[P, R]):
             return returned
         return self.service.outline(self, cast("Work[Any]", returned))
 
-    def encode_result(self, value: object) -> Raw:
-        """Encode a result as JSON. Raises `TaskResultError` if the result cannot be encoded and then decoded again."""
+    def encode_result(self, value: object, *, inline: bool = False) -> Raw:
+        """Encode a result as JSON. Raises `TaskResultError` if the result cannot be encoded and then decoded again.
+
+        A large value is moved to the payload cache, unless `inline` is true.
+        """
         try:
+            if inline:
+                return Raw(self._result.encode_result(value))
             return Raw(values.encode_result(self._result, value))
         except StoreError:
             raise

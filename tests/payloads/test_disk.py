@@ -7,7 +7,7 @@ import os
 import pytest
 from msgspec import Raw
 
-from fogactors import File, StoreFull, TaskFailed
+from fogactors import Context, File, StoreFull, TaskFailed
 from fogactors.payloads.cache import REHASHED_BYTES
 from fogactors.payloads.index import Holder
 from fogactors.payloads.served import serve_folder
@@ -66,6 +66,37 @@ async def test_downloads_leave_space_for_running_tasks(service, measure, tmp_pat
         clear_cache()
         limit_disk(monkeypatch, tmp_path, 5)
         assert await service.results(handles, 300) == [MIB] * 12
+
+
+async def test_tasks_take_turns_to_copy_a_shared_input(service, measure, tmp_path, monkeypatch):
+    limit_disk(monkeypatch, tmp_path, 5)
+    async with service.testing():
+        handles = [await measure.submit(photo(1), 1) for _ in range(8)]
+        assert await service.results(handles, 300) == [MIB] * 8
+
+
+async def test_limited_tasks_do_not_fill_the_disk(service, tmp_path, monkeypatch):
+    @service.task(rate="1/10s")
+    async def measure(photo: File) -> int:
+        return len(photo.path.read_bytes())
+
+    async with service.testing(skip_delays=False):
+        handles = [await measure.options(delay_s=2).submit(photo(1, seed)) for seed in range(7)]
+        clear_cache()
+        limit_disk(monkeypatch, tmp_path, 5)
+        assert await service.results(handles, 300) == [MIB] * 7
+
+
+async def test_inputs_that_cannot_fit_together_fail_the_task(service, tmp_path, monkeypatch):
+    @service.task
+    async def compare(left: File, right: File) -> None: ...
+
+    async with service.testing(skip_delays=False):
+        handle = await compare.options(delay_s=2).submit(photo(3), photo(3, 1))
+        clear_cache()
+        limit_disk(monkeypatch, tmp_path, 5)
+        with pytest.raises(TaskFailed, match="exceeds the capacity"):
+            await handle.result(300)
 
 
 async def test_task_may_await_another_on_a_small_disk(service, measure, tmp_path, monkeypatch):
@@ -146,6 +177,18 @@ async def test_client_keeps_no_second_copy(service, measure, tmp_path):
         use_folder(fog, tmp_path)
         await measure.options(delay_s=60).submit(photo(3))
         assert used_bytes(tmp_path) < 3.1 * MIB
+
+
+async def test_result_may_use_most_of_the_disk(service, tmp_path, monkeypatch):
+    @service.task
+    async def render(ctx: Context = Context()) -> File:
+        (ctx.scratch_dir / "video").write_bytes(data(3))
+        return File(ctx.scratch_dir / "video")
+
+    limit_disk(monkeypatch, tmp_path, 4)
+    async with service.testing() as fog:
+        use_folder(fog, tmp_path)
+        assert (await (await render.submit()).result(30)).readonly_path.read_bytes() == data(3)
 
 
 async def test_damaged_file_in_the_data_directory_is_detected(service, measure, tmp_path):

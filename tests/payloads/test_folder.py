@@ -117,3 +117,12 @@ async def test_misconfigured_worker_does_not_block_clients_permanently(service, 
         await misconfigured.register_reader()
         await asyncio.sleep(REFRESH_S + 1)
         assert await (await measure.submit(data(2))).result(30) == 2 * MIB
+
+
+async def test_payload_is_uploaded_again_if_the_folder_lacks_it(service, measure, share):
+    async with service.testing(skip_delays=False):
+        await measure.options(delay_s=600).submit(data(2))
+        next(share.glob("*-*")).unlink()
+        handle = await measure.options(delay_s=2).submit(data(2))
+        clear_cache()
+        assert await handle.result(30) == 2 * MIB

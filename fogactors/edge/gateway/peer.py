@@ -29,7 +29,7 @@ from fogactors.edge import blobs
 from fogactors.edge.protocol import Blob, Download, Parcel, Ticket, Upload
 from fogactors.errors import AccessRefused, BusError, FogError, MessageTooLarge, PayloadLost, WireError
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.payloads.cache import local_cache
+from fogactors.payloads.cache import ENTRY_BYTES, LEASE_S, local_cache
 from fogactors.payloads.client import Payloads
 from fogactors.payloads.references import Reference, has_references, iter_untrusted
 from fogactors.runtime.connect import create_submitter
@@ -140,6 +140,8 @@ class Peer:
         self.center, self.enrollment, self.name = center, enrollment, enrollment.name
         self.ttl_s = center.settings.heartbeat.ttl_s
         self.recent = OrderedDict[str, None]()
+        self._leased = OrderedDict[Blob, None]()
+        self._leased_bytes = 0
         self._offered = OrderedDict[Blob, None]()
 
     def require(self, name: str, *, is_exact: bool = False) -> None:
@@ -169,6 +171,18 @@ class Peer:
     def _signature(self, ticket: Ticket) -> bytes:
         return hmac.digest(self.enrollment.key.encode(), msgpack.encode(astuple(ticket)[:-1]), "sha256")[:16]
 
+    def _count_lease(self, blob: Blob) -> None:
+        """Record a lease in the cache. End the oldest ones if the site holds more than the cache's budget."""
+        if blob not in self._leased:
+            self._leased_bytes += blob.size + ENTRY_BYTES
+        self._leased[blob] = None
+        self._leased.move_to_end(blob)
+        budget = self.center.payloads.config.cache_mb << 20
+        while len(self._leased) > MAX_OFFERED or (self._leased_bytes > budget and len(self._leased) > 1):
+            oldest, _ = self._leased.popitem(last=False)
+            self._leased_bytes -= oldest.size + ENTRY_BYTES
+            local_cache().end_lease(oldest.id)
+
     # -- from the site
 
     async def upload(self, request: Upload) -> int:
@@ -177,6 +191,7 @@ class Peer:
             text = f"a payload of {format_size(request.blob.size)} exceeds [payloads] cache_mb at the site's gateway"
             raise MessageTooLarge(text)
         size = await blobs.append(request.blob, self.name, request.offset, request.data)
+        self._count_lease(request.blob)
         await payloads.keeper.count(len(request.data) + INLINE_BYTES * (not request.offset))
         return size
 
@@ -231,14 +246,16 @@ class Peer:
 
     def _offer(self, reference: Reference) -> Blob:
         blob = Blob(reference.id, reference.size)
-        local_cache().entry(blob.id, blobs.LEASE_S)
+        local_cache().entry(blob.id, LEASE_S)
+        self._count_lease(blob)
         _add(self._offered, blob, MAX_OFFERED)
         return blob
 
     def download(self, request: Download) -> bytes:
         if (blob := request.blob) not in self._offered:
             raise PayloadLost(f"this gateway has not sent that value to site {self.name}")
-        local_cache().entry(blob.id, blobs.LEASE_S)
+        local_cache().entry(blob.id, LEASE_S)
+        self._count_lease(blob)
         path = local_cache().require(Reference("bytes", blob.id, blob.size))
         if request.offset + request.size >= blob.size:
             local_cache().end_lease(blob.id)

@@ -17,7 +17,7 @@ from fogactors.errors import (
     StoreError,
     StoreFull,
 )
-from fogactors.payloads.cache import Pin, local_cache
+from fogactors.payloads.cache import UNLIMITED, Pin, local_cache
 from fogactors.payloads.client import Payloads
 from fogactors.payloads.index import Holder
 from fogactors.payloads.references import Reference, has_references
@@ -82,10 +82,13 @@ class Downloads(ExecutorHooks):
         return "download"
 
     def _take_permit(self, held: HeldTask) -> bool:
-        """Try to get a disk permit for a task. Inputs that other tasks share, such as a model, do not count."""
+        """Try to get a disk permit for a task, and return whether it has one."""
         if held not in self._permits:
-            references = set(self._payloads.known(held.task.args)).difference(*self._pins.values())
-            permit = local_cache().disk_permit(sum(reference.size for reference in references))
+            references = set(self._payloads.known(held.task.args))
+            new = references.difference(*self._pins.values())
+            # A file that other tasks are using, such as a model, needs no download, but the task may copy it.
+            shared_bytes = sum(reference.size for reference in references - new if reference.kind == "file")
+            permit = local_cache().disk_permit(sum(reference.size for reference in new) + shared_bytes // 2)
             if permit is not None:
                 self._permits[held] = permit
         return held in self._permits
@@ -124,6 +127,11 @@ class Downloads(ExecutorHooks):
             return Duplicate()
         return FailedPermanently("bad_arguments", error_info(error))
 
+    def wait(self, held: HeldTask) -> None:
+        """On a small disk, leave the space to the tasks that the limit allows to run."""
+        if self._permits.get(held) is not UNLIMITED:
+            self.forget(held)
+
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
         """Renew the payloads of a task that may run again. This includes a step's input, which a replay needs."""
         if isinstance(outcome, Succeeded | Recorded | Returned) or not has_references(held.task.args):
@@ -155,7 +163,7 @@ class Downloads(ExecutorHooks):
 
     def tick(self) -> None:
         for held, permit in self._permits.items():
-            if _awaits_other_task(held):  # That task may need the permit.
+            if held.stage == "suspended" and held.handles is not None:  # The awaited task may need the permit.
                 permit.close()
         if self._payloads.keeper.needs_cleanup():
             self._executor.jobs.start(self._payloads.keeper.clean_up())
@@ -163,10 +171,6 @@ class Downloads(ExecutorHooks):
     async def close(self) -> None:
         for permit in self._permits.values():
             permit.close()
-
-
-def _awaits_other_task(held: HeldTask) -> bool:
-    return held.stage == "limited" or (held.stage == "suspended" and held.handles is not None)
 
 
 class ResultUploader:

@@ -31,6 +31,7 @@ from fogactors.clock import utc_now
 from fogactors.errors import (
     StartFailed,
     StoreError,
+    StoreFull,
     TaskArgumentError,
     TaskResultError,
     UnknownTask,
@@ -43,6 +44,7 @@ from fogactors.tasks.output import capture_output, renew_capture
 from fogactors.tasks.process import forkserver
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
+    MAX_FRAME,
     ChildReady,
     Command,
     Done,
@@ -261,9 +263,19 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
     except BaseException as error:  # Even SystemExit and KeyboardInterrupt must not terminate this process.
         return _failed(error, policy, interceptor)
     try:
-        return Done(bytes(definition.encode_result(returned)))
+        return Done(_encode_result(definition, returned))
     except (TaskResultError, StoreError) as error:
         return Done(error=RelayedError.of(error))
+
+
+def _encode_result(definition: TaskDef[..., Any], returned: object) -> bytes:
+    try:
+        return bytes(definition.encode_result(returned))
+    except StoreFull:  # Let the worker wait for disk space, which does not count toward the time limit.
+        value = definition.encode_result(returned, inline=True)
+        if len(value) >= MAX_FRAME:
+            raise
+        return bytes(value)
 
 
 def _call(definition: TaskDef[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
