@@ -9,7 +9,8 @@ from msgspec import Struct
 
 from fogactors.errors import NoTierFits
 from fogactors.tasks.isolation import Isolation
-from fogactors.tasks.tiers import Amount, Tier
+from fogactors.tasks.tiers import NONE, Amount, Tier
+from fogactors.tasks.timeshare import QueueUsage, TimeShare
 from fogactors.wire.messages import Priority
 
 
@@ -80,6 +81,8 @@ class Budget:
         owned: The capacity that it has now.
         free: The part of `owned` that no task has reserved.
         stuck: The reservations of stuck threads, which may never be released.
+        frozen: The capacity that the worker's unresponsive processes own.
+        deferred: The queues that must not start tasks now (see `fogactors.tasks.timeshare`).
         isolation: The lock for running a suspect alone, which executors share with the hosts of durable actors.
         attempts: The identities of the attempts that have started on this machine and have not been acknowledged.
     """
@@ -87,15 +90,18 @@ class Budget:
     def __init__(self, size: Amount) -> None:
         self.size = self.limit = self.owned = self.free = size
         self.stuck: dict[object, Amount] = {}
+        self.frozen = NONE
+        self.deferred = frozenset[str]()
         self.isolation = Isolation()
         self.attempts = set[Hashable]()
+        self._time_share = TimeShare(size)
         self._reservations = 0
         self._line: dict[object, Callable[[], None]] = {}
 
     @property
     def usable(self) -> Amount:
-        """The limit minus the reservations of stuck threads."""
-        return self.limit - sum(self.stuck.values(), Amount(0, 0)) if self.stuck else self.limit
+        """The limit minus the capacity of stuck threads and unresponsive processes."""
+        return self.limit - sum(self.stuck.values(), self.frozen)
 
     @property
     def is_idle(self) -> bool:
@@ -120,6 +126,15 @@ class Budget:
 
     def offer(self, idle: Amount, want: Want | None) -> None:
         """Report the capacity for which this process has no use now, and the task that is waiting for more, if any."""
+
+    def report(self, executor: object, usages: list[QueueUsage], now: float) -> None:
+        """Report how an executor's queues are using the capacity. This may change `deferred`."""
+        self._time_share.report(executor, usages, now)
+        self.deferred = self._time_share.deferred
+
+    def forget(self, executor: object) -> None:
+        """Discard the last report of an executor that has stopped."""
+        self._time_share.forget(executor)
 
     def is_wanted_elsewhere(self) -> bool:
         """Return whether another process is waiting for capacity."""

@@ -46,6 +46,9 @@ class Amount(Struct, frozen=True, gc=False):
         return int(min(by_cpu, by_memory, MAX_SLOTS))
 
 
+NONE: Final = Amount(0.0, 0.0)
+
+
 class Tier(Struct, frozen=True):
     """A resource tier.
 

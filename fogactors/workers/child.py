@@ -14,6 +14,7 @@ from typing import cast
 import anyio
 from msgspec import Struct
 
+from fogactors.clock import loop_time
 from fogactors.core.scopes import background
 from fogactors.errors import StoreError
 from fogactors.roles import Health
@@ -25,10 +26,9 @@ from fogactors.tasks.process.frames import HEADER, encode
 from fogactors.tasks.requests import PauseState
 from fogactors.workers.attempts import SharedAttempts
 from fogactors.workers.messages import (
-    Allowance,
     Assignment,
+    BudgetUpdate,
     Manifest,
-    Recall,
     StopAll,
     WorkerStatus,
     decode_from_parent,
@@ -124,10 +124,11 @@ class ParentLink:
         with suppress(EOFError, OSError):
             while self._budget is not None:
                 await anyio.wait_readable(self._socket)
-                self._budget.receive(cast("Allowance | Recall", self._receive()))
+                self._budget.receive(cast("BudgetUpdate", self._receive()))
 
     async def _report(self) -> None:
         while True:
+            self._liveness.ticked_at[0] = loop_time()
             self._send_status()
             await anyio.sleep(TICK_S)
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 from fogactors.store import AttemptStart
 from fogactors.tasks.capacity import Want
 from fogactors.tasks.tiers import Amount
+from fogactors.tasks.timeshare import QueueUsage
 
 # -- from a worker process
 
@@ -57,6 +58,12 @@ class Surplus(Struct, frozen=True, tag=True):
 
     amount: Amount
     want: Want | None
+
+
+class UsageReport(Struct, frozen=True, tag=True):
+    """A sample of how the process's queues are using its capacity."""
+
+    usages: list[QueueUsage]
 
 
 class StopAll(Struct, frozen=True, tag=True):
@@ -112,5 +119,16 @@ class Recall(Struct, frozen=True, tag=True):
     is_active: bool
 
 
-decode_from_worker: Final = msgspec.msgpack.Decoder(Manifest | WorkerStatus | Surplus | StopAll | KillRequest).decode
-decode_from_parent: Final = msgspec.msgpack.Decoder(Assignment | Allowance | Recall).decode
+class Restrictions(Struct, frozen=True, tag=True):
+    """The queues that must not start tasks, and the capacity that unresponsive processes own."""
+
+    deferred: frozenset[str]
+    frozen: Amount
+
+
+BudgetUpdate = Allowance | Recall | Restrictions
+
+decode_from_worker: Final = msgspec.msgpack.Decoder(
+    Manifest | WorkerStatus | Surplus | UsageReport | StopAll | KillRequest
+).decode
+decode_from_parent: Final = msgspec.msgpack.Decoder(Assignment | BudgetUpdate).decode

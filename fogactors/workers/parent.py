@@ -43,6 +43,7 @@ from fogactors.workers.messages import (
     Manifest,
     StopAll,
     Surplus,
+    UsageReport,
     WorkerStatus,
     decode_from_worker,
 )
@@ -155,6 +156,7 @@ class _ProcessState:
     process: ForkedProcess | None = None
     status: WorkerStatus = field(default_factory=WorkerStatus)
     paused: tuple[str, ...] = ()
+    unresponsive_s: float = 0.0
     interrupted: list[AttemptStart] = field(default_factory=list[AttemptStart])
 
 
@@ -259,6 +261,7 @@ class Workers:
         finally:
             await process.kill()
             was_ready, state.process, state.status = state.status.is_ready, None, WorkerStatus()
+            state.unresponsive_s = 0.0
             self._allocator.leave(state.index)
             os.pwrite(self._attempts.fileno(), bytes(REGION_BYTES), state.index * REGION_BYTES)
         code = process.returncode or 0
@@ -300,7 +303,8 @@ class Workers:
             process.send_signal(signal.SIGKILL)
 
         listen, watch = partial(self._listen, state, process), partial(self._watch_gil, process, liveness)
-        async with background(*(partial(kill_after, each) for each in (drain, listen, watch))):
+        killers = [partial(kill_after, wait) for wait in (drain, listen, watch)]
+        async with background(*killers, partial(self._watch_loop, state, liveness)):
             await process.wait()
 
     async def _listen(self, state: _ProcessState, process: ForkedProcess) -> None:
@@ -310,6 +314,8 @@ class Workers:
                 match message := decode_from_worker(await process.channel.receive()):
                     case Surplus():
                         self._allocator.offered(state.index, message)
+                    case UsageReport():
+                        self._allocator.reported(state.index, message, loop_time())
                     case WorkerStatus():
                         state.status, state.paused = message, message.paused
                         self._has_started = self._has_started or message.is_ready
@@ -323,6 +329,15 @@ class Workers:
                     case _:
                         pass
         await anyio.sleep(THREAD_WAIT_S + EXIT_MARGIN_S)  # The process is exiting.
+
+    async def _watch_loop(self, state: _ProcessState, liveness: Liveness) -> None:
+        """Track whether a process's event loop is running, so that the other processes do not wait for it."""
+        while True:
+            ticked_at = liveness.ticked_at[0]
+            await anyio.sleep(CHECK_S)
+            is_responsive = liveness.ticked_at[0] != ticked_at
+            state.unresponsive_s = 0.0 if is_responsive else state.unresponsive_s + CHECK_S
+            self._allocator.set_responsive(state.index, is_responsive)
 
     async def _watch_gil(self, process: ForkedProcess, liveness: Liveness) -> None:
         """Return when a process has not run Python code for too long. `StuckWatch` handles the other cases."""

@@ -6,6 +6,9 @@ it starts a task. The parent applies the executor's scheduling policy to these r
 processes and a large task cannot starve. A request also lists smaller tasks that the process can start while the
 requested task does not fit. The recall ends once no large task is waiting.
 
+The parent also keeps the worker's `TimeShare`, and notifies the processes of deferred queues. An unresponsive process
+cannot release its capacity, so the other processes skip the tasks that would need it.
+
 Capacity moves only in increments, and the sender subtracts an increment before it sends it. The processes therefore
 never own more than the machine's capacity, even if their messages are delayed.
 """
@@ -18,10 +21,10 @@ from typing import Final
 from fogactors.tasks.capacity import Budget, Want
 from fogactors.tasks.executor.policy import SchedulingPolicy
 from fogactors.tasks.executor.sources import Source
-from fogactors.tasks.tiers import Amount
-from fogactors.workers.messages import Allowance, Manifest, Recall, Surplus
+from fogactors.tasks.tiers import NONE, Amount
+from fogactors.tasks.timeshare import QueueUsage, TimeShare
+from fogactors.workers.messages import Allowance, BudgetUpdate, Manifest, Recall, Restrictions, Surplus, UsageReport
 
-NONE: Final = Amount(0.0, 0.0)
 MEMORY_SHARE: Final = 0.5
 """The fraction of the memory that the default number of processes may use before they run any task."""
 RUNNING_MB: Final = 15
@@ -76,15 +79,35 @@ class SharedBudget(Budget):
         send: Sends a message to the parent.
     """
 
-    def __init__(self, share: Amount, limit: Amount, local: Amount, send: Callable[[Surplus], None]) -> None:
+    def __init__(
+        self, share: Amount, limit: Amount, local: Amount, send: Callable[[Surplus | UsageReport], None]
+    ) -> None:
         super().__init__(share)
         self.limit, self.owned, self.free = limit, NONE, NONE
         self._local = local
         self._send = send
         self._is_recalled = False
         self._want: Want | None = None
+        self._usages: dict[object, list[QueueUsage]] = {}
 
-    def receive(self, message: Allowance | Recall) -> None:
+    def report(self, executor: object, usages: list[QueueUsage], now: float) -> None:
+        if usages or self._usages.get(executor) or self.deferred:
+            self._usages[executor] = usages
+            self._send_usage()
+
+    def forget(self, executor: object) -> None:
+        if self._usages.pop(executor, None):
+            self._send_usage()
+
+    def _send_usage(self) -> None:
+        self._send(UsageReport([usage for usages in self._usages.values() for usage in usages]))
+
+    def receive(self, message: BudgetUpdate) -> None:
+        if isinstance(message, Restrictions):
+            self.deferred = message.deferred
+            self.frozen = message.frozen
+            self._wake_first()
+            return
         want, self._want = self._want, None  # The parent may have discarded the request.
         if isinstance(message, Allowance):
             self.owned, self.free = self.owned + message.amount, self.free + message.amount
@@ -132,9 +155,7 @@ class Allocator:
         send: Sends a message to a process.
     """
 
-    def __init__(
-        self, shares: Sequence[Amount], local: Amount, send: Callable[[int, Allowance | Recall], None]
-    ) -> None:
+    def __init__(self, shares: Sequence[Amount], local: Amount, send: Callable[[int, BudgetUpdate], None]) -> None:
         self._shares = shares
         self._local = local
         self._send = send
@@ -143,19 +164,37 @@ class Allocator:
         self._alternatives: dict[int, list[Source[None]]] = {}
         self._policy = SchedulingPolicy()
         self._is_recalling = False
+        self._time_share = TimeShare(sum(shares, NONE))
+        self._unresponsive: set[int] = set()
+        self._restrictions = Restrictions(frozenset(), NONE)
 
     def join(self, index: int) -> None:
         self._owned[index] = NONE
-        self._send(index, Recall(self._is_recalling))
-        self._rebalance()
+        self._synchronize(index)
 
     def leave(self, index: int) -> None:
         """Reclaim all the capacity that a process owned. Call this only after the process has exited."""
         self._owned.pop(index, None)
-        self._wants.pop(index, None)
-        self._rebalance()
+        self._unresponsive.discard(index)
+        self._withdraw(index)
+
+    def set_responsive(self, index: int, is_responsive: bool) -> None:
+        """Record whether a process's event loop is running. An unresponsive process receives no messages."""
+        if is_responsive and index in self._unresponsive:
+            self._unresponsive.remove(index)
+            self._restrict()
+            self._synchronize(index)
+        elif not is_responsive and index in self._responsive:
+            self._unresponsive.add(index)
+            self._withdraw(index)
+
+    def reported(self, index: int, report: UsageReport, now: float) -> None:
+        self.set_responsive(index, True)
+        self._time_share.report(index, report.usages, now)
+        self._restrict()
 
     def offered(self, index: int, offer: Surplus) -> None:
+        self.set_responsive(index, True)
         self._owned[index] -= offer.amount
         known, want = self._wants.get(index), offer.want
         if want is None:
@@ -169,6 +208,32 @@ class Allocator:
     @property
     def _pool(self) -> Amount:
         return sum(self._shares, NONE) - sum(self._owned.values(), NONE)
+
+    @property
+    def _responsive(self) -> list[int]:
+        return [index for index in self._owned if index not in self._unresponsive]
+
+    def _synchronize(self, index: int) -> None:
+        """Send the current state to a process that is new or has missed messages."""
+        self._send(index, self._restrictions)
+        self._send(index, Recall(self._is_recalling))
+        self._rebalance()
+
+    def _withdraw(self, index: int) -> None:
+        """Discard the requests of a process that can no longer start tasks."""
+        self._wants.pop(index, None)
+        self._time_share.forget(index)
+        self._restrict()
+        self._rebalance()
+
+    def _restrict(self) -> None:
+        frozen = sum((self._owned[index] for index in self._unresponsive), NONE)
+        self._time_share.frozen = frozen
+        restrictions = Restrictions(self._time_share.deferred, frozen)
+        if restrictions != self._restrictions:
+            self._restrictions = restrictions
+            for index in self._responsive:
+                self._send(index, restrictions)
 
     def _rebalance(self) -> None:
         while self._is_recalling and self._wants:
@@ -188,7 +253,7 @@ class Allocator:
         )
         if must_recall != self._is_recalling:
             self._is_recalling = must_recall
-            for index in self._owned:
+            for index in self._responsive:
                 self._send(index, Recall(must_recall))
             if must_recall:
                 return self._rebalance()  # The pool may suffice, even if no process has capacity to release.
@@ -200,7 +265,7 @@ class Allocator:
 
     def _spread(self) -> dict[int, Amount]:
         """Divide the pool in proportion to how far each process is below its share."""
-        lacking = {index: _at_least_zero(self._shares[index] - owned) for index, owned in self._owned.items()}
+        lacking = {index: _at_least_zero(self._shares[index] - self._owned[index]) for index in self._responsive}
         total, pool = sum(lacking.values(), NONE), _at_least_zero(self._pool)
         cpu, memory = min(1.0, pool.cpu / (total.cpu or 1)), min(1.0, pool.memory_mb / (total.memory_mb or 1))
         return {index: Amount(each.cpu * cpu, each.memory_mb * memory) for index, each in lacking.items()}

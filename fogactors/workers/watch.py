@@ -56,18 +56,21 @@ class ProcessStuck(Struct, frozen=True, kw_only=True):
 
 
 class Liveness:
-    """Two timestamps on the event loop's clock, stored in memory that a worker process shares with its parent.
+    """Timestamps on the event loop's clock, stored in memory that a worker process shares with its parent.
 
     Attributes:
         alive_at: When Python code last ran in the process, as a one-item view.
         deadline: When the last time limit of its running code expires, as a one-item view.
+        ticked_at: When its event loop last ran, as a one-item view.
     """
 
-    SIZE = 16
+    SIZE = 24
 
     def __init__(self, file: int) -> None:
         values = memoryview(mmap.mmap(file, self.SIZE)).cast("d")
-        self.alive_at, self.deadline = values[:1], values[1:]
+        self.alive_at = values[0:1]
+        self.deadline = values[1:2]
+        self.ticked_at = values[2:3]
 
 
 class StuckWatch:

@@ -11,9 +11,9 @@ from fogactors.tasks.capacity import Want
 from fogactors.tasks.executor.policy import PASSES, SchedulingPolicy
 from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.executor.state import BUSY_HOLD_S, RECHECK_S
-from fogactors.tasks.tiers import Amount
+from fogactors.tasks.tiers import NONE, Amount
 from fogactors.workers.messages import Allowance, Manifest, Recall, Surplus
-from fogactors.workers.shares import NONE, Allocator, SharedBudget, count_processes, divide
+from fogactors.workers.shares import Allocator, SharedBudget, count_processes, divide
 from tests.tasks.executor.model import Cluster
 
 MACHINE = Amount(4.0, 4096.0)
@@ -169,6 +169,10 @@ def test_request_survives_a_release_right_after_an_alternative_is_granted():
     assert offers[-1] == Surplus(SLOT, Want(MACHINE, "normal"))
 
 
+def last_want(messages: list) -> Want | None:
+    return [message.want for message in messages if isinstance(message, Surplus)][-1]
+
+
 def recalled_process() -> tuple[Cluster, list[Surplus]]:
     """Return a model cluster with one executor that must request all capacity, and the list of its requests."""
     cluster, offers = Cluster(), []
@@ -191,10 +195,10 @@ def test_request_is_soon_withdrawn_after_another_worker_takes_the_task():
     cluster, offers = recalled_process()
     cluster.publish("normal", MACHINE)
     cluster.run(BUSY_HOLD_S * 1.5)
-    assert offers[-1].want == Want(MACHINE, "normal")
+    assert last_want(offers) == Want(MACHINE, "normal")
     cluster.queues["normal"].pop()
     cluster.run(RECHECK_S / 2)
-    assert offers[-1].want is None
+    assert last_want(offers) is None
 
 
 def test_request_lists_a_smaller_task_of_the_same_priority():
@@ -208,7 +212,7 @@ def test_request_lists_a_smaller_task_of_the_same_priority():
     cluster.publish("high", MACHINE)
     cluster.publish("normal", SLOT)
     cluster.run(0.005)
-    assert offers[-1].want == Want(MACHINE, "high", ((SLOT, "high"),))
+    assert last_want(offers) == Want(MACHINE, "high", ((SLOT, "high"),))
 
 
 def test_alternatives_are_the_tasks_that_may_overtake_a_large_task():

@@ -8,6 +8,9 @@ rules refine that order:
 * **Large tasks keep their priority.** While a task does not fit, lower priorities get only their guaranteed share.
 * **Large tasks do not wait forever.** At most `PASSES` tasks may start ahead of a task that does not fit. After that,
   nothing else starts until it fits.
+
+These rules count starts. They apply to the queues that `fogactors.tasks.timeshare`, which measures time, has not
+deferred.
 """
 
 from __future__ import annotations

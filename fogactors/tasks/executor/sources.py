@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
 from fogactors.tasks.tiers import Amount
+from fogactors.tasks.timeshare import QueueUsage
 from fogactors.wire.messages import PRIORITIES, Priority
 
 T = TypeVar("T")
@@ -117,6 +118,9 @@ class Source(Generic[T]):
         expected_until: The time until which a delivery is expected to arrive.
         returned_at: When tasks were last returned, which proves that the queue was not empty.
         started_at: When a task from this queue last started.
+        ran_at: When the function of such a task was last called. A task that must wait for a permit does not count.
+        waited_at: When the queue last had more tasks than could start.
+        held_cpu, held_mb: The capacity that the queue's tasks have reserved. Updating an `Amount` would be slower.
         starts: The number of tasks started since `rate` was last updated.
         rate: The recent number of task starts per second.
         run_s: The moving average of the duration of an attempt, or `None` if no attempt has finished.
@@ -150,6 +154,10 @@ class Source(Generic[T]):
     expected_until: float = -math.inf
     returned_at: float = -math.inf
     started_at: float = -math.inf
+    ran_at: float = -math.inf
+    waited_at: float = -math.inf
+    held_cpu: float = 0.0
+    held_mb: float = 0.0
     starts: int = 0
     rate: float = 0.0
     run_s: float | None = None
@@ -176,6 +184,14 @@ class Source(Generic[T]):
 
     def can_subscribe(self, now: float) -> bool:
         return not self.is_returning and now >= self.retry_at
+
+    def usage(self, since: float) -> QueueUsage | None:
+        """Return the queue's use of the worker since the given time, or `None` if the queue has been idle."""
+        is_waiting = self.waited_at >= since
+        is_served = self.ran_at >= since
+        if not (is_waiting or is_served or self.held_cpu + self.held_mb > 1e-3):  # Allow for rounding errors.
+            return None
+        return QueueUsage(self.queue, self.level, Amount(self.held_cpu, self.held_mb), self.need, is_waiting, is_served)
 
     # -- consumers
 

@@ -35,7 +35,8 @@ from fogactors.tasks.executor.policy import (
     adjust_remote_lookahead,
 )
 from fogactors.tasks.executor.sources import ConsumerInstruction, QueueConsumer, Source
-from fogactors.tasks.tiers import MAX_SLOTS, Amount
+from fogactors.tasks.tiers import MAX_SLOTS, NONE, Amount
+from fogactors.tasks.timeshare import RECENT_S, SAMPLE_S
 from fogactors.util.latency import REMOTE_S
 
 Stage = Literal[
@@ -143,7 +144,6 @@ MAX_IDLE_CHANNELS: Final = 100
 
 ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)
-_ZERO: Final = Amount(0.0, 0.0)
 
 
 class Entry(Struct, eq=False):
@@ -253,6 +253,7 @@ class WorkerState(Generic[T]):
         self._resuming: dict[T, None] = {}
         self._downloading: dict[T, None] = {}
         self._orphans: dict[T, None] = {}
+        self._report_at = -math.inf
         self._connected_at = 0.0
         self._measured_at = self._stepped_at = 0.0
         self._utilization = 0.0
@@ -317,6 +318,7 @@ class WorkerState(Generic[T]):
             self._reclaim(task)
             self._unlist(task)
         self.budget.isolation.release(self)
+        self.budget.forget(self)
         self.budget.leave_line(self)
         self._offer(self.budget.free, None)
 
@@ -513,12 +515,24 @@ class WorkerState(Generic[T]):
         if self._orphans:
             self._review_orphans(now)
         self._start_tasks(self._find_contenders(now), now)
+        self._report_usage(now)
         for source in self.sources:
             if source.waiting or source.is_returning:
                 self._return_if_overdue(source, now)
         self._utilization, self._stepped_at = self.budget.utilization, now
         instructions, self._instructions = self._instructions, []
         return instructions
+
+    def _report_usage(self, now: float) -> None:
+        """Report the queues' usage every `SAMPLE_S`, until it can no longer change without an event."""
+        if now >= self._report_at:
+            self._report_at = now + SAMPLE_S
+            since = now - RECENT_S - self._refill_s
+            usages = [usage for source in self.sources if (usage := source.usage(since))]
+            self.budget.report(self, usages, now)
+            if not self.budget.deferred and not any(usage.is_waiting or usage.is_served for usage in usages):
+                return
+        self._wake_by(self._report_at)
 
     def _find_contenders(self, now: float) -> list[Source[T]]:
         """Open and close consumers as required. Return the queues known or presumed to have a waiting task."""
@@ -559,13 +573,17 @@ class WorkerState(Generic[T]):
         for source in contenders:
             if source.waiting:
                 source.need = source.waiting[0].amount
-        if budget.stuck:
+        if budget.stuck or budget.frozen != NONE:
             contenders = self._without_unreachable(contenders, now)
+        if budget.deferred:
+            contenders = self._without_deferred(contenders, now)
         free = budget.free if budget.is_turn_of(self) else _NOTHING
-        undecided, want, awaited = contenders.copy(), None, _ZERO
+        undecided, want, awaited = contenders.copy(), None, NONE
         while undecided:
             source, blockers = policy.choose(undecided, free)
             if source is None:
+                for unserved in undecided:
+                    unserved.waited_at = now
                 self._recheck(undecided, blockers, free, now)
                 first = blockers[0] if blockers else min(undecided, key=policy.rank)
                 others = policy.candidates(undecided) if budget.is_wanted_elsewhere() else ()
@@ -574,7 +592,7 @@ class WorkerState(Generic[T]):
                 break
             if not source.waiting:
                 before, free = free, self._request(source, free, now)
-                awaited += source.need if free == before else _ZERO
+                awaited += source.need if free == before else NONE
                 undecided.remove(source)
                 continue
             policy.record_start(source, contenders, free)
@@ -600,12 +618,22 @@ class WorkerState(Generic[T]):
         return max(1, self.budget.size.count(source.need))
 
     def _without_unreachable(self, contenders: list[Source[T]], now: float) -> list[Source[T]]:
-        """Filter out queues whose next task must wait for a stuck thread, so that they do not block other queues."""
+        """Filter out queues whose next task must wait for a stuck thread or process, so that they block no others."""
         usable = self.budget.usable
         if unreachable := [source for source in contenders if not usable.fits(source.need)]:
             self._recheck(unreachable, [], self.budget.free, now)
             self._wake_by(now + RECHECK_S)  # Poll, because the stuck thread may belong to another executor.
         return [source for source in contenders if source not in unreachable]
+
+    def _without_deferred(self, contenders: list[Source[T]], now: float) -> list[Source[T]]:
+        """Filter out the queues that have had more than their share of the worker's time."""
+        allowed: list[Source[T]] = []
+        for source in contenders:
+            if source.queue in self.budget.deferred:
+                source.waited_at = now
+            else:
+                allowed.append(source)
+        return allowed
 
     def _start_next(self, source: Source[T], now: float) -> None:
         task = source.waiting.popleft()
@@ -658,7 +686,7 @@ class WorkerState(Generic[T]):
                 self._wake_by(source.expected_until)
             elif source.waiting or source.is_returning or source.settling or free.fits(source.need):
                 continue
-            elif is_blocking_others or source in blockers or free.fits(source.least):
+            elif is_blocking_others or budget.deferred or source in blockers or free.fits(source.least):
                 if now >= source.returned_at + recheck_s:
                     self._instructions.append(source.subscribe(1, now))
                 self._wake_by(max(source.returned_at + recheck_s, source.expected_until))
@@ -764,7 +792,8 @@ class WorkerState(Generic[T]):
                 wanted = adjust_lookahead(source, slots, utilization, self._utilization)
             if any(task.subscription.source is source for task in self._downloading):
                 wanted = min(wanted, source.lookahead)  # More prefetched tasks would only wait for their downloads.
-            source.ran_out = False
+            # A remote worker may become idle only in a later measurement than the one in which its credit ran out.
+            source.ran_out = self._refill_s > 0 and source.credit <= 0
             if (
                 wanted != source.lookahead
                 and self._fixed_lookahead is None
@@ -800,6 +829,10 @@ class WorkerState(Generic[T]):
         is_copy = task.needs_preparation and task.identity in self.budget.attempts
         if not is_copy and self._attempts.setdefault(task.key, task) is task:
             self.budget.attempts.add(task.identity)
+            source = task.subscription.source
+            source.ran_at = now
+            if source.credit <= 0:  # The broker probably has more tasks.
+                source.waited_at = now
             self._move(task, "start")
             self._instructions.append(("run", task))
         else:  # Another copy of the attempt has started, possibly in another process of this worker.
@@ -843,11 +876,17 @@ class WorkerState(Generic[T]):
 
     def _reserve(self, task: T) -> None:
         task.has_capacity = True
+        source = task.subscription.source
+        source.held_cpu += task.amount.cpu
+        source.held_mb += task.amount.memory_mb
         self.budget.reserve(task.amount)
 
     def _release(self, task: T) -> None:
         if task.has_capacity:
             task.has_capacity = False
+            source = task.subscription.source
+            source.held_cpu -= task.amount.cpu
+            source.held_mb -= task.amount.memory_mb
             self.budget.release(task.amount)
 
     def _stop_resuming(self, task: T) -> None:

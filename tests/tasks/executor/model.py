@@ -75,12 +75,12 @@ class Task(Entry, kw_only=True):
 
 
 class Cluster:
-    """A broker with one queue per priority, and the workers that consume from it."""
+    """A broker, and the workers that consume from it. The first word of a queue's name is its priority."""
 
-    def __init__(self):
+    def __init__(self, queues=PRIORITIES):
         self.now = 0.0
         self.workers = []
-        self.queues = {priority: deque() for priority in PRIORITIES}
+        self.queues = {queue: deque() for queue in queues}
         self.delayed = []
         self.channels = []
         self.messages = []
@@ -90,8 +90,8 @@ class Cluster:
         self.cancelled_flows = set()
         self.subscribes = 0
 
-    def add_worker(self, budget=None, lookahead=None):
-        self.workers.append(worker := Worker(self, budget or Budget(SIZE), lookahead))
+    def add_worker(self, budget=None, lookahead=None, queues=None):
+        self.workers.append(worker := Worker(self, budget or Budget(SIZE), lookahead, queues or self.queues))
         worker.connect()
         return worker
 
@@ -197,9 +197,9 @@ class Cluster:
 class Worker:
     """An executor without I/O. `jobs` holds the instructions that it has not carried out yet."""
 
-    def __init__(self, cluster, budget, lookahead):
+    def __init__(self, cluster, budget, lookahead, queues):
         self.cluster = cluster
-        sources = [Source(priority, "light", priority, SLOT) for priority in PRIORITIES]
+        sources = [Source(queue, "light", queue.split()[0], SLOT) for queue in queues]
         self.state = WorkerState(budget, sources, self.wake, lookahead)
         self.needs_step = False
         self.jobs = []
