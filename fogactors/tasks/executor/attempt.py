@@ -228,6 +228,7 @@ class Attempt:
             definition.name,
             bytes(task.args),
             timeout=held.limit_s,
+            cpu=held.amount.cpu,
             memory_mb=task.memory_mb or self.memory_mb,
             about=AttemptInfo.of(task),
             resources=[each.name for each in definition.resources.values()],

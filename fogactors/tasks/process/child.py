@@ -51,6 +51,7 @@ from fogactors.tasks.process.frames import (
     Failed,
     ImportModule,
     Initialize,
+    LimitThreads,
     Mismatched,
     OpenResource,
     Outcome,
@@ -61,6 +62,7 @@ from fogactors.tasks.process.frames import (
     RunTask,
     encode,
 )
+from fogactors.tasks.process.native_threads import native_threads
 from fogactors.tasks.process.setup import fork_safe
 from fogactors.tasks.process.soft_limit import soft_time_limit
 from fogactors.tasks.resources import ProcessResources
@@ -204,6 +206,9 @@ def _handle(command: Command, resources: ProcessResources) -> Reply:
             return _open(command, resources)
         case ImportModule():
             return _load(command.module)
+        case LimitThreads():
+            native_threads.limit(command.count)
+            return ChildReady()
 
 
 def _load(module: str) -> ChildReady | Failed:

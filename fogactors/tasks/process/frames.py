@@ -55,6 +55,12 @@ class ImportModule(Struct, frozen=True, array_like=True, tag="load"):
     module: str
 
 
+class LimitThreads(Struct, frozen=True, array_like=True, tag="threads"):
+    """The command to set the number of threads that BLAS and OpenMP libraries use."""
+
+    count: int
+
+
 class OpenResource(Struct, frozen=True, array_like=True, tag="open"):
     """The command to open a resource for the task named `name`. The resource stays open until the child exits."""
 
@@ -89,7 +95,7 @@ class RunTask(Struct, frozen=True, array_like=True, tag="run"):
 
 
 class ChildReady(Struct, frozen=True, array_like=True, tag="ready"):
-    """The reply to a successful `Initialize`, `ImportModule` or `OpenResource`."""
+    """The reply to a successful `Initialize`, `ImportModule`, `LimitThreads` or `OpenResource`."""
 
 
 class Done(Struct, frozen=True, array_like=True, tag="done"):
@@ -316,7 +322,7 @@ class Response(Struct, frozen=True, array_like=True, tag="response"):
     error: RelayedError | None = None
 
 
-Command = ImportModule | OpenResource | RunTask
+Command = ImportModule | LimitThreads | OpenResource | RunTask
 Outcome = Done | Mismatched | Failed
 Reply = ChildReady | ResourceFailed | Outcome
 

@@ -7,6 +7,7 @@ limits and cancellation.
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import contextmanager, suppress
 from math import inf
@@ -35,6 +36,7 @@ from fogactors.tasks.process.frames import (
     DeliveryInfo,
     Failed,
     ImportModule,
+    LimitThreads,
     OpenResource,
     Outcome,
     Printed,
@@ -47,6 +49,7 @@ from fogactors.tasks.process.frames import (
     encode,
 )
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
+from fogactors.tasks.process.native_threads import THREADS_VARIABLE
 from fogactors.tasks.process.relay import RequestRelay, current_steps
 from fogactors.tasks.process.setup import preloaded
 from fogactors.tasks.process.target import RelayTarget
@@ -86,6 +89,7 @@ class _Child:
         self.tree = ProcessTree(process.pid)
         self.loaded: set[str] = set()
         self.jobs = 0
+        self.threads = 1
         self.is_reusable = True
         self.fresh_mb = 0.0
         """The process's memory usage in MiB after startup and imports."""
@@ -254,6 +258,7 @@ class ProcessPool:
         args: bytes,
         *,
         timeout: float | None,
+        cpu: float = 1.0,
         memory_mb: float | None = None,
         about: AttemptInfo = AttemptInfo(),
         resources: Sequence[str] = (),
@@ -269,6 +274,7 @@ class ProcessPool:
             name: The task's name.
             args: The task's arguments as JSON.
             timeout: The task's time limit in seconds. It excludes waiting for a process, startup and imports.
+            cpu: The reserved cores. BLAS and OpenMP libraries use one thread per whole core, and at least one.
             memory_mb: The memory limit in MiB for the process and its subprocesses. It includes the interpreter and
                 imported modules, which use at least 30 MiB.
             about: Information about the attempt.
@@ -290,6 +296,7 @@ class ProcessPool:
             try:
                 child.task_id = about.id
                 with child.process.enforcing_permit():
+                    await self._limit_threads(child, max(1, int(cpu)))
                     outcome = await self._load(child, job, memory_mb)
                     if outcome is None:
                         await self._open(child, job, resources, timeout, memory_mb)
@@ -372,6 +379,15 @@ class ProcessPool:
             await child.process.kill()
             await self._template.close()
         raise TaskError("the process pool is closed")
+
+    async def _limit_threads(self, child: _Child, count: int) -> None:
+        if count == child.threads or THREADS_VARIABLE in os.environ:
+            return
+        with anyio.move_on_after(self._start_s) as timeout:
+            await child.ask(LimitThreads(count))
+        if timeout.cancelled_caught:
+            raise StartFailed(f"the child process {child.process.pid} did not reply within {self._start_s:g} s")
+        child.threads = count
 
     async def _load(self, child: _Child, job: RunTask, memory_mb: float | None) -> Failed | None:
         """Import the application's setup modules, and then the task's module."""

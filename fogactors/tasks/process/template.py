@@ -22,6 +22,7 @@ from fogactors.tasks.process.forked import ForkedProcess, Pipe
 from fogactors.tasks.process.forkserver import ProcessGroup
 from fogactors.tasks.process.frames import Failed, Initialize, decode_reply, encode
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
+from fogactors.tasks.process.native_threads import THREADS_VARIABLE
 from fogactors.timings import Timings
 
 EXIT_POLL_S: Final = 0.005
@@ -94,7 +95,7 @@ class Template:
                 [sys.executable, "-P", "-m", "fogactors.tasks.process.child"],
                 stdin=theirs.fileno(),
                 stdout=2,
-                env={**env, "PYTHONPATH": os.pathsep.join(path)},
+                env={THREADS_VARIABLE: "1", **env, "PYTHONPATH": os.pathsep.join(path)},
                 start_new_session=True,  # The template must survive a signal to the worker's process group.
             )
             on_error.pop_all()

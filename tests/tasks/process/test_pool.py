@@ -470,3 +470,28 @@ async def test_killed_template_is_replaced() -> None:
         psutil.Process(psutil.Process(before).ppid()).kill()
         await eventually(lambda: dead(before))
         assert await value(pool, "pid") != before
+
+
+@pytest.mark.skipif(sys.platform != "linux" or (os.cpu_count() or 1) < 2, reason="requires OpenBLAS and two cores")
+@pytest.mark.parametrize(
+    ("variables", "setup", "expected"),
+    [
+        ({}, "", [1, 2, 1]),
+        ({"OMP_NUM_THREADS": "1"}, "", [1, 1, 1]),
+        ({"OPENBLAS_NUM_THREADS": "2"}, "", [2, 2, 2]),
+        ({}, "threadpoolctl.threadpool_limits(2)", [2, 2, 2]),
+    ],
+)
+async def test_blas_threads_match_reserved_cores_unless_configured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], setup: str, expected: list[int]
+) -> None:
+    probe = "probe = lambda: threadpoolctl.threadpool_info()[0]['num_threads']"
+    write_module(tmp_path, "blas", f"import numpy, threadpoolctl\n{setup}\n{probe}")
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
+        monkeypatch.delenv(name, raising=False)
+    for name, number in variables.items():
+        monkeypatch.setenv(name, number)
+    async with ProcessPool(1) as pool:
+        outcomes = [await pool.run("blas", "blas.one", b"{}", timeout=20, cpu=cpu) for cpu in (1, 2, 0.5)]
+    assert outcomes == [Done(b"%d" % count) for count in expected]
