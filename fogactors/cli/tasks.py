@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -31,6 +32,8 @@ from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import TaskState
 
 EXIT_NOT_FOUND: Final = 1
+_ERASE_LINE: Final = "\r\x1b[K"
+
 FOLLOW_S: Final = 0.5
 """The interval at which `logs --follow` polls for new output, in seconds."""
 STACK_WAIT_S: Final = 3.0
@@ -199,7 +202,7 @@ async def logs(
                     )
                 )
             if not json:
-                _print_new(current, shown)
+                _print_new(current, shown, follow)
             if is_finished or not (follow and is_known):
                 break
             await anyio.sleep(FOLLOW_S if running else 4 * WRITE_EVERY_S)
@@ -216,19 +219,30 @@ async def logs(
     return 0 if is_known else EXIT_NOT_FOUND
 
 
-def _print_new(attempts: Sequence[AttemptOutput], shown: dict[object, int]) -> None:
-    """Print the output that follows the positions in `shown`, and update those positions."""
-    for each in attempts:
-        if (key := (each.generation, each.attempt, each.started)) not in shown:
-            replay = f" of replay {each.generation}" if each.generation else ""
-            print_stderr(f"attempt {each.attempt}{replay} on {each.worker}: {each.state}")
-        if (new := each.written - shown.setdefault(key, 0)) > 0:
-            sys.stdout.write(
-                CUT * (new > KEPT_CHARS) + printable(each.output[-new:] if shown[key] else each.output, keep="\n\t")
-            )
-            shown[key] = each.written
-        if new > 0 and each.state != "running" and not each.output.endswith("\n"):
-            sys.stdout.write("\n")
+def _print_new(attempts: Sequence[AttemptOutput], shown: dict[object, int], follow: bool) -> None:
+    """Print the output that follows the positions in `shown`, and update those positions.
+
+    A progress bar may still replace an unfinished line. With `follow`, such a line is therefore shown only on a
+    terminal, where the next call erases it.
+    """
+    can_redraw = follow and sys.stdout.isatty()
+    if can_redraw:
+        print(_ERASE_LINE, end="", flush=True)
+    for attempt in attempts:
+        key = (attempt.generation, attempt.attempt, attempt.started)
+        if key not in shown:
+            replay = f" of replay {attempt.generation}" if attempt.generation else ""
+            print_stderr(f"attempt {attempt.attempt}{replay} on {attempt.worker}: {attempt.state}")
+            shown[key] = 0
+        unfinished = attempt.output.rpartition("\n")[2] if follow and attempt.state == "running" else ""
+        output = attempt.output.removesuffix(unfinished)
+        new = attempt.written - len(unfinished) - shown[key]
+        if output and new > 0:
+            text = printable(output[-new:] if shown[key] else output, keep="\n\t")
+            print(CUT * (new > KEPT_CHARS) + text.removesuffix("\n"))
+            shown[key] += new
+        if can_redraw:
+            sys.stdout.write(printable(unfinished)[: shutil.get_terminal_size().columns - 1])
         sys.stdout.flush()
 
 

@@ -7,6 +7,7 @@ such as that of a subprocess, is not captured.
 from __future__ import annotations
 
 import logging
+import re
 import sys
 import threading
 import time
@@ -18,32 +19,54 @@ from typing import Any, Final
 KEPT_CHARS: Final = 8192
 """The number of characters to keep from the end of an attempt's output."""
 
+_CURSOR_UP: Final = "\x1b[A"
+_MOVEMENTS: Final = re.compile(f"(\r|{re.escape(_CURSOR_UP)})")
+
 Sink = Callable[[str], None]
 
 
 class Tail:
     """The end of an attempt's output. Any thread may write to it.
 
+    A progress bar keeps only its latest state: text after a carriage return replaces the last line. Moving the cursor
+    up, as tqdm does after it draws a nested bar, removes that line.
+
     Attributes:
-        written: The total number of characters, including those that were dropped.
+        written: The total number of characters, including those that were dropped but not those that were replaced.
     """
 
     def __init__(self) -> None:
-        self._parts: list[str] = []
-        self._size = self.written = 0
+        self.written = 0
+        self._text = ""
+        self._replaces_line = False
         self._lock = threading.RLock()
 
     def write(self, text: str) -> None:
         with self._lock:
-            self._parts.append(text[-KEPT_CHARS:])
-            self._size, self.written = self._size + len(text), self.written + len(text)
-            if self._size > 2 * KEPT_CHARS:
-                self._parts, self._size = ["".join(self._parts)[-KEPT_CHARS:]], KEPT_CHARS
+            for part in _MOVEMENTS.split(text):
+                if part == "\r":
+                    self._replaces_line = True
+                elif part == _CURSOR_UP:
+                    self._truncate(max(0, self._text.rfind("\n")))
+                elif part:
+                    self._append(part)
+
+    def _append(self, text: str) -> None:
+        if self._replaces_line and not text.startswith("\n"):
+            self._truncate(self._text.rfind("\n") + 1)
+        self._replaces_line = False
+        self._text = (self._text + text)[-2 * KEPT_CHARS :]  # The margin allows for lines that are removed later.
+        self.written += len(text)
+
+    def _truncate(self, length: int) -> None:
+        self.written -= len(self._text) - length
+        self._text = self._text[:length]
 
     def read(self) -> tuple[str, int]:
         """Return the last `KEPT_CHARS` characters, and the value of `written`."""
         with self._lock:
-            text, written = "".join(self._parts)[-KEPT_CHARS:], self.written
+            text = self._text[-KEPT_CHARS:]
+            written = self.written
         return text.encode(errors="replace").decode(), written  # A lone surrogate cannot be stored.
 
 

@@ -77,6 +77,7 @@ async def block() -> None:
 def talk(token: str, ctx: Context = Context()) -> None:
     print("printed", token)
     logging.getLogger("app").warning("logged %d", ctx.attempt)
+    print("waiting", end="\\r")
     Path("talking").touch()
     while not Path("release").exists():
         time.sleep(0.05)
