@@ -6,6 +6,7 @@ import importlib
 import os
 import socket
 import sys
+import time
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -239,6 +240,7 @@ class Application:
 
 def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
     """Import the application, describe it to the parent, and run it."""
+    started_at = time.monotonic()
     importlib.invalidate_caches()
     if hasattr(sys.stdout, "reconfigure"):  # Output to a file would otherwise be lost if the process is killed.
         cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True)
@@ -271,6 +273,9 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
         memory_mb=psutil.Process().memory_info().rss >> 20,
         version=_version_of(targets[0].partition(":")[0]) if targets and settings.uplink.token else "",
     )
+    # Child processes repeat these imports, possibly on a busier machine.
+    start_s = settings.tasks.process_start_timeout_s + round(2 * (time.monotonic() - started_at))
+    settings = updated(settings, {"tasks.process_start_timeout_s": start_s})
     link = ParentLink(parent, manifest)
     if url := link.assignment.url:
         settings = with_instance(settings, url)
@@ -362,7 +367,7 @@ async def _serve(
                     if each is not service:
                         await own.enter_async_context(opened(each.resources, retry_open=True, stop=stopping.event))
                         await own.enter_async_context(serve(each, program, settings.store.url))
-                    if (is_up or link.assignment.is_reload) and link.part.number == 1:
+                    if (is_up or link.assignment.is_reload) and link.part.number == 1 and not stopping.event.is_set():
                         print_stderr(f"worker-{each.name} is up")
                     started.set()
                     await stopping.event.wait()
@@ -374,7 +379,9 @@ async def _serve(
                 running.start_soon(run, each, event)
             for event in started:
                 await event.wait()
-            link.ready()
+            await program.wait_ready()
+            if not stopping.event.is_set():
+                link.ready()
             await stopping.event.wait()
         await program.drain()
     return stopping.finish()

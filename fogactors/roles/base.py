@@ -10,6 +10,8 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
+import anyio
+
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import ControlActor, control_child
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
@@ -50,6 +52,7 @@ class WorkerPart:
         budget: The process's share of the capacity, unless it has all of it.
         pauses: The pause state of each executor, by name.
         records_node: Whether the process maintains the record by which a lost node is detected.
+        ready: For each executor of a worker process, by service, an event that is set once it can run tasks.
     """
 
     instance: str = ""
@@ -57,6 +60,7 @@ class WorkerPart:
     budget: Budget | None = None
     pauses: defaultdict[str, PauseState] = field(default_factory=lambda: defaultdict(PauseState))
     records_node: bool = True
+    ready: defaultdict[str, anyio.Event] = field(default_factory=lambda: defaultdict(anyio.Event))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

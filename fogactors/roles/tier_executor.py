@@ -44,6 +44,7 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
         budget=context.budget,
         commands={"drain": context.on_drain, "describe": describe},
         pause_state=context.part.pauses[name],
+        ready=context.part.ready[context.service] if context.part.number else None,
     )
     return SupervisorSpec(
         id=name,

@@ -18,6 +18,7 @@ from fogactors.config.container import capacity_of
 from fogactors.config.settings import Settings
 from fogactors.config.topology import topology_of
 from fogactors.core import CANCEL_GRACE_S, ActorSystem, ChildSpec, Events, Ref, RemoveChild, StartChild
+from fogactors.core.scopes import move_on_when
 from fogactors.errors import ActorError, BusError, ConfigError
 from fogactors.journal import Journal
 from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, background, up_tree
@@ -53,6 +54,7 @@ class Program:
     context: RoleContext
     clients: Clients
     tier: str
+    _stop: anyio.Event
     _draining: anyio.Lock = field(default_factory=anyio.Lock)
     _drain_started: anyio.Event = field(default_factory=anyio.Event)
 
@@ -82,7 +84,7 @@ class Program:
         Args:
             tier: The tier whose size the process's executors have. By default, they have the size of the machine.
             request_stop: Called by the `drain` command.
-            stop: An event that cancels the wait for the broker.
+            stop: An event that cancels the waits for the broker and for the executors.
             health: The health checks reported to probes, if any.
             needs: The roles whose queues and exchanges must exist before startup. Defaults to `roles`.
             service: The service whose tasks the executors run, instead of consuming the tiers' own queues.
@@ -124,7 +126,7 @@ class Program:
             await system.start(up_tree(replace(context, has_actors=has_actors), roles, (tier,), added_later))
             if must_wait:  # This client has kept the shared connections open, so that the roles need not log in again.
                 await close_bus(clients.bus)
-            program = cls(settings, system, context, clients, tier)
+            program = cls(settings, system, context, clients, tier, stop or anyio.Event())
             context.health.program = OK
             yield program
             await program.drain()
@@ -165,6 +167,12 @@ class Program:
         )
         tree = with_link(context, name, bus, ChildSpec(id="scheduler", factory=partial(SchedulerActor, scheduler)))
         await root.ask(StartChild(tree), timeout=START_S)
+
+    async def wait_ready(self, service: str = "") -> None:
+        """In a worker process, wait until a service's executor, if any, can run tasks, or until the program stops."""
+        if ready := self.context.part.ready.get(service):
+            async with move_on_when(self._stop.wait):
+                await ready.wait()
 
     async def drain(self) -> None:
         """Stop the background jobs, which may create tasks, and then drain all executors concurrently.

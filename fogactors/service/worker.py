@@ -61,6 +61,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             await program.system.start(ChildSpec(id=f"subscriptions-{service.name}", factory=factory))
         if service.registry.names():
             await program.serve(service.name, service.registry, service.schedules.declared(settings.schedules))
+            await program.wait_ready(service.name)
         if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
             await start_background(service, program.system, program.context.backoff, labels)
         yield

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+import anyio
+
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import CommandHandler, ControlActor, control_child
 from fogactors.core import ChildSpec, Ref
@@ -39,6 +41,7 @@ def build_worker(
     commands: Mapping[Command, CommandHandler] | None = None,
     pause_state: PauseState | None = None,
     ref: Ref[Any] | None = None,
+    ready: anyio.Event | None = None,
 ) -> tuple[ChildSpec, ChildSpec]:
     """Return the specs of an executor and its control actor.
 
@@ -55,6 +58,7 @@ def build_worker(
         commands: Handlers for additional commands.
         pause_state: The state that the `pause` and `resume` commands change. By default, the worker ignores them.
         ref: A reference to the executor. By default, it is a sibling of the control actor's supervisor.
+        ready: See `TierExecutor`.
 
     Raises:
         NoTierFits: The configured tier does not exist.
@@ -94,7 +98,7 @@ def build_worker(
     # keeps its process.
     pool = partial(create_pool, MAX_SLOTS, IdleLimit(slots, budget))
     factory = partial(
-        TierExecutor, config, bus, store, registry, tiers, pool, hooks, pause_state or PauseState(), budget
+        TierExecutor, config, bus, store, registry, tiers, pool, hooks, pause_state or PauseState(), budget, ready
     )
     return (
         ChildSpec(id=EXECUTOR, factory=factory, shutdown_s=config.drain_s + DRAIN_MARGIN_S),

@@ -19,6 +19,7 @@ from fogactors.core.scopes import background
 from fogactors.errors import StoreError
 from fogactors.roles import Health
 from fogactors.roles.base import WorkerPart
+from fogactors.roles.health import PROGRAM
 from fogactors.runtime.boot import Stopping
 from fogactors.runtime.program import Program
 from fogactors.tasks.events import WorkerStuck
@@ -135,7 +136,10 @@ class ParentLink:
     def _send_status(self) -> None:
         self._health.run_checks()
         paused = tuple(name for name, state in self.part.pauses.items() if state.paused)
-        status = WorkerStatus(self._is_ready, self._health.report("readyz", 0).checks, paused)
+        checks = self._health.report("readyz", 0).checks
+        if not self._is_ready:
+            checks[PROGRAM] = "starting"
+        status = WorkerStatus(self._is_ready, checks, paused)
         if status != self._status:
             self._status = status
             self.send(status)

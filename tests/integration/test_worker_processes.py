@@ -43,6 +43,13 @@ from fogactors import Context, Service
 
 app = Service(NAME)
 
+if os.path.exists("broken"):
+    raise RuntimeError("a bad release")
+
+while os.path.exists("slow-child") and sys.argv[0].endswith("child.py"):
+    Path("importing").touch()
+    time.sleep(0.05)
+
 
 @app.task
 async def nap(seconds: float) -> tuple[int, float, float]:
@@ -241,6 +248,19 @@ async def test_service_with_background_job_defaults_to_one_process(app: App):
     (app.fog.folder / "with-job").touch()
     worker = await app.worker("--cpu", "4")
     assert await worker.line("worker processes") == Mentions("processes: 1", "background jobs")
+
+
+async def test_worker_is_up_only_after_its_children_can_run_tasks(app: App):
+    (app.fog.folder / "slow-child").touch()
+    worker = app.fog.start("worker", "app:app", "--processes", "1")
+    await eventually((app.fog.folder / "importing").exists, "the import in the template", WAIT_S)
+    [handle] = await app.naps(1, 0)
+    await app.fog.run("nodes")
+    assert not any(" is up " in line for line in worker.err)
+    assert not (await handle.status()).is_finished
+    (app.fog.folder / "slow-child").unlink()
+    await worker.line(" is up ")
+    await handle.result(WAIT_S)
 
 
 async def test_sigterm_drains_every_process(app: App):

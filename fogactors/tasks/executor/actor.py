@@ -8,6 +8,7 @@ get `drain_s` seconds to finish, and all other tasks are requeued without using 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -18,7 +19,7 @@ from anyio.abc import TaskGroup
 
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery
 from fogactors.core import Actor, Exit, StopRequested
-from fogactors.errors import TaskDefinitionError
+from fogactors.errors import ChildCrashed, StartFailed, TaskDefinitionError
 from fogactors.payloads.client import Payloads
 from fogactors.payloads.private import current_directory
 from fogactors.store import PAUSED_QUEUES, Store
@@ -110,9 +111,13 @@ HIGH_PIN_AFTER: Final = 20
 """The limit that replaces `PIN_AFTER` for high-priority tasks, which full workers requeue within milliseconds."""
 MIN_SLEEP_S: Final = 0.001
 """The resolution of the event loop's timers, in seconds."""
+PREPARE_RETRY_S: Final = 5.0
+"""The delay after a failure to prepare the child processes, in seconds."""
 
 PAUSED: Final = "paused"
 DRAINING: Final = "draining"
+
+_log: Final = logging.getLogger("fogactors.processes")
 
 _TICK = object()
 """The message that triggers periodic housekeeping."""
@@ -131,6 +136,7 @@ class TierExecutor(Actor[Any]):
         hooks: The classes of the features' hooks, in the order in which they are called.
         pause_state: The pauses that were in effect before a restart.
         budget: The capacity to share with other executors in this process. By default, it is not shared.
+        ready: If given, the executor prepares its child processes before it takes tasks, and then sets this event.
     """
 
     def __init__(
@@ -144,6 +150,7 @@ class TierExecutor(Actor[Any]):
         hooks: Sequence[type[ExecutorHooks]] = (),
         pause_state: PauseState | None = None,
         budget: Budget | None = None,
+        ready: anyio.Event | None = None,
     ) -> None:
         self._config = config
         self._bus = bus
@@ -153,6 +160,7 @@ class TierExecutor(Actor[Any]):
         self._routes = config.routes or TaskRoutes(tiers.names)
         self._capacity = config.capacity_in(tiers)
         self._hook_classes = hooks
+        self._ready = ready
         self._create_pool = create_pool
         self._pause_state = pause_state or PauseState()
         self._placements = Placements(bus, store, config, tiers, self._routes, self._add_sources)
@@ -359,8 +367,19 @@ class TierExecutor(Actor[Any]):
             self._jobs.start(self._guarded.read_clock())
         self._schedule_step()
 
+    async def _prepare_pool(self, ready: anyio.Event) -> None:
+        while not ready.is_set():
+            try:
+                await self._pool.prepare()
+                ready.set()
+            except (StartFailed, ChildCrashed) as error:
+                _log.error("the worker cannot take tasks yet: %s", error)
+                await anyio.sleep(PREPARE_RETRY_S)
+
     async def _follow_connection(self) -> None:
-        """Tell the state machine whenever the broker connection is opened or lost."""
+        """Tell the state machine whenever the broker connection is opened or lost, once tasks can run."""
+        if self._ready is not None:
+            await self._prepare_pool(self._ready)
         await self._guarded.read_clock()
         while True:
             async with anyio.create_task_group() as outage:

@@ -59,6 +59,7 @@ from fogactors.tasks.retry import MAX_DELAY_S
 from fogactors.tasks.slot import output_sink
 from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import traceparent
+from fogactors.wire.calls import brief
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Sequence
@@ -203,7 +204,7 @@ class ProcessPool:
         size: The maximum number of processes.
         idle_limit: The limits on idle processes. By default, only `size` limits them.
         recycle_after: The number of tasks after which a process is replaced, in case its libraries leak memory.
-        start_s: The timeout in seconds for starting a process. It also applies separately to importing each module.
+        start_s: The timeout in seconds for starting a process. It is also the initial timeout for imports.
         timings: Internal timeouts and intervals.
 
     Attributes:
@@ -245,6 +246,23 @@ class ProcessPool:
     def pids(self) -> tuple[int, ...]:
         """Return the sorted PIDs of all child processes. Each PID is also the ID of that child's process group."""
         return tuple(sorted(child.process.pid for child in self._children))
+
+    async def prepare(self) -> None:
+        """Import `modules` now, so that the first task need not wait. Raises `StartFailed` or `ChildCrashed`."""
+        if not self.modules:
+            return
+        await self._template.start((*preloaded, *self.modules))
+        if self._template.can_preload:
+            return
+        module = self.modules[0]
+        child = await self._start(module, None)
+        try:
+            if failed := await self._load(child, RunTask(module, "", b""), None):
+                raise StartFailed(f"a child process cannot import the application: {brief(failed.error)}")
+        except BaseException:
+            await self._destroy(child)
+            raise
+        await self._keep(child)
 
     async def stack_of(self, task_id: str) -> str:
         """Return the stack of a running task, or an empty string if no child is running it."""
@@ -395,10 +413,11 @@ class ProcessPool:
             if module in child.loaded:
                 continue
             before_mb, reply = child.measure(), None
-            with anyio.move_on_after(self._start_s):
+            limit_s = self._template.import_s
+            with anyio.move_on_after(limit_s):
                 reply = await child.ask(ImportModule(module), _watch(child, job, memory_mb))
             if reply is None:
-                raise TimeLimitExceeded(f"importing {module} took longer than {self._start_s:g} s")
+                raise self._template.import_timed_out(module, limit_s)
             if isinstance(reply, Failed):
                 return reply
             child.loaded.add(module)

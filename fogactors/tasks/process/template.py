@@ -31,29 +31,54 @@ _log: Final = logging.getLogger("fogactors.processes")
 
 
 class Template:
-    """A pool's template process. It starts with the first child, and starts again if it has been killed.
+    """A pool's template process. It starts on first use, and starts again if it has been killed.
 
     If the application cannot be imported or forked, the template imports nothing, and each child imports it instead.
 
     Args:
         start_s: The timeout for starting the process and importing the modules, in seconds.
         timings: Internal timeouts.
+
+    Attributes:
+        import_s: The current timeout for imports, in seconds. It starts at `start_s`.
+        can_preload: Whether the template imports the application.
     """
 
     def __init__(self, start_s: float, timings: Timings) -> None:
         self._start_s = start_s
+        self.import_s = start_s
         self._timings = timings
+        self._has_forked = False
         self._process: subprocess.Popen[bytes] | None = None
         self._pipe: Pipe
-        self._can_preload = sys.platform == "linux"  # The system libraries of macOS do not support forking.
+        self.can_preload = sys.platform == "linux"  # The system libraries of macOS do not support forking.
         self._starting = asyncio.Lock()
 
-    async def fork(self, modules: Sequence[str], memory_mb: float | None) -> ForkedProcess:
-        """Start a child process. A new template first imports `modules`, within `memory_mb`. Raises `StartFailed`."""
+    def import_timed_out(self, subject: str, limit_s: float) -> StartFailed:
+        """Double the timeout for imports, so that a slow import eventually succeeds. Return the error to raise."""
+        self.import_s = max(self.import_s, 2 * limit_s)
+        return StartFailed(
+            f"importing {subject} in a child process took longer than {limit_s:g} s; the next attempt may take "
+            f"{self.import_s:g} s; to avoid this delay, raise [tasks] process_start_timeout_s"
+        )
+
+    async def start(self, modules: Sequence[str], memory_mb: float | None = None) -> None:
+        """Start the template unless it is running, and import `modules` within `memory_mb`. Raises `StartFailed`."""
         try:
             async with self._starting:
                 if self._process is None or self._process.poll() is not None:
                     await self._preload(modules, memory_mb)
+                elif memory_mb is not None and self._is_too_large(self._process.pid, memory_mb):
+                    self._stop_preloading(_exceeds(memory_mb))
+                    await self._preload(modules, memory_mb)
+        except OSError as error:
+            raise StartFailed(f"a child process could not be started: {error}") from error
+
+    async def fork(self, modules: Sequence[str], memory_mb: float | None) -> ForkedProcess:
+        """Call `start`, and then start a child process. Raises `StartFailed`."""
+        await self.start(modules, memory_mb)
+        self._has_forked = True
+        try:
             with anyio.fail_after(self._start_s):
                 return await ForkedProcess.fork(self._pipe)
         except (OSError, EOFError) as error:
@@ -72,17 +97,28 @@ class Template:
             while process.poll() is None:  # noqa: ASYNC110 - uvloop's subprocesses inherit copies of the socket.
                 await anyio.sleep(EXIT_POLL_S)
 
+    def _is_too_large(self, pid: int, memory_mb: float) -> bool:
+        """Return whether the imports exceed the first task's limit. A later replacement would kill running tasks."""
+        return self.can_preload and not self._has_forked and ProcessTree(pid).resident_mb() > memory_mb
+
+    def _stop_preloading(self, problem: str) -> None:
+        self.can_preload = False
+        _log.info("each child process imports the application separately, because %s", problem)
+
     async def _preload(self, modules: Sequence[str], memory_mb: float | None) -> None:
-        if self._can_preload:
+        if self.can_preload:
             if not (problem := await self._start(modules, memory_mb)):
                 return
-            self._can_preload = False
-            _log.info("each child process imports the application separately, because %s", problem)
+            self._stop_preloading(problem)
         if problem := await self._start((), None):
             raise StartFailed(f"a child process could not be started: {problem}")
 
     async def _start(self, modules: Sequence[str], memory_mb: float | None) -> str:
-        """Start a template. Return the reason if it cannot be used, or an empty string."""
+        """Start a template. Return the reason if it cannot be used, or an empty string.
+
+        Raises:
+            StartFailed: The imports timed out.
+        """
         await self.close()
         # An empty entry means the current directory, which may change later.
         path = [os.path.abspath(entry) for entry in sys.path]  # noqa: ASYNC240, PTH100 - `Path` does not remove "..".
@@ -99,15 +135,18 @@ class Template:
                 start_new_session=True,  # The template must survive a signal to the worker's process group.
             )
             on_error.pop_all()
-        problem = f"startup took longer than {self._start_s:g} s"
+        problem = "startup was interrupted"
+        limit_s = self.import_s
         try:
-            with anyio.move_on_after(self._start_s):
+            with anyio.fail_after(limit_s):
                 await pipe.send(encode(Initialize(path, os.environ.get("PYTHONPATH"), log_style(), modules)))
                 watch = MemoryWatch(ProcessTree(process.pid), "", memory_mb or inf, self._timings)
                 reply = decode_reply(await watch.during(pipe.receive))
                 problem = reply.error.message if isinstance(reply, Failed) else ""
         except MemoryLimitExceeded:
-            problem = f"importing all of it exceeds a task's limit of {memory_mb:g} MiB"
+            problem = _exceeds(memory_mb or inf)
+        except TimeoutError:
+            raise self.import_timed_out("the application", limit_s) from None
         except EOFError:
             await self._wait(process)
             problem = f"it exited with code {process.returncode} during startup; check stderr for the cause"
@@ -117,6 +156,10 @@ class Template:
                 pipe.close()
                 _kill(process)
         return problem
+
+
+def _exceeds(memory_mb: float) -> str:
+    return f"importing all of it exceeds a task's limit of {memory_mb:g} MiB"
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

@@ -495,3 +495,15 @@ async def test_blas_threads_match_reserved_cores_unless_configured(
     async with ProcessPool(1) as pool:
         outcomes = [await pool.run("blas", "blas.one", b"{}", timeout=20, cpu=cpu) for cpu in (1, 2, 0.5)]
     assert outcomes == [Done(b"%d" % count) for count in expected]
+
+
+async def test_import_timeout_fails_no_task_and_grows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_module(tmp_path, "sluggish", "import time\ntime.sleep(1)\nprobe = int")
+    monkeypatch.syspath_prepend(tmp_path)
+    outcome = None
+    async with ProcessPool(1, start_s=1) as pool:
+        with anyio.fail_after(60):
+            while outcome is None:
+                with suppress(StartFailed):
+                    outcome = await pool.run("sluggish", "sluggish.one", b"{}", timeout=20)
+    assert outcome == Done(b"0")
