@@ -60,6 +60,7 @@ from fogactors.schedules.store import service_of
 from fogactors.store.embedded.registry import embedded_store
 from fogactors.tasks.tiers import MAX_PROCESSES, MAX_SLOTS
 from fogactors.wire.url import join_address
+from fogactors.workers.report import report_problems
 
 if TYPE_CHECKING:
     from fogactors.edge.site import Site
@@ -423,6 +424,7 @@ async def _serve(
             await stack.enter_async_context(
                 workers.running(reachable.bus.url if reachable.uses_up else "", stopping, events)
             )
+            await stack.enter_async_context(background(partial(report_problems, workers, reachable, name)))
             # A resource that does not open must not delay the broker's clients.
             with anyio.move_on_after(WORKERS_START_S if roles else math.inf):
                 async with move_on_when(stopping.event.wait):

@@ -207,7 +207,8 @@ class ConnectionActor(Actor[Any]):
                 # Send a heartbeat early if it has new information. On a metered link, task progress is not urgent.
                 beat = decode((request := await self._heartbeat()).heartbeat, Heartbeat)
                 statuses = len(request.statuses) if self._uplink.settings.timings.is_metered else request.statuses
-                news = beat.cpu, beat.stuck, beat.failing_jobs, beat.uplink and beat.uplink.error, statuses
+                problems = beat.stuck, beat.failing_jobs, beat.process_problems, beat.uplink and beat.uplink.error
+                news = beat.cpu, problems, statuses
                 if (news != sent or self.ctx.now() >= due) and not self.ctx.stop_requested:
                     sent, due = news, self.ctx.now() + config.interval_s - 0.5
                     await self._send(request)

@@ -97,6 +97,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_uplinks,
         _check_site_names,
         _check_sites,
+        _check_worker_processes,
         _check_workers,
         _check_placements,
         _check_threads,
@@ -419,6 +420,17 @@ def _check_sites(snapshot: SystemStatus) -> Iterator[Problem]:
         fix = shlex.join(["fogactors", "site", "list"] if others else ["fogactors", "site", "show", name])
         for problem in problems:
             yield Problem(code, f"at the site {name}{others}: {problem.summary}", problem.impact, fix)
+
+
+def _check_worker_processes(snapshot: SystemStatus) -> Iterator[Problem]:
+    for beat in snapshot.processes or ():
+        for problem in beat.process_problems:
+            yield Problem(
+                "worker_process_unavailable",
+                f"{beat.role} on {beat.node} reports that {problem}",
+                "That process starts no tasks. The worker's other processes, if any, continue with less capacity.",
+                f"search the log on {beat.node} for LoopBlocked, WorkerExited and startup errors, and fix the cause",
+            )
 
 
 def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:

@@ -35,6 +35,7 @@ IN_HEARTBEATS: Final = (
     "uplink_",
     "job_failing",
     "stuck_threads",
+    "worker_process_unavailable",
     "worker_quarantined",
     "task_isolated",
     "no_matching_worker",

@@ -157,7 +157,7 @@ def merge_heartbeats(beats: list[Heartbeat]) -> Heartbeat:
     whole = max(beats, key=lambda beat: (bool(beat.cpu), beat.at))
     for name in ("cpu_used", "memory_used_mb", "running", "waiting", "limited", "unrecorded"):
         setattr(whole, name, round(sum(getattr(beat, name) for beat in beats), 3))
-    for name in ("unknown", "quarantined", "isolated", "services", "failing_jobs"):
+    for name in ("unknown", "quarantined", "isolated", "services", "failing_jobs", "process_problems"):
         setattr(whole, name, tuple({each: None for beat in beats for each in getattr(beat, name)}))
     whole.stuck = dict(sum((Counter(beat.stuck) for beat in beats), Counter[str]()))
     whole.too_large = {name: need for beat in beats for name, need in beat.too_large.items()}

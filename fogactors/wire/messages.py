@@ -454,6 +454,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         uplink: The state of the uplink, if the process runs an edge site.
         interval_s: The time in seconds until the next heartbeat is due, or 0 if it is unspecified.
         failing_jobs: The background jobs that keep failing.
+        process_problems: Descriptions of the worker processes that are frozen or cannot start, from their parent.
     """
 
     schema: str = _schema("beat/1")
@@ -472,6 +473,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
     uplink: UplinkReport | None = None
     interval_s: Seconds = 0.0
     failing_jobs: tuple[Text, ...] = ()
+    process_problems: tuple[Text, ...] = ()
 
 
 class NodeState(Struct, kw_only=True, omit_defaults=True, frozen=True):

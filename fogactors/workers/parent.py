@@ -58,6 +58,10 @@ EXIT_MARGIN_S: Final = 2.0
 """The time by which the parent's shutdown timeout exceeds that of its worker processes, in seconds."""
 FATAL_CODES: Final = (2, 3, 4)
 """The exit codes that stop the whole command if they occur during its startup. `runtime/boot.py` lists them."""
+FAILED_STARTS: Final = 2
+"""The number of consecutive failures to start after which a process is reported."""
+SLOW_START_S: Final = 30.0
+"""The time after which a process that is still starting is reported, in seconds."""
 BACKOFF: Final = Backoff(first_s=0.2, max_s=10.0)
 
 _SERVER: Final = "FOGACTORS_FORK_SERVER"
@@ -157,6 +161,9 @@ class _ProcessState:
     status: WorkerStatus = field(default_factory=WorkerStatus)
     paused: tuple[str, ...] = ()
     unresponsive_s: float = 0.0
+    started_at: float = inf
+    starts: int = 0
+    """The number of starts since a process was last ready."""
     interrupted: list[AttemptStart] = field(default_factory=list[AttemptStart])
 
 
@@ -229,6 +236,19 @@ class Workers:
         found = [state.status.checks or {PROGRAM: "starting"} for state in self._states]
         return min(found, key=lambda checks: sum(text != OK for text in checks.values()))
 
+    def problems(self) -> tuple[str, ...]:
+        """Describe each process that is frozen or cannot start."""
+        problems: list[str] = []
+        for state in self._states:
+            name = f"worker process {state.index + 1}"
+            if state.process is not None and state.unresponsive_s >= self._settings.heartbeat.loop_blocked_s:
+                problems.append(f"{name} (PID {state.process.pid}) is frozen")
+            elif state.starts > FAILED_STARTS:
+                problems.append(f"{name} keeps failing to start")
+            elif state.starts and loop_time() - state.started_at > SLOW_START_S:
+                problems.append(f"{name} has not finished starting after {SLOW_START_S:g} s")
+        return tuple(problems)
+
     async def _start(self) -> None:
         for state in self._states:
             factory = partial(WorkerProcess, partial(self._run, state))
@@ -245,6 +265,8 @@ class Workers:
 
     async def _run(self, state: _ProcessState, actor: WorkerProcess) -> None:
         """Run one process until it exits or the actor is stopped. Raises `WorkerExited` if it must be restarted."""
+        state.starts += 1
+        state.started_at = loop_time()
         process: Any = state.loaded
         state.loaded, manifest = None, self._manifest
         if process is None:
@@ -318,7 +340,9 @@ class Workers:
                         self._allocator.reported(state.index, message, loop_time())
                     case WorkerStatus():
                         state.status, state.paused = message, message.paused
-                        self._has_started = self._has_started or message.is_ready
+                        if message.is_ready:
+                            self._has_started = True
+                            state.starts = 0
                         self._changed.set()
                         self._changed = anyio.Event()
                     case StopAll(code):

@@ -167,6 +167,11 @@ class App:
                 ):
                     return pids
 
+    async def wait_for_status(self, text: str, *, is_reported: bool = True) -> None:
+        with anyio.fail_after(WAIT_S):
+            while (text in (await self.fog.run("status", "--json")).out) != is_reported:
+                pass
+
     def marks(self, kind: str) -> list[int]:
         return [int(path.name.partition("-")[2]) for path in self.fog.folder.glob(f"{kind}-*")]
 
@@ -336,6 +341,29 @@ async def test_stuck_process_is_replaced_without_charging_its_other_tasks(app: A
     first = min(app.marks("held"), key=lambda pid: (app.fog.folder / f"held-{pid}").stat().st_mtime)
     await eventually(lambda: not psutil.pid_exists(first), "the exit of the stuck process", WAIT_S)
     assert first not in await app.pids(1)
+
+
+async def test_frozen_process_is_reported_and_does_not_stop_its_sibling(app: App):
+    await app.worker("--processes", "2", "--cpu", "2", HEARTBEAT__LOOP_BLOCKED_S="1")
+    frozen = min(await app.pids(2))
+    os.kill(frozen, signal.SIGSTOP)
+    handles = await app.naps(2, 0, cpu=2.0, priority="high")
+    await app.wait_for_status(f"(PID {frozen}) is frozen")
+    app.release()
+    handles += [await app.submit("hold_once", {"number": number}) for number in range(50)]
+    await eventually(lambda: len(app.marks("run*")) >= 25, "the tasks that the frozen process has not received", WAIT_S)
+    os.kill(frozen, signal.SIGCONT)
+    await app.client.results(handles, WAIT_S)
+    await app.wait_for_status(f"(PID {frozen}) is frozen", is_reported=False)
+
+
+async def test_status_reports_a_process_that_keeps_failing_to_start(app: App):
+    worker = await app.worker("--processes", "1")
+    [pid] = await app.pids(1)
+    (app.fog.folder / "broken").touch()
+    os.kill(pid, signal.SIGKILL)
+    await app.wait_for_status("keeps failing to start")
+    await worker.stop()
 
 
 async def test_replacement_of_a_paused_process_stays_paused(app: App):
