@@ -31,6 +31,7 @@ from fogactors.cli.common import (
     run_main,
     with_discovered,
 )
+from fogactors.cli.hangup import watch_hangups
 from fogactors.cli.listen import CERTIFICATE_FILE, Endpoint, listening, parse_address
 from fogactors.cli.reload import Reload
 from fogactors.cli.unit import OPTION, unit_file
@@ -425,6 +426,10 @@ async def _serve(
                 workers.running(reachable.bus.url if reachable.uses_up else "", stopping, events)
             )
             await stack.enter_async_context(background(partial(report_problems, workers, reachable, name)))
+        if application is not None:
+            await stack.enter_async_context(background(partial(watch_hangups, workers, stopping)))
+            await anyio.lowlevel.checkpoint()  # Install the signal handler before announcing readiness.
+        if workers is not None:
             # A resource that does not open must not delay the broker's clients.
             with anyio.move_on_after(WORKERS_START_S if roles else math.inf):
                 async with move_on_when(stopping.event.wait):

@@ -33,6 +33,7 @@ Description=fogactors: a broker, a store and workers
 [Service]
 Type=notify
 ExecStart={start}
+ExecReload=kill -HUP $MAINPID
 WorkingDirectory={folder}
 # Variables such as FOGACTORS_LOG__LEVEL=warning are not inherited from the shell. Set them here or in a file:
 #Environment=

@@ -22,6 +22,7 @@ from fogactors.bus.connect import sharing_connections
 from fogactors.cli.application import find_service
 from fogactors.cli.celery import TARGET, load_worker, module_of
 from fogactors.cli.common import checked, load_settings, print_stderr, run_main, state
+from fogactors.cli.hangup import ignore_hangups
 from fogactors.cli.reload import DRAIN_S, SourceWatcher
 from fogactors.config.container import available_cores, capacity_of, low_memory_warning, memory_limit_mb
 from fogactors.config.settings import Settings, updated
@@ -240,6 +241,7 @@ class Application:
 
 def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
     """Import the application, describe it to the parent, and run it."""
+    ignore_hangups()  # A service manager may signal every process.
     started_at = time.monotonic()
     importlib.invalidate_caches()
     if hasattr(sys.stdout, "reconfigure"):  # Output to a file would otherwise be lost if the process is killed.

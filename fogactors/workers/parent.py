@@ -166,6 +166,11 @@ class _ProcessState:
     """The number of starts since a process was last ready."""
     interrupted: list[AttemptStart] = field(default_factory=list[AttemptStart])
 
+    @property
+    def root(self) -> str:
+        """The name of the process's root supervisor."""
+        return f"worker-process-{self.index + 1}"
+
 
 class Workers:
     """The worker processes of one command. Each has a separate root supervisor, so that their restarts are independent.
@@ -205,6 +210,7 @@ class Workers:
         self._allocator = Allocator(shares, local, self._send)
         self._has_started = self._is_reloading = self._has_reloaded = False
         self._changed = anyio.Event()
+        self._replacing = anyio.Lock()
 
     @asynccontextmanager
     async def running(self, url: str, stopping: Stopping, events: Events) -> AsyncGenerator[None]:
@@ -226,10 +232,42 @@ class Workers:
 
     async def reload(self) -> None:
         """Replace all processes, so that they import the application again."""
-        self._is_reloading = self._has_reloaded = True
-        await self._stop()
-        self._is_reloading = False
-        await self._start()
+        async with self._replacing:
+            self._is_reloading = self._has_reloaded = True
+            await self._stop()
+            self._is_reloading = False
+            await self._start()
+
+    async def replace(self) -> None:
+        """Replace the processes one at a time. Each drains only after its successor has imported the application.
+
+        The successor starts working after the drain, because it may need the same capacity, device or port.
+
+        Raises:
+            WorkerExited: A successor is unusable, or the worker is stopping. No further process is replaced.
+        """
+        # Start with the processes that are not working, so that a bad release cannot stop one more on each attempt.
+        for state in sorted(self._states, key=lambda state: state.status.is_ready):
+            successor = await self._load_successor()
+            with anyio.CancelScope(shield=True):  # The actor's shutdown timeout bounds this wait.
+                async with self._replacing:
+                    await self._system.stop(self._system.ref(state.root))
+                    if self._stopping.event.is_set():
+                        await successor.kill()
+                        raise WorkerExited("the worker is shutting down")
+                    state.loaded = successor
+                    await self._start_root(state)
+            while not state.status.is_ready:
+                await self._changed.wait()
+
+    async def _load_successor(self) -> ForkedProcess:
+        process, manifest = await load(self._server)
+        if manifest is None:
+            raise WorkerExited(f"the new process {process.describe_exit()} while importing the application")
+        if (manifest.services, manifest.urls) != (self._manifest.services, self._manifest.urls):
+            await process.kill()
+            raise WorkerExited("the names or URLs of the services have changed, which requires a restart")
+        return process
 
     def checks(self) -> dict[str, str]:
         """Return the readiness checks of the healthiest process, because a restart is not an outage."""
@@ -251,12 +289,15 @@ class Workers:
 
     async def _start(self) -> None:
         for state in self._states:
-            factory = partial(WorkerProcess, partial(self._run, state))
-            child = ChildSpec(id="process", factory=factory, restart="transient", shutdown_s=self._stop_s + REAP_S)
-            intensity, name = Intensity(max_restarts=3, period_s=10.0), f"worker-process-{state.index + 1}"
-            await self._system.start(
-                SupervisorSpec(id=name, children=(child,), intensity=intensity, exceeded="pause", backoff=BACKOFF)
-            )
+            await self._start_root(state)
+
+    async def _start_root(self, state: _ProcessState) -> None:
+        factory = partial(WorkerProcess, partial(self._run, state))
+        child = ChildSpec(id="process", factory=factory, restart="transient", shutdown_s=self._stop_s + REAP_S)
+        intensity = Intensity(max_restarts=3, period_s=10.0)
+        await self._system.start(
+            SupervisorSpec(id=state.root, children=(child,), intensity=intensity, exceeded="pause", backoff=BACKOFF)
+        )
 
     async def _stop(self) -> None:
         async with anyio.create_task_group() as stops:
@@ -288,7 +329,8 @@ class Workers:
             os.pwrite(self._attempts.fileno(), bytes(REGION_BYTES), state.index * REGION_BYTES)
         code = process.returncode or 0
         if actor.ctx.stop_requested or self._stopping.event.is_set():
-            if self._stopping.code == 0 and not self._is_reloading and code != -signal.SIGTERM:
+            is_shutdown = self._stopping.event.is_set() and not self._is_reloading
+            if is_shutdown and self._stopping.code == 0 and code != -signal.SIGTERM:
                 self._stopping.code = code if code >= 0 else EXIT_STUCK
         elif was_ready or not (self._reloads or (not self._has_started and code in FATAL_CODES)):
             text = "was stuck" if code == EXIT_STUCK or actor.has_killed else process.describe_exit()
@@ -302,7 +344,8 @@ class Workers:
         """Serve a process until it exits."""
 
         async def drain() -> None:
-            await actor.ctx.wait_stop()
+            async with move_on_when(self._stopping.event.wait):  # A shutdown must not wait for `replace`.
+                await actor.ctx.wait_stop()
             process.send_signal(signal.SIGTERM)
             await anyio.sleep(RELOAD_S if self._is_reloading else self._stop_s)
 

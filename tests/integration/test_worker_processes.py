@@ -281,6 +281,31 @@ async def test_sigterm_drains_every_process(app: App):
     assert {(await each.outcome(WAIT_S)).attempts for each in handles} == {1}
 
 
+async def test_sighup_replaces_processes_without_interrupting_tasks(app: App):
+    worker = await app.worker("--processes", "2", "--concurrency", "2")
+    handles = [await app.submit("hold_once", {"number": number}) for number in range(2)]
+    await eventually(lambda: len(app.marks("held")) == 2, "a task in each process", WAIT_S)
+    for process in (*worker.children(), worker.process):
+        process.send_signal(signal.SIGHUP)
+    await worker.line("SIGHUP")
+    await app.fog.run("nodes")
+    app.release()
+    await worker.line("have been replaced", WAIT_S)
+    await app.client.results(handles, WAIT_S)
+    assert len(app.marks("run*")) == 2
+    assert (await app.pids(2)).isdisjoint(app.marks("held"))
+    assert (await worker.stop()).code == 0
+
+
+async def test_sighup_keeps_the_processes_if_the_import_fails(app: App):
+    worker = await app.worker("--processes", "1")
+    before = await app.pids(1)
+    (app.fog.folder / "broken").touch()
+    worker.process.send_signal(signal.SIGHUP)
+    await worker.line("stopped replacing", WAIT_S)
+    assert await app.pids(1) == before
+
+
 async def test_redelivery_does_not_restart_a_task_that_runs_in_another_process(app: App):
     address = urlsplit(url := app.fog.services.amqp_url)
     async with TcpProxy.to(address.hostname, address.port) as proxy:

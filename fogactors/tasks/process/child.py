@@ -81,7 +81,8 @@ _GENERATORS: Final = {"random.Random", "numpy.random._generator.Generator", "num
 
 def main() -> None:
     """Import the application and fork. Each child runs tasks until the worker closes its channel."""
-    for number in (signal.SIGINT, signal.SIGTERM):  # systemd and Heroku signal every process. The worker stops them.
+    # systemd and Heroku signal every process. The worker stops them.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _ignore)  # The task's subprocesses reset a handler, but would inherit `SIG_IGN`.
     requests = _take_socket()
     channel.open(requests.fileno())
@@ -174,7 +175,7 @@ def _set_up_child(descriptor: int) -> None:
             Path("/proc/self/oom_score_adj").write_text("1000")
     if (generator := sys.modules.get("numpy.random")) is not None:
         generator.seed()  # Unlike `random`, NumPy would generate the same numbers in every child.
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.siginterrupt(number, False)  # C libraries may not retry an interrupted system call.
     block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
