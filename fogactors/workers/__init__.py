@@ -16,5 +16,6 @@ same way: by replacing the process.
 | `parent` | The supervision of the worker processes |
 | `child` | A worker process's connection to its parent |
 | `shares` | The division of the machine's capacity |
+| `report` | The heartbeat that reports frozen and failing processes |
 | `watch` | The detection of a stuck process |
 """

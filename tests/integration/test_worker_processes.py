@@ -256,6 +256,7 @@ async def test_service_with_background_job_defaults_to_one_process(app: App):
 
 
 async def test_worker_is_up_only_after_its_children_can_run_tasks(app: App):
+    await (await app.worker("--processes", "1")).stop()  # This declares the queues.
     (app.fog.folder / "slow-child").touch()
     worker = app.fog.start("worker", "app:app", "--processes", "1")
     await eventually((app.fog.folder / "importing").exists, "the import in the template", WAIT_S)

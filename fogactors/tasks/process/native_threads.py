@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib import import_module
 from typing import Final
 
 THREADS_VARIABLE: Final = "OMP_NUM_THREADS"
@@ -24,11 +25,9 @@ class NativeThreads:
 
     def limit(self, count: int) -> None:
         """Set the number of threads for loaded libraries, for those that are loaded later, and for subprocesses."""
-        from threadpoolctl import ThreadpoolController  # Most children never change the limit.
-
         if os.environ.get(THREADS_VARIABLE) != str(self._count):  # The application has changed the variable.
             return
-        controller = ThreadpoolController()
+        controller = import_module("threadpoolctl").ThreadpoolController()  # Most children never need this module.
         libraries = controller.info()
         # PyTorch links MKL statically, so threadpoolctl cannot find it.
         torch = sys.modules.get("torch")

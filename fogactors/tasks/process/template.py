@@ -99,7 +99,11 @@ class Template:
 
     def _is_too_large(self, pid: int, memory_mb: float) -> bool:
         """Return whether the imports exceed the first task's limit. A later replacement would kill running tasks."""
-        return self.can_preload and not self._has_forked and ProcessTree(pid).resident_mb() > memory_mb
+        if self._has_forked or not self.can_preload:
+            return False
+        tree = ProcessTree(pid)
+        tree.search()
+        return tree.resident_mb() > memory_mb
 
     def _stop_preloading(self, problem: str) -> None:
         self.can_preload = False

@@ -192,8 +192,8 @@ async def test_slow_import_does_not_count_toward_time_limit(tmp_path: Path, monk
     monkeypatch.syspath_prepend(tmp_path)
     async with ProcessPool(1) as pool:
         assert await pool.run("slow_to_import", "slow_to_import.one", b"{}", timeout=0.8) == Done(b"1")
-        monkeypatch.setattr(pool, "_start_s", 0.5)  # Set this only now, because it also limits process startup.
-        with raises(TimeLimitExceeded, "never_imported"):
+        monkeypatch.setattr(pool._template, "import_s", 0.5)  # Set this only now, because it also limits process startup.
+        with raises(StartFailed, "never_imported"):
             await pool.run("never_imported", "never_imported.one", b"{}", timeout=30)
 
 
@@ -507,3 +507,16 @@ async def test_import_timeout_fails_no_task_and_grows(tmp_path: Path, monkeypatc
                 with suppress(StartFailed):
                     outcome = await pool.run("sluggish", "sluggish.one", b"{}", timeout=20)
     assert outcome == Done(b"0")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux preloads the application")
+async def test_prepared_imports_of_other_tasks_do_not_exceed_a_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_module(tmp_path, "bulky", "model = b'x' * 150_000_000")
+    write_module(tmp_path, "slim", "import sys\nprobe = lambda: 'bulky' in sys.modules")
+    monkeypatch.syspath_prepend(tmp_path)
+    async with ProcessPool(1) as pool:
+        pool.modules = ["bulky", "slim"]
+        await pool.prepare()
+        assert await pool.run("slim", "slim.one", b"{}", timeout=20, memory_mb=120) == Done(b"false")
