@@ -29,6 +29,7 @@ PRIVATE = (
     "fogactors.workers.",
     "fogactors.logs.records.LogStyle",
     "fogactors.tasks.context.AttemptInfo",
+    "fogactors.tasks.timeshare.QueueUsage",
     # Only the process that runs a script reads its reply.
     "fogactors.limits.store.PermitWait",
     # These modules read the output of other programs, or a subset of the fields of a covered message.
