@@ -192,7 +192,7 @@ async def test_slow_import_does_not_count_toward_time_limit(tmp_path: Path, monk
     monkeypatch.syspath_prepend(tmp_path)
     async with ProcessPool(1) as pool:
         assert await pool.run("slow_to_import", "slow_to_import.one", b"{}", timeout=0.8) == Done(b"1")
-        monkeypatch.setattr(pool._template, "import_s", 0.5)  # Set this only now, because it also limits process startup.
+        monkeypatch.setattr(pool._template, "import_s", 0.5)  # Set this only now, because it also limits startup.
         with raises(StartFailed, "never_imported"):
             await pool.run("never_imported", "never_imported.one", b"{}", timeout=30)
 
