@@ -52,6 +52,12 @@ class Timings(Struct, frozen=True, kw_only=True):
     """Maximum time in seconds that `ctx.step` waits for an unavailable store. The task is then requeued."""
     stuck_grace_s: float = 15.0
     """Time in seconds that a thread may run past its time limit before it counts toward `WorkerStuck`."""
+    unresponsive_s: float = 1740.0
+    """The maximum time in seconds for which an unresponsive worker process is assumed to be running its tasks.
+
+    Such a process normally has until their time limits expire. Without this maximum, one long time limit could delay
+    the recovery of all its tasks by a day.
+    """
 
     process_exit_s: float = 2.0
     """Timeout for a child process to exit on its own, in seconds. The wait allows its `atexit` functions to run."""

@@ -297,6 +297,7 @@ class Bus(Protocol):
         priority: int = 0,
         on_lost: LostHandler | None = None,
         offset: int | Literal["first", "next"] | None = None,
+        consumer_timeout_s: float | None = None,
     ) -> Consumer:
         """Subscribe to a queue or stream.
 
@@ -307,6 +308,9 @@ class Bus(Protocol):
             priority: The consumer priority. Consumers with a higher priority are served first while they have capacity.
             on_lost: Called with the reason if the consumer is lost.
             offset: The position at which to start reading. Only streams support it.
+            consumer_timeout_s: Seconds for which a delivery may stay unsettled. Without it, RabbitMQ 4.3 uses the
+                policy that the queue had when the consumer started. Earlier versions use the current policy, and the
+                embedded broker has no timeout.
 
         Raises:
             QueueMissing: The queue does not exist.

@@ -59,7 +59,16 @@ from fogactors.util.tracing import join
 from fogactors.wire.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
 from fogactors.wire.codec import amend, decode
 from fogactors.wire.messages import DeadLetter, ErrorInfo, EventMessage, Reason
-from fogactors.wire.topology import DLX, LIVE_PREFIX, RETRY_STEPS_S, Binding, Queue, Topology, retry_exchange
+from fogactors.wire.topology import (
+    DLX,
+    LIVE_PREFIX,
+    RABBITMQ_CONSUMER_TIMEOUT_S,
+    RETRY_STEPS_S,
+    Binding,
+    Queue,
+    Topology,
+    retry_exchange,
+)
 
 if TYPE_CHECKING:
     from fogactors.messaging.events import EventBus
@@ -396,7 +405,7 @@ class Subscriber(ConcurrentConsumer):
 
     def _start_deadline(self) -> float:
         """Return the latest time at which an attempt can start and still finish before the consumer timeout."""
-        return loop_time() + longest_s() - self._spec.time_limit
+        return loop_time() + longest_s(RABBITMQ_CONSUMER_TIMEOUT_S) - self._spec.time_limit
 
     async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         async with private_directory():

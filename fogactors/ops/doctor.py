@@ -93,7 +93,9 @@ async def _test_dead_lettering(setup: Installation) -> None:
 def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: current failures first, then configuration problems."""
     # Dead letters and lost nodes are records of failures rather than problems with the installation.
-    current = [each for each in problems_of(setup.snapshot) if each.code not in ("dead_letters", "node_lost")]
+    # `_check_topology` reports the consumer timeout.
+    omitted = ("dead_letters", "node_lost", "consumer_timeout")
+    current = [problem for problem in problems_of(setup.snapshot) if problem.code not in omitted]
     checks = (
         _check_redis,
         _check_version,

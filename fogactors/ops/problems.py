@@ -103,6 +103,7 @@ def problems_of(snapshot: SystemStatus) -> list[Problem]:
         _check_threads,
         _check_jobs,
         _check_queues,
+        _check_consumer_timeout,
         _check_actors,
         _check_schedules,
         _check_reaper,
@@ -595,6 +596,20 @@ def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
             f"{impact} Add more workers{option if queue.name.startswith(WORK_PREFIX) else ''}.",
             _worker_command(queue, snapshot.tiers),
         )
+
+
+def _check_consumer_timeout(snapshot: SystemStatus) -> Iterator[Problem]:
+    wanted_s = int(snapshot.consumer_timeout_s)
+    for queue in _application_queues(snapshot):
+        if queue.has_tasks and queue.consumer_timeout_s and queue.consumer_timeout_s < wanted_s:
+            yield Problem(
+                "consumer_timeout",
+                f"the consumer timeout of {queue.name} is {queue.consumer_timeout_s:g} s, "
+                f"but [bus] consumer_timeout_s is {wanted_s}",
+                "The broker may requeue tasks that run for longer, so that they start a second time.",
+                "fogactors topology apply",
+            )
+            return
 
 
 def _check_actors(snapshot: SystemStatus) -> Iterator[Problem]:

@@ -81,6 +81,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
         ready_bytes: The size of the messages that are waiting for a consumer.
         max_bytes: The maximum value of `ready_bytes`.
         drops_oldest: Whether the queue drops its oldest message when it is full, instead of rejecting the new one.
+        consumer_timeout_s: The consumer timeout in the queue's RabbitMQ policy, in seconds.
         is_system: Whether the queue belongs to fogactors rather than to an application.
         has_tasks: Whether this is a task queue. Only task queues can be paused.
         has_full_workers: Whether the queue has no consumers only because its workers are full.
@@ -97,6 +98,7 @@ class QueueState(Struct, frozen=True, kw_only=True):
     ready_bytes: int = 0
     max_bytes: int | None = None
     drops_oldest: bool = False
+    consumer_timeout_s: float | None = None
     is_system: bool = False
     oldest_s: float | None = None
     consumed_by: tuple[str, ...] = ()
@@ -323,6 +325,7 @@ def state_of_row(row: Mapping[str, Any]) -> QueueState:
         ready_bytes=row.get("message_bytes_ready", 0),
         max_bytes=policy.get("max-length-bytes"),
         drops_oldest=bool(lengths) and overflow != "reject-publish",
+        consumer_timeout_s=policy.get("consumer-timeout", 0) / 1000 or None,
     )
 
 

@@ -138,7 +138,8 @@ class SystemStatus(Struct, kw_only=True):
     `at` is the snapshot time according to the store's clock. A field is `None` if the server that provides its data is
     unavailable. `replication` is `None` unless the store uses Redis Sentinel. `schedule_errors` holds the errors of the
     first few failing schedules, by schedule ID. `nodes` is also `None` while the store rejects writes, because every
-    node would appear lost. `sites` holds the last report of each edge site, by name.
+    node would appear lost. `sites` holds the last report of each edge site, by name. `consumer_timeout_s` is the
+    setting of that name.
     """
 
     at: datetime
@@ -153,6 +154,7 @@ class SystemStatus(Struct, kw_only=True):
     letters: DeadLetterSummary | None = None
     schedule_errors: dict[str, str] | None = None
     actors: ActorSummary | None = None
+    consumer_timeout_s: float = 0.0
 
 
 async def read_status(
@@ -180,6 +182,7 @@ async def read_status(
         tiers=tuple(tier.name for tier in settings.tiers),
         broker=BrokerStatus(address=_address(settings.bus.url)),
         store=StoreStatus(address=_address(settings.store.url)),
+        consumer_timeout_s=settings.bus.consumer_timeout_s,
     )
     async with connect(settings, "status", bus, store) as clients, anyio.create_task_group() as readers:
         readers.start_soon(_read_broker, clients, status)

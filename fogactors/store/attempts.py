@@ -113,7 +113,7 @@ class AttemptOperations(Operations):
         Args:
             start: The record to write.
             ttl_s: The lifetime of the record in seconds, as for `start_attempt`.
-            limit_s: The time in seconds after which an earlier start can no longer be running.
+            limit_s: The time in seconds after which an earlier start that was released no longer counts as `detached`.
 
         Returns:
             The state of the attempt, and the generation to try next if this one is `taken`.

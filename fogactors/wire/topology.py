@@ -77,12 +77,14 @@ The broker's count includes redeliveries caused by lost connections, which can b
 This limit is only a fallback, because executors keep an exact count of crashes.
 """
 
-CONSUMER_TIMEOUT_S: Final = 1800.0
+CONSUMER_TIMEOUT_S: Final = 25 * 3600.0
 """How long an executor may hold a task before the broker redelivers it, in seconds.
 
-The value equals RabbitMQ's default. It is also set explicitly in the task queue policies, so that the broker and the
-executors always use the same timeout.
+This allows a time limit of 24 hours, after up to an hour of waiting and downloading. A long timeout does not delay the
+tasks of a dead or frozen worker, because the broker requeues them when the worker's connection is lost.
 """
+RABBITMQ_CONSUMER_TIMEOUT_S: Final = 1800.0
+"""RabbitMQ's default consumer timeout, in seconds. It applies to the queues whose policy has none."""
 
 EVENTS_PREFIX: Final = "events."
 """The prefix of event queues: `events.<group>.<pattern>`."""
@@ -343,6 +345,7 @@ def fog_topology(
     tier = work_policy(tier_max_length, consumer_timeout_s)
     work = replace(tier, max_length=work_max_length, max_bytes=work_max_mb << 20)
     site = Policy(max_length=1000, max_bytes=16 << 20, overflow="reject-publish", message_ttl_ms=60_000)
+    calls = Policy(max_length=10_000, overflow="reject-publish", consumer_timeout_ms=tier.consumer_timeout_ms)
     families = (
         QueueFamily(EVENTS_PREFIX, Policy(max_length=events_max_length, overflow="drop-head")),
         QueueFamily(WORK_PREFIX, work),
@@ -350,7 +353,7 @@ def fog_topology(
         QueueFamily(ACTORS_PREFIX, replace(work, delivery_limit=-1)),
         QueueFamily(due_queue(WORK_PREFIX), delay_policy(0, exchange=TASK_QUEUES)),
         # The queue expires a minute after its last server disconnects, so calls to an abandoned service fail fast.
-        QueueFamily(RPC_PREFIX, Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)),
+        QueueFamily(RPC_PREFIX, replace(calls, expires_ms=60_000)),
         # A site repeats any request that has no reply, so these queues may lose messages.
         QueueFamily(SITE_INGRESS_PREFIX, replace(site, single_active_consumer=True)),
         QueueFamily(SITE_REPLIES_PREFIX, site),

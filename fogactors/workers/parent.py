@@ -48,7 +48,7 @@ from fogactors.workers.messages import (
     decode_from_worker,
 )
 from fogactors.workers.shares import Allocator
-from fogactors.workers.watch import INTERRUPT, INTERRUPT_S, Liveness, report_stuck
+from fogactors.workers.watch import INTERRUPT, INTERRUPT_S, Liveness, max_blocked_s, report_stuck
 
 CHECK_S: Final = 1.0
 """The interval at which the parent checks that Python code can run in a worker process, in seconds."""
@@ -425,6 +425,9 @@ class Workers:
             overdue_s = loop_time() - liveness.deadline[0] - settings.timings.stuck_grace_s
             if overdue_s > INTERRUPT_S if has_limit else blocked_s >= settings.heartbeat.loop_dead_s:
                 report_stuck("the process is unresponsive, and all its time limits have expired", stack, process.pid)
+                return
+            if blocked_s >= max_blocked_s(settings):
+                report_stuck(f"the process has been unresponsive for {blocked_s:.0f} s", stack, process.pid)
                 return
 
     def _send(self, index: int, message: Struct) -> None:

@@ -1,6 +1,7 @@
 """Detect that a worker process is stuck.
 
-No action is taken until the stuck code has exceeded its time limit by a grace period.
+No action is taken until the stuck code has exceeded its time limit by a grace period. Regardless of time limits, a
+process is killed once its event loop has been blocked for `max_blocked_s`.
 
 | Cause | Detected by | Action |
 |---|---|---|
@@ -27,6 +28,7 @@ from typing import Any, Final
 import anyio
 from msgspec import Struct
 
+from fogactors.config.settings import Settings
 from fogactors.errors import ActorError
 from fogactors.logs.events import log_event
 from fogactors.runtime.program import Program
@@ -105,7 +107,8 @@ class StuckWatch:
     async def run(self, program: Program) -> None:
         """Monitor the process until cancelled."""
         stopped = threading.Event()
-        threading.Thread(target=self._watch_loop, args=(stopped,), name="fogactors watch", daemon=True).start()
+        arguments = (stopped, max_blocked_s(program.settings))
+        threading.Thread(target=self._watch_loop, args=arguments, name="fogactors watch", daemon=True).start()
         try:
             while True:
                 self._ticked_at = now = self._loop.time()
@@ -123,11 +126,12 @@ class StuckWatch:
         """Return the time on the event loop's clock. uvloop does not advance that clock while it is blocked."""
         return time.monotonic() + self._offset_s
 
-    def _watch_loop(self, stopped: threading.Event) -> None:
+    def _watch_loop(self, stopped: threading.Event, max_s: float) -> None:
         main, overdue_s = threading.main_thread().ident or 0, 0.0
         while not stopped.wait(TICK_S):
             self._liveness.alive_at[0] = now = self._now()
             job, deadline = self._blocking_job()
+            deadline = min(deadline, self._ticked_at + max_s)
             if now - self._ticked_at < 2 * TICK_S or now < deadline + self._grace_s:
                 overdue_s = 0.0
             # Count the checks instead of reading the clock, because the whole process may have been suspended.
@@ -135,7 +139,7 @@ class StuckWatch:
                 signal.pthread_kill(main, INTERRUPT)
             else:
                 name = "code outside any task" if job is None else job.get_name()
-                report_stuck(f"{name} blocks the event loop and cannot be interrupted", thread_stack(main))
+                report_stuck(f"{name} has blocked the event loop for {now - self._ticked_at:.0f} s", thread_stack(main))
                 self._send(KillRequest(other_starts(job)))
                 return
 
@@ -155,6 +159,11 @@ class StuckWatch:
         if job is not None and is_overdue and TimeLimits.blame(job, blocked_s):
             self._loop.call_soon(self._replace, f"{job.get_name()} has blocked the event loop", format_stack(frame))
             raise asyncio.CancelledError
+
+
+def max_blocked_s(settings: Settings) -> float:
+    """Return how many seconds a process may be unresponsive, even if its tasks have longer time limits."""
+    return max(settings.timings.unresponsive_s, settings.heartbeat.loop_dead_s)
 
 
 def report_stuck(reason: str, stack: str, pid: int = 0) -> None:

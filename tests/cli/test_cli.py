@@ -204,14 +204,14 @@ def test_unknown_key_error_gives_location_and_closest_match(fog):
 )
 def test_excessive_time_limit_is_rejected_at_startup(fog, words, monkeypatch):
     if forks(words):
-        Path("long.py").write_text("from fogactors import task\n@task(time_limit=1741)\ndef winded(): ...")
+        Path("long.py").write_text("from fogactors import task\n@task(time_limit=89941)\ndef winded(): ...")
         words = [*words, "-i", "long"]
-    definition = task(name="long.winded", time_limit=1741, registry=Registry())(lambda: None)
+    definition = task(name="long.winded", time_limit=89941, registry=Registry())(lambda: None)
     monkeypatch.setitem(default_registry._tasks, definition.name, definition)
     code, out, err = fog(*words)
     said = " ".join((out + err).split())
     assert code == 2
-    assert said == Mentions("long.winded", "time_limit", 1741, 1740, "[bus] consumer_timeout_s")
+    assert said == Mentions("long.winded", "time_limit", 89941, 89940, "[bus] consumer_timeout_s")
 
 
 def test_check_reports_conflicting_settings(fog):

@@ -22,8 +22,8 @@ AT = datetime(2030, 1, 2, 3, 4, 5, 678, UTC)
 @pytest.mark.asyncio
 async def test_excessive_time_limit_prevents_startup():
     registry = Registry()
-    task(name="slow", time_limit=7200, registry=registry)(lambda: None)
-    with raises(ConfigError, "slow", "time_limit", 7200, 1740, "[bus]"):
+    task(name="slow", time_limit=172800, registry=registry)(lambda: None)
+    with raises(ConfigError, "slow", "time_limit", 172800, 89940, "[bus]"):
         async with Program.start(Settings(), (), registry=registry):
             pass
 

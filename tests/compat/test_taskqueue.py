@@ -515,8 +515,8 @@ async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBack
             await queue.start()
         with raises(ConfigError, "lambda"):
             queue.register_handler("t", lambda: None)  # pyright: ignore[reportArgumentType]
-        with raises(ConfigError, 1740):
-            queue.register_handler("t", _echo, time_limit=1800)
+        with raises(ConfigError, 89940):
+            queue.register_handler("t", _echo, time_limit=90000)
         queue.register_handler("t", _echo)
         with raises(ConfigError, code="duplicate"):
             queue.register_handler("t", _echo)

@@ -28,7 +28,7 @@ def test_defaults_pass_all_checks():
     ("tables", "level", "key", "says"),
     [
         ({"shutdown": {"timeout_s": 20.0}}, "error", "shutdown.timeout_s", (20.0, "drain_s")),
-        ({"tasks": {"time_limit_s": 1740.1}}, "error", "tasks.time_limit_s", 1740),
+        ({"tasks": {"time_limit_s": 89940.1}}, "error", "tasks.time_limit_s", 89940),
         ({"heartbeat": {"ttl_s": 59.0}}, "error", "heartbeat.ttl_s", (59.0, "interval_s", 30.0)),
         ({"heartbeat": {"loop_dead_s": 2.5}}, "error", "heartbeat.loop_dead_s", (2.5, "loop_blocked_s")),
         ({"probe": {"port": 9464}, "metrics": {"port": 9464}}, "error", "metrics.port", (9464, "[probe] port")),
@@ -47,7 +47,7 @@ def test_inconsistent_settings_are_reported(tables, level, key, says):
     "tables",
     [
         {"shutdown": {"timeout_s": 28.0}},
-        {"tasks": {"time_limit_s": 1740.0}},
+        {"tasks": {"time_limit_s": 89940.0}},
         {"tasks": {"time_limit_s": 5000.0}, "bus": {"consumer_timeout_s": 5060.0}},
         {"heartbeat": {"ttl_s": 60.0, "loop_dead_s": 30.0}},
         {"store": {"result_ttl_s": 90.5}},
@@ -95,12 +95,12 @@ def test_import_failures_are_reported(tmp_path, monkeypatch):
 
 def test_time_limit_above_consumer_timeout_is_reported():
     registry = Registry()
-    task(name="fine", time_limit=1740, registry=registry)(lambda: None)
-    task(name="slow", time_limit=7200, registry=registry)(lambda: None)
+    task(name="fine", time_limit=89940, registry=registry)(lambda: None)
+    task(name="slow", time_limit=172800, registry=registry)(lambda: None)
     assert [each.text for each in overlong(Settings(), registry)] == [
-        Mentions("slow", "time_limit", 7200, 1740, "[bus] consumer_timeout_s", "fogactors topology apply")
+        Mentions("slow", "time_limit", 172800, 89940, "[bus] consumer_timeout_s", "fogactors topology apply")
     ]
-    assert not list(overlong(changed(bus={"consumer_timeout_s": 7260.0}), registry))
+    assert not list(overlong(changed(bus={"consumer_timeout_s": 172860.0}), registry))
 
 
 UNRUNNABLE = """
@@ -113,7 +113,7 @@ def price() -> Decimal: ...
 def charge(order: Order): ...
 @shop.task(tier="huge")
 def render(): ...
-@shop.task(time_limit=7200)
+@shop.task(time_limit=172800)
 def export(): ...
 @shop.on("order.paid")
 def on_paid(event: Event[Payment]): ...

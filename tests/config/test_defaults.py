@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from fogactors.config.settings import Settings
+from fogactors.wire.topology import RABBITMQ_CONSUMER_TIMEOUT_S
 
 ROOT = Path(__file__).parents[2]
 DEFAULTS = dict(Settings().items())
@@ -44,7 +45,7 @@ def test_documented_defaults_match_actual_defaults(key, unit, template, pages):
 @pytest.mark.parametrize(
     ("file", "line"),
     [
-        ("rabbitmq.conf", f"consumer_timeout = {DEFAULTS['bus.consumer_timeout_s'] * 1000:.0f}\n"),
+        ("rabbitmq.conf", f"consumer_timeout = {RABBITMQ_CONSUMER_TIMEOUT_S * 1000:.0f}\n"),
         ("Dockerfile", f"FOGACTORS_CLUSTER__DATA_DIR={DEFAULTS['cluster.data_dir']} "),
     ],
 )

@@ -200,8 +200,8 @@ def test_byte_order_mark_is_accepted():
         ("[executor]\nconcurrency = -1", ("[executor] concurrency", 0, 10000, -1)),
         ("[executor]\nconcurrency = 1.5", ("[executor] concurrency", 1.5)),
         (
-            "[tasks]\ntime_limit_s = 1741",
-            ("[tasks] time_limit_s", 1741.0, 1740, "[bus] consumer_timeout_s", 1800.0),
+            "[tasks]\ntime_limit_s = 89941",
+            ("[tasks] time_limit_s", 89941.0, 89940, "[bus] consumer_timeout_s", 90000.0),
         ),
         (
             "[bus]\nconsumer_timeout_s = 900",

@@ -1,5 +1,6 @@
 """The translation of Celery's settings, routes and schedules. `tests/integration/test_celery.py` runs the tasks."""
 
+import os
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
@@ -14,13 +15,14 @@ from celery.schedules import crontab, schedule
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from msgspec import json
+from msgspec.structs import replace
 
-from fogactors import Settings
+from fogactors import Service, Settings
 from fogactors.contrib.celery import beat
 from fogactors.contrib.celery.check import find_differences, find_problems
 from fogactors.contrib.celery.message import service_at
 from fogactors.contrib.celery.worker import Worker
-from fogactors.errors import ConfigError
+from fogactors.errors import ConfigError, TaskDefinitionError
 from fogactors.schedules.timing import create_timing, due_times
 from fogactors.tasks.client.submitter import Submitter
 
@@ -92,12 +94,43 @@ def test_check_reports_a_setting(app, key, value, level):
 
 @pytest.mark.parametrize(
     ("option", "value"),
-    [("time_limit", 7200), ("rate_limit", "1/m"), ("priority", 9), ("acks_late", True)],
+    [("rate_limit", "1/m"), ("priority", 9), ("acks_late", True)],
 )
 @pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")
 def test_check_reports_a_task_option(app, option, value):
     define(app, **{option: value})
     assert findings() == {option: "warning"}
+
+
+def test_excessive_time_limit_is_rejected_by_workers_and_clients(app, published):
+    work = define(app, time_limit=172_800)
+    assert findings() == {"time_limit": "error"}
+    with pytest.raises(TaskDefinitionError, match="172800"):
+        work.delay()
+
+
+@pytest.fixture
+def long_task(app, published, monkeypatch: pytest.MonkeyPatch):
+    """Provide the definition of a task with a two-hour time limit, as a separate worker has it."""
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    define(app, time_limit=7200)
+    worker = Worker("celery_project")
+    worker.service = Service("worker")
+    worker.start()
+    return worker.prepare(Settings()).registry.get("work")
+
+
+@pytest.mark.parametrize("limit_s", [5, 1740, 86_400])
+def test_worker_applies_the_time_limit_of_the_call(app, published, long_task, limit_s):
+    app.tasks["work"].apply_async(time_limit=limit_s)
+    assert long_task.time_limit_of(published[0]) == limit_s
+
+
+def test_long_time_limit_is_compatible_with_version_0_3(app, published, long_task):
+    app.tasks["work"].delay()
+    old_message = replace(published[0], long_time_limit=None)
+    assert old_message.time_limit == 1740
+    assert long_task.time_limit_of(old_message) == 7200
 
 
 def test_check_reports_a_custom_schedule(app):

@@ -274,7 +274,7 @@ def test_hard_time_limit_fails_the_task_and_its_chord(shop: Shop):
     until(lambda: result.parent[0].id in shop.lines("failures"))
 
 
-def test_time_limit_above_the_brokers_is_reduced(shop: Shop):
+def test_time_limit_of_a_day_is_accepted(shop: Shop):
     assert shop.code.echo.apply_async([1], time_limit=86_400).get(WAIT_S) == 1
 
 

@@ -1,6 +1,6 @@
 """Test consumers that the broker cancels because a task holds its delivery for too long.
 
-These tests lower the consumer timeout from the default 30 minutes to a few seconds. A task that could exceed it is
+These tests lower the consumer timeout to a few seconds. A task that could exceed it is
 normally rejected at registration. RabbitMQ 4.3 cancels the consumer when the timeout expires, whereas 4.0 closes the
 channel at its next periodic check.
 """
@@ -15,6 +15,7 @@ import pytest
 
 from fogactors import task
 from fogactors.bus import Message
+from fogactors.bus.amqp.bus import AmqpBus
 from fogactors.bus.base import Delivery
 from fogactors.core import ActorExited
 from fogactors.tasks.events import TaskFinished, TaskStarted
@@ -25,7 +26,7 @@ from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import TASK_QUEUES
 from fogactors.wire.work import work_queue, work_topology
 from tests.integration.fog import apply_topology, connected
-from tests.integration.own import Own, consumers, running
+from tests.integration.own import Own, consumers, running, wait_consumers
 from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 
@@ -54,12 +55,28 @@ def own(request):
         yield own
 
 
-async def test_configured_consumer_timeout_overrides_broker_default(own):
-    """The broker's `consumer_timeout` is shorter than the task, but the queue's policy overrides it."""
-    await apply_topology(own.services)
+@pytest.fixture
+def deliveries(monkeypatch) -> list[Delivery]:
+    """The deliveries that executors have received."""
+    received = list[Delivery]()
+    read = Admission.read
+
+    def record(self, subscription, delivery, now):
+        received.append(delivery)
+        return read(self, subscription, delivery, now)
+
+    monkeypatch.setattr(Admission, "read", record)
+    return received
+
+
+async def test_configured_consumer_timeout_overrides_broker_default(own, deliveries):
+    """During an upgrade, the workers may start before `topology apply` has replaced the old policies."""
+    await apply_topology(own.services, fog_topology(consumer_timeout_s=TIMEOUT_S))
     async with running(own.services, registry, "tier-executor") as system:
+        await wait_consumers(own.services, "tasks.normal", 1)
+        await apply_topology(own.services)
         assert await (await system.submitter.submit(sleep, LONG_S)).result(AGAIN_S) == LONG_S
-        assert len(system.recorder.of(TaskStarted)) == 1
+        assert len(deliveries) == 1
 
 
 async def test_configured_consumer_timeout_applies_to_service_tasks(own):
@@ -74,14 +91,15 @@ async def test_configured_consumer_timeout_applies_to_service_tasks(own):
         assert (len(got), lost) == (1, [])
 
 
-async def test_timed_out_consumer_recovers_and_task_is_recorded_once(own, record_property, monkeypatch, tmp_path):
-    deliveries, read = list[Delivery](), Admission.read
+async def test_timed_out_consumer_recovers_and_task_is_recorded_once(
+    own, deliveries, record_property, monkeypatch, tmp_path
+):
+    consume = AmqpBus.consume
 
-    def record(self, subscription, delivery, now):
-        deliveries.append(delivery)
-        return read(self, subscription, delivery, now)
+    async def consume_with_policy_timeout(*args, consumer_timeout_s=None, **options):
+        return await consume(*args, **options)
 
-    monkeypatch.setattr(Admission, "read", record)
+    monkeypatch.setattr(AmqpBus, "consume", consume_with_policy_timeout)
     await apply_topology(own.services, fog_topology(consumer_timeout_s=TIMEOUT_S))
     async with running(own.services, registry, "tier-executor") as system:
         began = time.monotonic()

@@ -70,8 +70,8 @@ def test_priority_levels_require_newer_broker(tmp_path):
 
 
 def test_short_consumer_timeout_is_reported_with_both_values():
-    [line] = told(differences=(Difference("policy fog.tasks.normal consumer-timeout", "1800000", "900000"),))
-    assert line == (Mentions("consumer_timeout", 900, "[bus] consumer_timeout_s", 1800, "fogactors topology apply"))
+    [line] = told(differences=(Difference("policy fog.tasks.normal consumer-timeout", "90000000", "900000"),))
+    assert line == (Mentions("consumer_timeout", 900, "[bus] consumer_timeout_s", 90000, "fogactors topology apply"))
 
 
 def test_operator_policy_is_distinguished_from_other_differences():

@@ -11,7 +11,7 @@ from fogactors.cli.status import view
 from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import memory_text, problems_of
-from fogactors.ops.queues import Queues, QueueState
+from fogactors.ops.queues import Queues, QueueState, state_of_row
 from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Member, Replication
@@ -275,6 +275,14 @@ def test_queue_at_its_size_limit_is_reported_with_the_setting():
     queue = QueueState(name="work.shop", ready=5, consumers=1, max_length=10_000, ready_bytes=2**30, max_bytes=2**30)
     [problem] = problems_of(replace(WELL, queues=Queues(queues=(REAPED, queue))))
     assert (problem.code, problem.impact) == ("queue_full", Mentions("max_queued_mb"))
+
+
+@pytest.mark.parametrize(("timeout_s", "codes"), [(1800, ["consumer_timeout"]), (90_000, [])])
+def test_outdated_consumer_timeout_is_reported(timeout_s, codes):
+    row = {"name": "work.shop", "consumers": 1, "effective_policy_definition": {"consumer-timeout": timeout_s * 1000}}
+    queue = replace(state_of_row(row), has_tasks=True)
+    snapshot = replace(WELL, queues=Queues(queues=(REAPED, queue)), consumer_timeout_s=90_000)
+    assert [problem.code for problem in problems_of(snapshot)] == codes
 
 
 def test_task_queue_with_a_policy_that_drops_tasks_is_reported():

@@ -83,9 +83,9 @@ async def test_other_test_runners_are_recognized(monkeypatch, argv, module, main
 
 
 async def test_kit_uses_the_size_and_time_limits_of_the_project():
-    configure("[store]\nresult_inline_bytes = 300_000\n[bus]\nconsumer_timeout_s = 7260.0")
+    configure("[store]\nresult_inline_bytes = 300_000\n[bus]\nconsumer_timeout_s = 180_000.0")
     async with shop.testing():
-        assert len(await (await render.options(time_limit=3600).submit(200_000)).result(5)) == 200_000
+        assert len(await (await render.options(time_limit=172_800).submit(200_000)).result(5)) == 200_000
 
 
 @pytest.mark.parametrize("limit", ["[tasks]\nmax_queued = 2", '[policies."work.shop"]\nmax_length = 2'])

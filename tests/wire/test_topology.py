@@ -50,7 +50,7 @@ TASK_POLICY = Policy(
     dead_letter_exchange="dlx",
     dead_letter_routing_key="task.failed",
     dead_letter_strategy="at-least-once",
-    consumer_timeout_ms=1_800_000,
+    consumer_timeout_ms=90_000_000,
 )
 FEED = Policy(max_length=50_000, overflow="drop-head", delivery_limit=-1)
 QUEUES = {
@@ -125,7 +125,7 @@ def test_event_queues_drop_their_oldest_messages():
 
 def test_call_queues_expire_without_servers_and_reject_messages_when_full():
     *_, requests, _, _ = fog_topology().families
-    policy = Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000)
+    policy = Policy(max_length=10_000, overflow="reject-publish", expires_ms=60_000, consumer_timeout_ms=90_000_000)
     assert (requests.prefix, requests.policy) == ("rpc.", policy)
 
 

@@ -236,13 +236,14 @@ class AmqpBus:
         priority: int = 0,
         on_lost: LostHandler | None = None,
         offset: int | Literal["first", "next"] | None = None,
+        consumer_timeout_s: float | None = None,
     ) -> Consumer:
         connection = self._connected(f"consume from {queue}")
         is_quorum = connection.is_rabbitmq and offset is None and queue not in self._exclusive_queues
         consumer = self._owned(AmqpConsumer(connection, queue, on_delivery, on_lost, self.stats, is_quorum=is_quorum))
         try:
             with _written(consumer.purpose):
-                await consumer.start(prefetch, priority, offset)
+                await consumer.start(prefetch, priority, offset, consumer_timeout_s)
         except BaseException:
             consumer.start_closing()
             raise

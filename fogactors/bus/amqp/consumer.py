@@ -81,10 +81,14 @@ class AmqpConsumer(AmqpChannel):
         self._settled_at = deque[float](maxlen=COMMANDS_IN_FLIGHT)
         """The times at which the most recent ack and rejection frames were sent."""
 
-    async def start(self, prefetch: int, priority: int, offset: int | Literal["first", "next"] | None) -> None:
+    async def start(
+        self, prefetch: int, priority: int, offset: int | Literal["first", "next"] | None, timeout_s: float | None
+    ) -> None:
         arguments: dict[str, Any] = {"x-priority": priority} if priority else {}
         if offset is not None:
             arguments["x-stream-offset"] = offset
+        if timeout_s is not None:
+            arguments["x-consumer-timeout"] = int(timeout_s * 1000)
         self._prefetch = prefetch
         # Use a single round trip, because a worker may be keeping a slot free until this consumer starts.
         self.start_opening()

@@ -135,6 +135,7 @@ class MemoryBus:
         priority: int = 0,
         on_lost: LostHandler | None = None,
         offset: int | Literal["first", "next"] | None = None,
+        consumer_timeout_s: float | None = None,
     ) -> Consumer:
         return self._broker.subscribe(
             self._require(), queue, on_delivery, prefetch=prefetch, priority=priority, on_lost=on_lost, offset=offset

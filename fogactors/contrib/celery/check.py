@@ -16,6 +16,7 @@ from fogactors.config.settings import Settings
 from fogactors.contrib.celery import beat
 from fogactors.contrib.celery.message import SCHEME, is_broadcast, url_of
 from fogactors.contrib.celery.worker import Worker
+from fogactors.tasks.times import time_limit_error
 
 _EVENTS: Final = "events are discarded, so Flower shows nothing; use the web console or the metrics"
 _PRIORITIES: Final = (
@@ -67,9 +68,9 @@ def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
             yield Finding("warning", f"beat_schedule {name!r}", text)
     if beat.uses_other_scheduler(worker.app):
         yield Finding("warning", "beat_scheduler", "periodic tasks run only while `celery beat` runs, as before")
-    if names := [name for name, task in _own_tasks(worker) if (task.time_limit or 0) > longest_s]:
-        text = f"is reduced to {longest_s:g} s for {_listed(names)}; to allow more, increase [bus] consumer_timeout_s"
-        yield Finding("warning", "time_limit", text)
+    for name, task in _own_tasks(worker):
+        if problem := time_limit_error(task.time_limit, longest_s):
+            yield Finding("error", "time_limit", f"task {name}: {problem}")
 
 
 def find_differences(worker: Worker, settings: Settings) -> list[Finding]:

@@ -35,6 +35,8 @@ T = TypeVar("T")
 SCHEME: Final = "fogactors://"
 TASK_OPTIONS: Final = ("at_once", "cpu", "memory_mb", "priority", "rate", "result_ttl", "tier")
 """The options that a Celery task may specify in its `fogactors` attribute."""
+LEGACY_TIME_LIMIT_S: Final = 1740.0
+"""The default maximum time limit in version 0.3. Its workers reject longer limits, and its clients reduce them."""
 
 
 class Message(Struct):

@@ -15,7 +15,7 @@ from kombu.serialization import loads, prepare_accept_content
 from msgspec import Raw
 
 from fogactors.contrib.celery.internals import create_tracer
-from fogactors.contrib.celery.message import SIGNATURE, Message, Run, current_run, encodable
+from fogactors.contrib.celery.message import LEGACY_TIME_LIMIT_S, SIGNATURE, Message, Run, current_run, encodable
 from fogactors.contrib.celery.transport import submit
 from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo
@@ -41,8 +41,14 @@ class CeleryTask(SyncTaskDef[..., str]):
         self._worker, self._task = worker, task
 
     def time_limit_of(self, task: TaskMessage) -> float | None:
-        # A thread cannot be stopped, so a task could succeed after its timeout. Celery also ignores this limit.
-        return super().time_limit_of(task) if self.mode == "process" else self.settings.time_limit
+        if self.mode != "process":
+            # A thread cannot be stopped, so a task could succeed after its timeout. Celery also ignores this limit.
+            return self.settings.time_limit
+        if task.long_time_limit:
+            return task.long_time_limit
+        if task.time_limit == LEGACY_TIME_LIMIT_S:  # An older client has probably reduced the declared limit.
+            return max(LEGACY_TIME_LIMIT_S, self.settings.time_limit or 0)
+        return super().time_limit_of(task)
 
     def bind(self, task: TaskMessage, decoded: Decoded | None = None) -> Decoded:
         return self.fill(task.args, AttemptInfo.of(task))

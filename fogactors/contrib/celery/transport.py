@@ -15,6 +15,7 @@ from kombu.transport import virtual
 from fogactors.contrib.celery import control
 from fogactors.contrib.celery.internals import active_apps
 from fogactors.contrib.celery.message import (
+    LEGACY_TIME_LIMIT_S,
     SCHEME,
     SIGNATURE,
     Message,
@@ -52,9 +53,12 @@ def submit(service: Service, app: Any, message: Message, submission: str) -> Non
         "binary": SIGNATURE.binary,
         "tier": f"{options.get('tier') or ''}@{simplified(message.queue)}",
         "priority": options.get("priority") or _priority_of(message.properties.get("priority"), app),
-        "time_limit": (headers.get("timelimit") or [None])[0] or None,
         **{name: options.get(name) for name in ("cpu", "memory_mb", "result_ttl")},
     }
+    if limit_s := (headers.get("timelimit") or [None])[0]:
+        fields["time_limit"] = min(limit_s, LEGACY_TIME_LIMIT_S)
+        if limit_s >= LEGACY_TIME_LIMIT_S:
+            fields["long_time_limit"] = limit_s
     if (delay_s := message.seconds_until("eta") or 0.0) > 0:
         fields["delay_s"] = delay_s + MIN_STEP_S  # Delays can expire this much early, but Celery never starts early.
     if run is not None and (run.about.id != task_id or run.next is not None):

@@ -99,7 +99,7 @@ class Worker:
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)  # This may add queues.
         for each in service.registry.definitions():
             limit_s = each.mode == "process" and self.app.tasks[each.name].time_limit
-            each.settings = replace(each.settings, time_limit=min(limit_s or longest_s, longest_s))
+            each.settings = replace(each.settings, time_limit=limit_s or longest_s)
         slots = 1 if conf.worker_pool == "solo" else conf.worker_concurrency or math.ceil(available_cores())
         defaults = {"executor.concurrency": slots, "tasks.recycle_after": conf.worker_max_tasks_per_child or NEVER}
         if settings.source("executor.drain_s") == settings.source("shutdown.timeout_s") == "default":

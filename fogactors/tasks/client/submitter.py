@@ -445,9 +445,7 @@ class Submitter:
     def _prepare(self, task: TaskMessage) -> TaskMessage:
         """Check that a task can run, and fill in its tier and queue."""
         self._require_supported()
-        if task.submission and task.time_limit:  # The application is unmodified, so its workers only warn.
-            task.time_limit = min(task.time_limit, self._max_time_limit_s)
-        if (problem := time_limit_error(task.time_limit, self._max_time_limit_s)) is not None:
+        if (problem := time_limit_error(task.long_time_limit or task.time_limit, self._max_time_limit_s)) is not None:
             raise TaskDefinitionError(f"task {task.name}: {problem}")
         if task.offload and not self._routes.service:
             raise TaskDefinitionError(f"task {task.name}: offload=True requires a named service; use @service.task")

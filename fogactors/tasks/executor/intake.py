@@ -117,6 +117,7 @@ class Intake:
             prefetch=subscription.prefetch,
             priority=PREFERRED_PRIORITY if source.is_preferred else 0,
             on_lost=on_lost,
+            consumer_timeout_s=self._config.consumer_timeout_s,
         )
 
     async def _close(self, subscription: QueueConsumer[HeldTask]) -> None:

@@ -64,6 +64,7 @@ class GuardedStore:
         self._emit = emit
         self._now = config.now
         self._result_ttl_s = config.result_ttl_s
+        self._unresponsive_s = config.timings.unresponsive_s
         outage = ComponentOutage("results", config.worker, emit)
         self._breaker = CircuitBreaker(
             config.timings.store_timeout_s, config.timings.retry_s, outage.update, round_trip=store.round_trip
@@ -196,10 +197,9 @@ class GuardedStore:
 
     async def claim_attempt(self, start: AttemptStart, limit_s: float) -> tuple[ClaimState, int] | None:
         """Call `Store.claim_attempt`. `limit_s` is the time limit. Return `None` if the store does not reply."""
-        limit_s += SETTLE_MARGIN_S
-        return await self.write(
-            lambda: self._store.claim_attempt(start, ttl_s=self._result_ttl_s + limit_s, limit_s=limit_s)
-        )
+        ttl_s = self._result_ttl_s + limit_s + SETTLE_MARGIN_S
+        detached_s = min(limit_s, self._unresponsive_s) + SETTLE_MARGIN_S
+        return await self.write(lambda: self._store.claim_attempt(start, ttl_s=ttl_s, limit_s=detached_s))
 
     async def release_start(self, start: AttemptStart) -> bool:
         """Release an attempt's start record so that no crash is counted. Return whether the store replied.

@@ -192,7 +192,7 @@ def test_event_is_delivered_to_another_process_if_no_thread_is_free(
     backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch
 ):
     """The event must be released before the broker's consumer timeout expires."""
-    monkeypatch.setattr(subscriber, "longest_s", lambda: 1.0)
+    monkeypatch.setattr(subscriber, "longest_s", lambda _: 1.0)
     s, blocks, heard = word(), Blocks(), Heard()
     with EventBus(backend.url, "shop") as bus, EventBus(backend.url, "shop") as other:
         once = RetryPolicy(attempts=1)

@@ -159,12 +159,12 @@ async def test_invalid_calls_are_rejected_before_publishing():
 
 async def test_time_limit_above_consumer_timeout_is_rejected():
     async with alone() as it:
-        with raises(TaskDefinitionError, "note", "time_limit", 1741, 1740):
-            await it.submitter.submit(tasks.note.options(time_limit=1741), "x")
-        with raises(TaskDefinitionError, "t", "time_limit", 1741):
-            await it.submitter.submit_raw("t", msgspec.Raw(b"{}"), time_limit=1741)
-        await it.submitter.submit(tasks.note.options(time_limit=1740), "x")
-        assert [task.time_limit for task in await it.queued("tasks.normal")] == [1740]
+        with raises(TaskDefinitionError, "note", "time_limit", 89941, 89940):
+            await it.submitter.submit(tasks.note.options(time_limit=89941), "x")
+        with raises(TaskDefinitionError, "t", "time_limit", 89941):
+            await it.submitter.submit_raw("t", msgspec.Raw(b"{}"), time_limit=89941)
+        await it.submitter.submit(tasks.note.options(time_limit=89940), "x")
+        assert [task.time_limit for task in await it.queued("tasks.normal")] == [89940]
 
 
 async def test_task_can_be_submitted_by_name():

@@ -11,7 +11,7 @@ from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import fog, message, nothing_in_hand, publish
 
 
-@pytest.mark.parametrize(("limit_s", "wait_s"), [(1740.0, 30.0), (10.0, 1760.0)])
+@pytest.mark.parametrize(("limit_s", "wait_s"), [(89_940.0, 30.0), (86_400.0, 3570.0)])
 def test_longer_time_limit_shortens_maximum_wait_in_run_queue(limit_s, wait_s):
     assert ExecutorConfig(node="n", tier="light").max_wait_s(limit_s) == wait_s
 
@@ -44,3 +44,13 @@ async def test_delivery_with_excessive_time_limit_is_rejected():
         assert refused.error == Mentions("time_limit", 40.5, 40)
         assert (await system.submitter.handle("foreign-1").outcome(5)).state == "failed"
         assert not tasks.runs["a"]
+
+
+@pytest.mark.asyncio
+@pytest.mark.virtual_time
+async def test_task_runs_for_a_day_with_default_settings():
+    polls = ("executor_tick_s", "status_s", "cancel_poll_s", "result_poll_s", "loss_poll_s", "limit_renew_s")
+    async with fog(timings=Timings(**dict.fromkeys(polls, 600.0))) as system:
+        handle = await system.submit(tasks.doze.options(time_limit=86_400), "long", 86_390)
+        assert await handle.result(90_000) == "long"
+        assert tasks.runs["long"] == 1
