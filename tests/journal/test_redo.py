@@ -9,6 +9,7 @@ import random
 import shutil
 import sqlite3
 import sys
+import threading
 from contextlib import closing
 from pathlib import Path
 
@@ -85,6 +86,33 @@ async def test_waiting_syncs_the_earlier_commits(tmp_path, syncs):
         await written(journal)
         await journal.saved()
         assert [b"message" in each for each in syncs] == [True]
+
+
+@pytest.mark.parametrize("asking", range(3))
+async def test_group_commit_is_synced_if_any_member_asks(tmp_path, syncs, monkeypatch, asking):
+    monkeypatch.setattr("fogactors.journal.journal.SYNC_S", 600)
+    is_paused = threading.Event()
+    is_queued = threading.Event()
+    process = Journal.process
+
+    def process_when_queued(journal: Journal, wait_s: float | None) -> None:
+        is_paused.set()
+        is_queued.wait(60)
+        process(journal, wait_s)
+
+    async with Journal.open(tmp_path) as journal:
+        await journal.saved()
+        # Pause the writer thread after one more commit, so that the next three form a group.
+        monkeypatch.setattr(Journal, "process", process_when_queued)
+        add(journal)
+        await eventually(is_paused.is_set)
+        for number in range(3):
+            add(journal, b"member %d" % number)
+            journal.on_saved(lambda _: None, sync=number == asking)
+            await asyncio.sleep(0)
+        is_queued.set()
+        await written(journal)
+        assert any(b"member %d" % asking in content for content in syncs)
 
 
 async def test_commit_is_synced_eventually_if_no_caller_waits(tmp_path, syncs, monkeypatch):
