@@ -16,6 +16,7 @@ Redis Sentinel keeps no state on disk. Its ID is derived from the member's name,
 voters.
 
     member.py run REDIS_CONF [--OPTION VALUE]...    Run both servers. The options are those of redis-server.
+    member.py set-aside DATA_DIR                    Rename damaged data, once the other members can replace it.
     member.py status                                Print the state of all members as JSON.
 """
 
@@ -530,6 +531,29 @@ def reject_dns_queries(listener: socket.socket) -> None:
             listener.sendto(query[:2] + b"\x81\x83" + query[4:], sender)
 
 
+def _start_dns_listener() -> None:
+    if address := os.environ.get("REDIS_DNS_ADDRESS"):
+        listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        listener.bind((address, 53))
+        threading.Thread(target=reject_dns_queries, args=(listener,), daemon=True).start()
+
+
+def set_aside(group: Group, data: Path) -> None:
+    """Rename this member's damaged files, so that it starts empty and copies the primary's data.
+
+    A confirmed write may be on only one other member, so both must be in sync. Raises `SystemExit` if they are not.
+    """
+    _log("waiting for a primary with a replica, to replace the damaged data automatically")
+    deadline = time.monotonic() + 2 * group.grace_s
+    while len(group.status()["in_sync"]) < len(group.names) - 1:
+        if time.monotonic() > deadline:
+            sys.exit("redis/member: there is no primary with a replica; start the other members, or restore or salvage")
+        time.sleep(_TICK_S)
+    copy = data / time.strftime("damaged-%Y%m%dT%H%M%S", time.gmtime())
+    (data / "appendonlydir").rename(copy)
+    _log(f"moved the damaged files to {copy}; delete them when this member is a replica again")
+
+
 def _stop(*_: object) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A second signal must not interrupt the shutdown.
     sys.exit(0)
@@ -540,12 +564,12 @@ def main(words: Sequence[str]) -> None:
     match words:
         case ["status"]:
             print(json.dumps(group.status()))
+        case ["set-aside", data]:
+            _start_dns_listener()
+            set_aside(group, Path(data))
         case ["run", conf, *options]:
             signal.signal(signal.SIGTERM, _stop)
-            if address := os.environ.get("REDIS_DNS_ADDRESS"):
-                listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-                listener.bind((address, 53))
-                threading.Thread(target=reject_dns_queries, args=(listener,), daemon=True).start()
+            _start_dns_listener()
             names = (word.removeprefix("--") for word in options[::2])
             Member(group, conf, dict(zip(names, options[1::2], strict=True))).run()
         case _:

@@ -14,7 +14,18 @@ import anyio
 import pytest
 import redis
 
-from images.redis.member import GROUP, POSITION_DB, POSITION_KEY, SENTINEL_PORT, Position, State, Wait, decide
+from images.redis.member import (
+    GROUP,
+    POSITION_DB,
+    POSITION_KEY,
+    SENTINEL_PORT,
+    Group,
+    Position,
+    State,
+    Wait,
+    decide,
+    set_aside,
+)
 from swarm.backup import PUT
 from tests.images.members import Members
 from tests.services import ServiceUnavailable, skip_or_fail
@@ -160,6 +171,19 @@ def test_primary_that_restarts_empty_does_not_overwrite_replicas(members, primar
 
 @pytest.mark.services
 @pytest.mark.system
+def test_member_with_damaged_data_keeps_it_and_copies_the_primary(members, primary):
+    members.kill(primary)
+    [file] = members.data(primary).glob("appendonlydir/*.incr.aof")
+    damaged = file.read_bytes().replace(b"$3", b"%3", 1)
+    file.write_bytes(damaged)
+    members.start(primary)
+    assert values(members) == ["old"] * 3
+    [copy] = members.data(primary).glob(f"damaged-*/{file.name}")
+    assert copy.read_bytes() == damaged
+
+
+@pytest.mark.services
+@pytest.mark.system
 def test_cold_start_ignores_former_primary_with_old_data(members, primary):
     shutil.copytree(members.data(primary), members.folder / "old")
     members.write("key", "new")
@@ -292,3 +316,12 @@ def test_members_stay_in_sync_while_password_is_replaced(members, primary):
             members.set_passwords(name, *passwords)
             members.start(name)
             assert values(members) == ["old"] * 3
+
+
+def test_damaged_data_stays_in_place_without_a_healthy_primary(tmp_path):
+    names = ("127.0.9.1", "127.0.9.2", "127.0.9.3")
+    group = Group(names[0], names, ("secret", "secret"), tmp_path, ca_file="", down_after_s=0)
+    (tmp_path / "appendonlydir").mkdir()
+    with pytest.raises(SystemExit):
+        set_aside(group, tmp_path)
+    assert (tmp_path / "appendonlydir").exists()

@@ -1,4 +1,4 @@
-"""Tests of images/redis/repair with a real Redis whose files were damaged as by a power failure."""
+"""Tests of images/redis/repair with a real Redis whose files were damaged."""
 
 from __future__ import annotations
 
@@ -40,10 +40,37 @@ async def test_redis_keeps_acknowledged_writes_after_power_failure(end):
         async with redis.asyncio.from_url(server.url) as client:
             assert await client.dbsize() == KEPT
         assert (server.home.parent / "console.log").read_text() == Mentions(len(end), "bytes")
+        [copy] = server.home.glob("incomplete-*")
+        assert copy.read_bytes() == end
 
 
 async def test_extensive_corruption_requires_manual_repair():
     async with running(RedisServer(config=redis_manner())) as server:
         await cut_power(server, bytes(17 * 2**20))
-        with pytest.raises(ServiceFailed, match="a broken disk"):
+        with pytest.raises(ServiceFailed, match="redis-check-aof --fix"):
             await server.start()
+
+
+WRITE = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$10\r\n0123456789\r\n"
+TRANSACTION = UNFINISHED + b"*1\r\n$4\r\nEXEC\r\n"
+DAMAGED = {
+    "a prefix": WRITE.replace(b"$10", b"%10") + WRITE,
+    "the last write": WRITE.replace(b"$10", b"%10"),
+    "a length that exceeds the file": WRITE.replace(b"$10", b"$90") + WRITE,
+    "the last length": WRITE.replace(b"$10", b"$90"),
+    "a command name": WRITE.replace(b"SET", b"RET") + WRITE,
+    "the end of a transaction": TRANSACTION.replace(b"EXEC", b"EXEB") + WRITE,
+    "a page before a write": bytes(4096) + WRITE,
+    "a page before a transaction": UNFINISHED + bytes(4096) + TRANSACTION,
+}
+
+
+@pytest.mark.parametrize("part", DAMAGED)
+async def test_damaged_writes_are_never_removed(part):
+    async with running(RedisServer(config=redis_manner())) as server:
+        await cut_power(server, DAMAGED[part])
+        [file] = server.home.glob("appendonlydir/*.incr.aof")
+        with file.open("rb") as stream:  # A failed start deletes the test server's directory.
+            with pytest.raises(ServiceFailed, match="make restore"):
+                await server.start()
+            assert stream.read().endswith(DAMAGED[part])

@@ -56,7 +56,7 @@ class RedisServer(Server):
         return {}
 
     def program(self) -> list[str]:
-        return ["sh", "-c", f"sh {HOME}/repair {HOME}; exec redis-server {HOME}/redis.conf"]
+        return ["sh", "-c", f"sh {HOME}/repair {HOME} && exec redis-server {HOME}/redis.conf"]
 
     def write_configuration(self) -> None:
         shutil.copy(_REPAIR, self.home)
