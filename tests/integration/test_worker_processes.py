@@ -392,6 +392,30 @@ async def test_status_reports_a_process_that_keeps_failing_to_start(app: App):
     await worker.stop()
 
 
+SHORT_TIMINGS = """
+from fogactors.config.settings import Settings
+from fogactors.timings import Timings
+
+Settings.timings = Timings(unresponsive_s=1.0, stuck_grace_s=0.0)
+"""
+
+
+@pytest.mark.parametrize("cause", ["frozen", pytest.param("blocked", marks=pytest.mark.slow)])
+async def test_long_time_limit_does_not_protect_an_unresponsive_process(app: App, cause: str, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(SHORT_TIMINGS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    await app.worker("--processes", "1", HEARTBEAT__LOOP_DEAD_S="5")
+    await app.submit("hold", time_limit=86_400)
+    await eventually(lambda: app.marks("held"), "the long task", WAIT_S)
+    [pid] = app.marks("held")
+    if cause == "frozen":
+        os.kill(pid, signal.SIGSTOP)
+    else:
+        await app.submit("block", time_limit=86_400)
+    await eventually(lambda: not psutil.pid_exists(pid), "the exit of the unresponsive process", WAIT_S)
+    app.release()
+
+
 async def test_replacement_of_a_paused_process_stays_paused(app: App):
     worker = await app.worker("--processes", "1", NODE__NAME=(node := app.client.name))
     [pid] = await app.pids(1)
