@@ -60,6 +60,7 @@ from fogactors.tasks.middleware import installed
 from fogactors.tasks.retry import Skip, delay_after, retry_traceback
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.util.tracing import join
+from fogactors.wire.binary import keep_unset
 from fogactors.wire.calls import BAD_VALUE, brief, error_info, from_json, reason, to_json
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason
@@ -250,7 +251,7 @@ class Activation:
                 if record.version < kind.version:
                     subject += f" (upgraded from version {record.version})"
                     upgraded = to_json(kind.cls.upgrade(record.version, from_json(record.state)))
-                    record.version, record.state = kind.version, Raw(upgraded)
+                    record.version, record.state = kind.version, Raw(keep_unset(upgraded, bytes(record.state)))
                 self._record, self._stored_bytes = record, record_bytes(self.address, self._stored, len(record.timers))
             self._actor, self._is_loaded = kind.state.decode(self._record.state), True
         except Exception as cause:  # `upgrade` and validators may raise anything.

@@ -12,6 +12,7 @@ from msgspec import Raw, json
 from fogactors.actors.timers import ActorClock
 from fogactors.actors.turn import ActorRecord, ActorSnapshot, Turn, running
 from fogactors.errors import ConfigError, RemoteError
+from fogactors.wire.binary import keep_unset
 from fogactors.wire.calls import error_info, from_json, to_json
 from fogactors.wire.messages import ActorMessage
 
@@ -54,7 +55,8 @@ def load(kind: ActorType, snapshot: ActorSnapshot) -> tuple[Durable, ActorRecord
             return None
         state = record.state
         if record.version < kind.version:
-            state = to_json(kind.cls.upgrade(record.version, from_json(state)))
+            upgraded = to_json(kind.cls.upgrade(record.version, from_json(state)))
+            state = keep_unset(upgraded, bytes(state))
         # Workers are deployed first, and may have added fields. A query saves nothing, so it can ignore those fields.
         fields = json.decode(state, type=dict[str, Raw]).items()
         known = {name: value for name, value in fields if name in kind.cls.__struct_encode_fields__}

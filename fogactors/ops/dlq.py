@@ -53,6 +53,7 @@ from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, try_de
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.task import TaskDef
 from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.wire.binary import keep_unset
 from fogactors.wire.calls import BAD_VALUE, brief, from_json, is_json, reason
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
 from fogactors.wire.ids import FLOW, node_of
@@ -346,7 +347,7 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
         _check_arguments(definition, arguments, task.parameter)
     # Avoid decoding and re-encoding the JSON, which could alter numbers that do not fit in 64 bits.
     is_msgpack = dead_letter.content_type.partition(";")[0].strip().lower() == MSGPACK
-    value = msgspec.json.decode(arguments) if is_msgpack else msgspec.Raw(arguments)
+    value = msgspec.json.decode(arguments) if is_msgpack else msgspec.Raw(keep_unset(arguments, bytes(task.args)))
     body = amend(dead_letter.body, changes | {"args": value}, dead_letter.content_type)
     return replace(dead_letter, body=body, revision=dead_letter.revision + 1)
 

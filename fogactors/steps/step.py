@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import Any, Final, TypeVar
 
 import anyio
 import anyio.to_thread
@@ -19,11 +19,11 @@ import anyio.to_thread
 from fogactors.errors import TaskDefinitionError, TaskResultError
 from fogactors.payloads.values import LARGE_BYTES, decode_value, encode_result, inflate, shrink
 from fogactors.tasks import slot
-from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.process import is_child_process
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import GetStep, PutStep
 from fogactors.tasks.process.relay import current_steps
+from fogactors.tasks.task import contains_handle
 from fogactors.tasks.threads import ThreadCall, ThreadScope
 from fogactors.util.bridge import in_event_loop
 from fogactors.wire.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
@@ -158,14 +158,9 @@ def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], 
             method.__self__, inflate(stored), call
         )
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
-    if _contains_handle(decoder.ready()):
+    if contains_handle(decoder.ready()):
         raise function.definition_error(
             "the return annotation cannot contain Handle, because only the task ID is stored; "
             "replace Handle with str, or pass the submit method directly: ctx.step(name, task.submit)"
         )
     return partial(encode_result, decoder), partial(decode_value, kind=decoder.ready(), decode=decoder.decode)
-
-
-def _contains_handle(hint: Any) -> bool:
-    kind = get_origin(hint) or hint
-    return (isinstance(kind, type) and issubclass(kind, Handle)) or any(map(_contains_handle, get_args(hint)))

@@ -365,9 +365,7 @@ class TaskDef(Generic[P, R]):
         self.contexts = {name: type(default) for name, default in function.pop_injected(AttemptContext).items()}
         self._uses = function.pop_injected(Use)
         self._arguments = Arguments(function)
-        self._result = Decoder(
-            function, lambda: function.typed("the result", _unwrap_work(function.hint(function.returns)))
-        )
+        self._result = Decoder(function, lambda: _result_type(function))
         self._returns_flow = cache(lambda: _unwrap_work(hint := function.hint(function.returns)) is not hint)
         # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
         self.__name__: str = getattr(self.fn, "__name__", function.name)
@@ -738,6 +736,21 @@ class Outline(Struct, frozen=True):
     """The `Work` that a task has returned, as the JSON of each `FlowNode`. See `fogactors.flows.returned`."""
 
     nodes: list[bytes]
+
+
+def contains_handle(hint: Any) -> bool:
+    """Return whether an annotation contains `Handle`. A handle is encoded as its ID, and cannot be decoded."""
+    kind = get_origin(hint) or hint
+    if isinstance(kind, type) and kind is not str and issubclass(kind, str):
+        from fogactors.tasks.client.handle import Handle  # Imported lazily so that child processes start faster.
+
+        return issubclass(kind, Handle)
+    return any(map(contains_handle, get_args(hint)))
+
+
+def _result_type(function: Function) -> Any:
+    hint = _unwrap_work(function.hint(function.returns))
+    return Any if contains_handle(hint) else function.typed("the result", hint)
 
 
 def _unwrap_work(hint: Any) -> Any:

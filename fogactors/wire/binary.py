@@ -20,6 +20,7 @@ from msgspec import Raw
 from fogactors.errors import ConfigError
 from fogactors.wire.arrays import is_array
 from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder
+from fogactors.wire.unset import encode_object, has_marks, unset_keys
 
 RESULT: Final = "return"
 MAX_PATHS: Final = 32
@@ -157,6 +158,29 @@ def split_json(raw: bytes) -> dict[str | int, bytes]:
 
 
 def join_json(parts: dict[str | int, bytes], whole: bytes) -> bytes:
-    """Reverse `split_json`. `whole` is returned if there are no parts."""
+    """Reverse `split_json`. `whole` is the original JSON, whose unset fields remain unset."""
+    return _join(parts, unset_keys(whole)) if parts else whole
+
+
+def keep_unset(edited: bytes, old: bytes) -> bytes:
+    """Return edited JSON in which a field is unset if it was unset in `old` and still has the same value.
+
+    See `fogactors.wire.unset`. Raises `BAD_VALUE` for invalid JSON.
+    """
+    if not has_marks(old):
+        return edited
+    if _is_same_value(edited, old):
+        return old
+    before = split_json(old)
+    parts = {key: keep_unset(part, before.get(key, b"null")) for key, part in split_json(edited).items()}
+    unset = {key for key in unset_keys(old) if key in parts and _is_same_value(parts[key], before[key])}
+    return _join(parts, unset) if parts else edited
+
+
+def _is_same_value(first: bytes, second: bytes) -> bool:
+    return msgspec.json.format(first, indent=-1) == msgspec.json.format(second, indent=-1)
+
+
+def _join(parts: dict[str | int, bytes], unset: set[str]) -> bytes:
     raws = {key: Raw(part) for key, part in parts.items()}
-    return msgspec.json.encode(list(raws.values()) if 0 in raws else raws) if raws else whole
+    return msgspec.json.encode(list(raws.values())) if 0 in raws else encode_object(raws, unset)

@@ -27,9 +27,10 @@ from fogactors.errors import ConfigError, FogError, StrayCancellation, TimeLimit
 from fogactors.wire.arrays import array_from_bytes, array_to_bytes, is_array, is_scalar
 from fogactors.wire.messages import ErrorInfo
 from fogactors.wire.roundtrip import check_unchanged, is_equal
+from fogactors.wire.unset import encode_model, has_marks, restore_unset
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
     from types import TracebackType
 
 T = TypeVar("T")
@@ -56,7 +57,7 @@ def to_json(value: Any) -> bytes:
     Raises:
         BAD_VALUE: The value is not JSON serializable, or contains NaN or infinity.
     """
-    raw = _encode(value)
+    raw = _encode_with_marks(value)
     # msgspec encodes NaN as null. Most messages contain no null, so they can skip the search for NaN.
     if b"null" in raw and value is not None and (path := _find_nan(value)) is not None:
         where = f" - at `${path}`" if path else ""
@@ -69,7 +70,10 @@ def from_json(raw: Raw | bytes, kind: Any = Any) -> Any:
 
     `kind` can be any type that `to_json` supports. Invalid input raises one of the exceptions in `BAD_VALUE`.
     """
-    return msgspec.json.decode(raw, type=kind, dec_hook=_from_wire)
+    value = msgspec.json.decode(raw, type=kind, dec_hook=_from_wire)
+    if kind is not Any and has_marks(raw):
+        restore_unset(value, raw, _encode)
+    return value
 
 
 def is_json(raw: Raw | bytes, kind: Any = Any) -> bool:
@@ -141,6 +145,13 @@ def _to_wire(value: Any) -> Any:
     raise TypeError(f"{kind.__qualname__} is not JSON serializable{advice}")
 
 
+def _to_wire_with_marks(value: Any) -> Any:
+    kind = cast("type[Any]", type(value))
+    if _is_model(kind):
+        return Raw(encode_model(value, _to_wire(value), _encode, partial(_from_wire, kind)))
+    return _to_wire(value)
+
+
 def _from_wire(kind: type[Any], value: Any) -> Any:
     if _is_model(kind):
         try:
@@ -180,6 +191,7 @@ def _is_file(kind: type[Any]) -> bool:
 
 
 _encode: Final = msgspec.json.Encoder(enc_hook=_to_wire).encode
+_encode_with_marks: Final = msgspec.json.Encoder(enc_hook=_to_wire_with_marks).encode
 _pack: Final = msgspec.msgpack.Encoder(enc_hook=_to_wire).encode
 _MAYBE_NAN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 """A pattern that matches NaN or infinity in MessagePack data. It can also match other numbers by chance."""
@@ -394,23 +406,23 @@ class Decoder:
         If the function has no return annotation, the value is encoded as plain JSON and the reader chooses its type.
 
         Raises:
-            BAD_VALUE: The value is not JSON serializable, or would change when decoded.
+            BAD_VALUE: The value is not JSON serializable, contradicts the annotation, or would change when decoded.
         """
         raw = to_json(value)
-        if value is None or self._type is Any:
+        if self._type is Any:
             return raw
         try:
             received = self.decode(raw)
         except Exception as error:  # A user's validator may raise any error.
-            if str(error).startswith("Expected `File`"):  # A path would be useless on the reader's machine.
-                raise
-            return raw  # The reader may still be able to decode the value as a different type.
+            raise ValueError(f"the result does not match the return annotation: {reason(error)}") from error
         check_unchanged("result", value, received, self._type)
         return raw
 
     def _build(self) -> None:
         built = self._type_of()
         self.decode = msgspec.json.Decoder(built, dec_hook=_from_wire).decode
+        if any(map(_is_model, _custom_types(msgspec.inspect.type_info(built), set()))):
+            self.decode = partial(from_json, kind=built)
         self._type = built
 
     def _decode_first(self, raw: Raw | bytes) -> Any:
@@ -550,21 +562,25 @@ def _explain(error: Exception) -> str:
     return text.replace("Object contains unknown field", "unknown argument")
 
 
-def _unsupported_type(node: object, allows_files: bool, seen: set[int] | None = None) -> type[Any] | None:
+def _unsupported_type(node: object, allows_files: bool) -> type[Any] | None:
     """Search a msgspec type description, and return the first type that is not JSON serializable."""
-    seen = set() if seen is None else seen
-    if isinstance(node, msgspec.inspect.CustomType):
-        kind = cast("type[Any]", node.cls)
+    for kind in _custom_types(node, set()):
         is_encoded = is_array(kind) or issubclass(kind, (str, PurePath)) or _is_model(kind)
-        return None if is_encoded or (allows_files and _is_file(kind)) else kind
-    if isinstance(node, tuple):
-        parts = cast("tuple[object, ...]", node)
+        if not is_encoded and not (allows_files and _is_file(kind)):
+            return kind
+    return None
+
+
+def _custom_types(node: object, seen: set[int]) -> Iterator[type[Any]]:
+    """Yield the classes in a msgspec type description that msgspec does not support natively."""
+    if isinstance(node, msgspec.inspect.CustomType):
+        yield cast("type[Any]", node.cls)
+    elif isinstance(node, tuple):
+        for part in cast("tuple[object, ...]", node):
+            yield from _custom_types(part, seen)
     elif isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen:
         seen.add(id(node))  # Struct types can be recursive.
-        parts = msgspec.structs.astuple(node)
-    else:
-        return None
-    return next((found for part in parts if (found := _unsupported_type(part, allows_files, seen))), None)
+        yield from _custom_types(msgspec.structs.astuple(node), seen)
 
 
 # -- exception serialization -------------------------------------------------------------------------------------------

@@ -115,7 +115,7 @@ def _changes(sent: Any, received: Any, path: Path) -> Iterator[Change]:
             yield from _item_changes(_fields(sent), _fields(received), path)
         elif issubclass(kind, dict) and not hasattr(decoded, "model_fields"):
             # Pydantic applies its own input validation.
-            yield from _item_changes(sent, _encoded_fields(received), path)
+            yield from _item_changes(sent, encoded_fields(received), path)
     elif decoded is dict and issubclass(kind, Mapping):
         yield from _dict_changes(sent, received, path)
     elif issubclass(kind, _COLLECTIONS) and issubclass(decoded, _COLLECTIONS):
@@ -212,7 +212,7 @@ def _fields(record: Any) -> dict[str, Any]:
     return fields | extra if extra else fields
 
 
-def _encoded_fields(record: Any) -> dict[Any, Any]:
+def encoded_fields(record: Any) -> dict[Any, Any]:
     """Return a record's field values, keyed by their JSON names."""
     if not isinstance(record, Struct):
         return _fields(record)

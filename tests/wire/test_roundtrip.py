@@ -16,7 +16,7 @@ import pytest
 from msgspec import Meta, Raw, Struct
 from pydantic import BaseModel, Field, SecretStr
 
-from fogactors import Context, Service
+from fogactors import Context, Handle, Service
 from fogactors.errors import RemoteError, ScheduleError, TaskArgumentError, TaskFailed, WireError
 from tests.support.errors import raises
 
@@ -215,3 +215,31 @@ async def test_caller_chooses_type_of_unannotated_result():
     scan = shop.task(name="scan")(lambda: b"x")
     async with shop.testing():
         assert await (await scan.submit()).result(30, returns=bytes) == b"x"
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("hint", "value"), [(int, None), (None, 1), (list[int], ["1"]), (Login, {"password": 1})])
+async def test_result_that_contradicts_its_annotation_fails_without_a_retry(hint, value):
+    shop = Service("shop")
+
+    @shop.task(retry=3)
+    async def price() -> hint:
+        return value
+
+    async with shop.testing():
+        outcome = await (await price.submit()).outcome(30)
+    assert (outcome.state, outcome.attempts, outcome.error.type) == ("failed", 1, "TaskResultError")
+
+
+@pytest.mark.asyncio
+async def test_returned_handle_arrives_as_its_id():
+    shop = Service("shop")
+    inner = shop.task(name="inner")(lambda: 1)
+
+    @shop.task
+    async def outer() -> Handle[int]:
+        return await inner.submit()
+
+    async with shop.testing():
+        task_id = await (await outer.submit()).result(30)
+        assert await shop.handle(task_id).result(30) == 1

@@ -66,6 +66,7 @@ from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import CUSTOM_CHANNEL, FLOW, TaskIds, is_custom, is_generated, notification_of
 from fogactors.wire.messages import Priority, TaskMessage, TaskResult
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
+from fogactors.wire.unset import without_marks
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -648,7 +649,8 @@ class Submitter:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
         if task.hops and is_custom(task.id):
-            task.fingerprint = blake2b(b"%b %b" % (task.name.encode(), bytes(task.args)), digest_size=8).hexdigest()
+            call = b"%b %b" % (task.name.encode(), without_marks(task.args))
+            task.fingerprint = blake2b(call, digest_size=8).hexdigest()
             with suppress(StoreError):  # Like any plain task, this one can be submitted during a store outage.
                 await within(self._store.round_trip.extend(CLOCK_WAIT_S), self._store.reuse_id(task.id))
         async with sending(task, task.origin or "") as outgoing:

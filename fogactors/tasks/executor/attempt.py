@@ -12,6 +12,7 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from types import NoneType
 from typing import Any, Final, cast
 
 from msgspec import Raw
@@ -144,7 +145,7 @@ class Attempt:
             call = partial(fn, *args, **kwargs) if args or kwargs else fn
             returned = await invoke(call, "", limit_s, self.limits, held.interceptor, thread)
             is_in_user_code = False
-            if returned is None:
+            if returned is None and definition.returns in (NoneType, Any):
                 return _RETURNED_NONE
             if isinstance(returned, _FLOWS):
                 returned = definition.outline(cast("object", returned))

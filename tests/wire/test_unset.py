@@ -1,0 +1,164 @@
+"""A pydantic model keeps the record of which fields were set."""
+
+import json
+from dataclasses import dataclass
+from typing import NamedTuple
+from uuid import UUID, uuid4
+
+import pytest
+from msgspec import Struct, field
+from pydantic import BaseModel, Field, RootModel
+
+from fogactors import Context, Durable, Event, Service, chain
+from fogactors.payloads.values import inflate, shrink
+from fogactors.testing import eventually
+from fogactors.wire.binary import keep_unset
+from fogactors.wire.calls import from_json, to_json
+
+
+class Changes(BaseModel, extra="forbid", frozen=True):
+    title: str | None = None
+    address: str | None = Field(None, alias="emailAddress")
+    id: UUID = Field(default_factory=uuid4)
+
+
+class Batch(BaseModel):
+    changes: list[Changes] = []
+    note: str = ""
+
+
+class Renamed(Struct, rename="upper"):
+    changes: Changes
+
+
+class Row(Struct, array_like=True, tag=True):
+    changes: Changes
+
+
+class Pair(NamedTuple):
+    changes: Changes
+
+
+@dataclass
+class Data:
+    changes: Changes
+
+
+SENT = Changes(title=None)
+shop = Service("shop")
+
+
+def assert_unchanged(received: Changes) -> None:
+    assert received.model_dump(exclude_unset=True) == {"title": None}
+    assert received.id == SENT.id
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "find"),
+    [
+        (Changes | None, SENT, lambda value: value),
+        (list[Changes], [SENT], lambda value: value[0]),
+        (set[Changes], {SENT}, set.pop),
+        (dict[int, Changes], {1: SENT}, lambda value: value[1]),
+        (Batch, Batch(changes=[SENT]), lambda value: value.changes[0]),
+        (RootModel[dict[UUID, Changes]], RootModel({SENT.id: SENT}), lambda value: value.root[SENT.id]),
+        *((kind, kind(SENT), lambda value: value.changes) for kind in (Renamed, Row, Pair, Data)),
+    ],
+)
+def test_nested_model_keeps_its_unset_fields(kind, value, find):
+    assert_unchanged(find(from_json(to_json(value), kind)))
+
+
+def test_unset_field_keeps_changes_that_were_made_in_place():
+    batch = Batch()
+    batch.changes.append(SENT)
+    received = from_json(to_json(batch), Batch)
+    assert received.model_fields_set == set()
+    assert_unchanged(received.changes[0])
+
+
+def test_default_need_not_be_valid_input():
+    class Patch(BaseModel):
+        title: str = None
+        id: UUID = Field(default_factory=uuid4)
+
+    sent = Patch()
+    received = from_json(to_json(sent), Patch)
+    assert (received.title, received.id, received.model_fields_set) == (None, sent.id, set())
+
+
+def test_large_model_keeps_its_unset_fields():
+    raw = shrink(to_json(Changes(title="x " * 1000)), 500)
+    assert from_json(inflate(raw), Changes).model_fields_set == {"title"}
+
+
+def test_edit_sets_only_the_changed_field():
+    old = to_json([SENT])
+    edited = json.dumps([json.loads(old)[0] | {"address": "new"}]).encode()
+    [received] = from_json(keep_unset(edited, old), list[Changes])
+    assert received.model_fields_set == {"title", "address"}
+
+
+async def echo(changes: Changes) -> Changes:
+    return changes
+
+
+in_loop = shop.task(echo)
+remote = shop.rpc(echo)
+
+
+@shop.task(process=True)
+def in_child(changes: Changes) -> Changes:
+    return changes
+
+
+@shop.task
+async def in_step(changes: Changes, ctx: Context = Context()) -> Changes:
+    return await ctx.step("echo", echo, changes)
+
+
+@shop.actor
+class Draft(Durable):
+    changes: Changes = field(default_factory=Changes)
+
+    async def save(self, changes: Changes) -> None:
+        self.changes = changes
+
+    async def load(self) -> Changes:
+        return self.changes
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("task", [in_loop, in_step, pytest.param(in_child, marks=pytest.mark.system)])
+async def test_unset_fields_survive_tasks_and_flows(task):
+    async with shop.testing():
+        handle = await chain(task.call(SENT), task).submit()
+        assert_unchanged(await handle.result(60))
+
+
+@pytest.mark.asyncio
+async def test_unset_fields_survive_a_call():
+    async with shop.testing():
+        assert_unchanged(await remote.call(SENT))
+
+
+@pytest.mark.asyncio
+async def test_unset_fields_survive_in_the_state_of_an_actor():
+    async with shop.testing():
+        await Draft.ref("a").ask(Draft.save, SENT)
+        assert_unchanged(await Draft.ref("a").ask(Draft.load))
+
+
+@pytest.mark.asyncio
+async def test_unset_fields_survive_an_event():
+    service = Service("mail")
+    received = []
+
+    @service.on("changed")
+    async def record(event: Event[Changes]) -> None:
+        received.append(event.data)
+
+    async with service.testing():
+        await service.publish("changed", SENT)
+        await eventually(lambda: received, "the event")
+    assert_unchanged(received[0])
