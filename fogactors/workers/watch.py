@@ -107,6 +107,7 @@ class StuckWatch:
     async def run(self, program: Program) -> None:
         """Monitor the process until cancelled."""
         stopped = threading.Event()
+        self._liveness.alive_at[0] = self._now()  # The process may freeze before the thread's first check.
         arguments = (stopped, max_blocked_s(program.settings))
         threading.Thread(target=self._watch_loop, args=arguments, name="fogactors watch", daemon=True).start()
         try:
