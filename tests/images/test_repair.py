@@ -74,3 +74,12 @@ async def test_damaged_writes_are_never_removed(part):
             with pytest.raises(ServiceFailed, match="make restore"):
                 await server.start()
             assert stream.read().endswith(DAMAGED[part])
+
+
+async def test_damaged_base_file_requires_manual_repair():
+    async with running(RedisServer(config=redis_manner())) as server:
+        await cut_power(server, b"")
+        [file] = server.home.glob("appendonlydir/*.base.rdb")
+        file.write_bytes(file.read_bytes().replace(b"ctime", b"btime"))
+        with pytest.raises(ServiceFailed, match="make restore"):
+            await server.start()
