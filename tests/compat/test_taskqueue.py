@@ -510,7 +510,7 @@ async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBack
         with raises(WireError, "JSON"):
             await queue.submit("t", object())
         with pytest.raises(ConfigError, match="time_limit"):
-            await queue.submit("t", time_limit=10_000)
+            await queue.submit("t", time_limit=100_000)
         with raises(ConfigError, "@queue.handler"):
             await queue.start()
         with raises(ConfigError, "lambda"):
