@@ -484,7 +484,7 @@ class ActorRef(Generic[A]):
 
         Raises:
             RemoteError: The turn failed and changed nothing. It is not retried.
-            WireError: The turn has committed, but its reply does not match the method's return type.
+            WireError: The turn has committed, but its reply does not match the caller's version of the method.
             AskTimeout: No reply arrived in time. The message is not withdrawn.
             ResultExpired: A message with this idempotency key was already handled, but the store did not have enough
                 memory to keep its reply.

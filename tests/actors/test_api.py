@@ -46,7 +46,6 @@ from fogactors.errors import (
     StoreFull,
     StoreUnavailable,
     TaskArgumentError,
-    WireError,
 )
 from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import StoreDataLost
@@ -354,7 +353,7 @@ async def test_value_that_an_untyped_field_would_change_is_rejected(shop):
 
 
 @asynchronous
-async def test_reply_of_the_wrong_type_raises_after_the_commit(shop):
+async def test_reply_of_the_wrong_type_fails_the_turn(shop):
     @shop.actor
     class Tally(Counter):
         async def add(self) -> str:
@@ -365,9 +364,9 @@ async def test_reply_of_the_wrong_type_raises_after_the_commit(shop):
             return self.total
 
     async with shop.testing():
-        with pytest.raises(WireError, match="has run, but its reply does not match its return type"):
+        with pytest.raises(RemoteError, match="return annotation"):
             await Tally.ref("a").ask(Tally.add)
-        assert await Tally.ref("a").ask(Tally.read) == 1
+        assert await Tally.ref("a").ask(Tally.read) == 0
 
 
 async def hang_in_cleanup(_):
