@@ -120,7 +120,7 @@ class Timings(Struct, frozen=True, kw_only=True):
     payload_retry_s: float = 20.0
     """Time for which a transfer retries without making progress."""
     payload_result_s: float = 3600.0
-    """Time for which a worker repeats the upload of a value that a task or a step has returned."""
+    """Time for which a worker retries the upload of a value that a task or a step has returned."""
 
     supervisor_timeout_s: float = 30.0
     """Timeout for a request to a session's supervisor, which may be busy reconnecting."""

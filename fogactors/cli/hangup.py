@@ -16,7 +16,7 @@ from fogactors.workers.parent import Workers
 
 
 def ignore_hangups() -> None:
-    """Ignore SIGHUP in this process and its forks. Programs that they start would inherit `SIG_IGN`."""
+    """Ignore SIGHUP in this process and its forks. Use a handler, because subprocesses inherit `SIG_IGN`."""
     if hasattr(signal, "SIGHUP"):
         signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 

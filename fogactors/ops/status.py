@@ -139,7 +139,7 @@ class SystemStatus(Struct, kw_only=True):
     unavailable. `replication` is `None` unless the store uses Redis Sentinel. `schedule_errors` holds the errors of the
     first few failing schedules, by schedule ID. `nodes` is also `None` while the store rejects writes, because every
     node would appear lost. `sites` holds the last report of each edge site, by name. `consumer_timeout_s` is the
-    setting of that name.
+    value of `[bus] consumer_timeout_s`.
     """
 
     at: datetime

@@ -10,10 +10,10 @@ Encoding and decoding are therefore synchronous, and work in child processes, wh
 | Module | Purpose |
 |---|---|
 | `references` | The JSON form of a reference |
-| `cache`, `disk`, `local` | The directory that the processes on a machine share, its disk space and its upkeep |
+| `cache`, `disk`, `local` | The directory that the processes on a machine share, its disk space and its maintenance |
 | `private` | The directory of each attempt |
 | `file`, `values` | Encoding and decoding |
-| `client`, `retries` | Uploads and downloads, and the rule for their errors |
+| `client`, `retries` | Uploads and downloads, and their retry policy |
 | `backends`, `served` | The storage backends, including the folder of `fogactors up` |
 | `readers` | The check that a client and its workers use the same store |
 | `index`, `reaper` | The record of what needs each payload, the memory budget, and deletion |

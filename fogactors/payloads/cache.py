@@ -51,7 +51,7 @@ CACHE_DIR: Final = "FOGACTORS_CACHE_DIR"
 LEASE_S: Final = 3600.0
 """The time in seconds for which an encoded value is kept for its upload, even if the cache exceeds its budget."""
 FIRM_LEASE_S: Final = 300.0
-"""The first part of a lease in seconds. After it, the entry is evicted if a write would otherwise fail."""
+"""The time in seconds after which an entry with a lease may be evicted, if a write would otherwise fail."""
 MAX_IDLE_S: Final = 86_400.0
 """The time in seconds after which an unused entry is removed, even if the cache is within its budget."""
 TRANSIENT_S: Final = 3.0
@@ -60,7 +60,7 @@ SPACE_WAIT_S: Final = 30.0
 """The time in seconds for which a thread waits for other tasks to release disk space."""
 SPACE_POLL_S: Final = 0.2
 MAX_PERMITS: Final = 256
-"""The number of concurrent tasks above which disk space is considered plentiful."""
+"""The maximum number of disk permits. If the disk has space for more tasks, their concurrency is not limited."""
 UNLIMITED: Final = ExitStack()
 """The disk permit that all tasks share while space is plentiful."""
 ENTRY_BYTES: Final = 16_384
@@ -276,11 +276,11 @@ class Cache:
                 self._claims.remove(payload_id)
 
     def disk_permit(self, size: int) -> ExitStack | None:
-        """Try to get permission to work on inputs of `size` bytes. Close the result to release it.
+        """Try to acquire a permit for inputs of `size` bytes. Close the permit to release it.
 
         Without a limit, the inputs of concurrent tasks could fill the disk, and no task would have the space to finish.
-        The permits are locks, so the limit covers all processes. Each power of two has separate permits, and at least
-        one, so that neither large nor small inputs can starve.
+        The permits are locks, so the limit covers all processes. Sizes are grouped by power of two. Each group has at
+        least one permit, so that neither large nor small inputs can starve.
         """
         count = self.spare_bytes() // max(1, size * (1 + WORKING_COPIES))
         if not size or count > MAX_PERMITS:
@@ -319,7 +319,7 @@ class Cache:
                 os.link(original, draft)
 
     def mark_transient(self, payload_id: str) -> None:
-        """Have an entry removed soon after its last use, unless it saves another transfer over an uplink."""
+        """Mark an entry for removal soon after its last use, unless it saves another transfer over an uplink."""
         if not any((self.root / payload_id).glob("from-*")):
             (self.root / "transient").mkdir(exist_ok=True)
             (self.root / "transient" / payload_id).touch()

@@ -118,7 +118,7 @@ class Payloads:
         config: The `[payloads]` settings.
         timings: Internal timeouts and intervals.
         scope: The name of the service whose workers read the payloads. See `readers.py`.
-        retry_s: The time in seconds for which a failed upload is started again. By default, only its individual
+        retry_s: The time in seconds for which a failed upload is restarted. By default, only its individual
             requests are retried.
     """
 
@@ -169,11 +169,11 @@ class Payloads:
     # -- errors
 
     async def retry_transfer(self, step: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a whole transfer, or its preparation, for up to `retry_s`, and return its result."""
+        """Retry a whole transfer, or its preparation, for up to `retry_s`, and return its result."""
         return await Retrier(self._retry_s, self._report).run(step)
 
     async def _retry(self, kind: str, request: Callable[[], Awaitable[T]]) -> T:
-        """Repeat one request during a short outage, so that a large transfer does not have to restart."""
+        """Retry one request during a short outage, so that a large transfer does not have to restart."""
         return await self._retriers[kind].run(request)
 
     async def _report(self, error: StoreError) -> None:
@@ -254,7 +254,7 @@ class Payloads:
         await self.keeper.count(total)
 
     async def _check_external_copy(self, reference: Reference) -> None:
-        """Have a payload uploaded again if the index lists a copy that was stored under an earlier URL."""
+        """Mark a payload for another upload if the index lists a copy that was stored under an earlier URL."""
         copy = await self._retry("index", partial(self.index.find, reference.id))
         if copy is None or copy.location != "url" or not copy.is_complete or copy.name in self._present:
             return

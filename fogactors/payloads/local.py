@@ -1,4 +1,4 @@
-"""The upkeep of the cache from an event loop: eviction, cleanup, and links to the files of a local `fogactors up`."""
+"""Cache maintenance from an event loop: eviction, cleanup, and links to the files of a local `fogactors up`."""
 
 from __future__ import annotations
 

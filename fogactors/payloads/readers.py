@@ -49,7 +49,7 @@ async def keep_registered(index: PayloadIndex, scope: str, identify: Callable[[b
             if kept | {identity} != registered:
                 await index.set_readers(scope, kept | {identity})
             is_new = False
-            if identity == NO_URL and scope != REAPER:  # Stay quiet. If this is lost, the reaper's applies.
+            if identity == NO_URL and scope != REAPER:  # If this registration is lost, the reaper's applies.
                 return
         await anyio.sleep(REFRESH_S)
 

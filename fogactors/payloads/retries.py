@@ -1,12 +1,12 @@
-"""The rule for transfer errors, which clients, workers and uplinks share.
+"""The retry policy for transfer errors, which clients, workers and uplinks share.
 
 | Error | Cause | Response |
 |---|---|---|
-| `StoreError` | An outage, rejected credentials or a lack of space | Report it, and repeat the transfer |
+| `StoreError` | An outage, rejected credentials or a lack of space | Report it, and retry the transfer |
 | One of `PERMANENT` | The payload is missing, corrupt or too large | Fail this message only |
 
-A `Retrier` repeats a transfer for a limited time. After that, a client raises the error, and a worker or an uplink
-returns the message to its queue. A task's result has no queue to return to, so it has a much longer time limit.
+A `Retrier` retries a transfer for a limited time. After that, a client raises the error, and a worker or an uplink
+requeues the message. A task's result cannot be requeued, so its upload is retried for much longer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fogactors.errors import MessageTooLarge, PayloadLost, StoreError, StoreUnsu
 T = TypeVar("T")
 
 PERMANENT: Final = (PayloadLost, MessageTooLarge)
-"""The errors that repeating a transfer cannot fix."""
+"""The errors that retrying a transfer cannot fix."""
 MIN_DELAY_S: Final = 0.1
 MAX_DELAY_S: Final = 10.0
 QUIET_S: Final = 2.0
@@ -47,7 +47,7 @@ class Retrier:
         self._last_failure = 0.0
 
     async def run(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request until it succeeds, and return its result. Raises `StoreError` once the budget is used up."""
+        """Retry a request until it succeeds, and return its result. Raises `StoreError` once the budget is used up."""
         if loop_time() > self._last_failure + self._budget_s:  # The earlier failures belong to another outage.
             self._failing_since = None
         failing_since = None

@@ -6,7 +6,7 @@ are *deferred*. A deferred queue starts no tasks. A worker has one `TimeShare` f
 
 Usage is measured in worker-seconds: holding half of the worker for four seconds costs two. As in Dominant Resource
 Fairness (Ghodsi et al., 2011), the larger of the CPU and memory fractions counts. As in Linux's Completely Fair
-Scheduler, a queue earns no credit while it is empty. Sampling keeps the accounting off the path of each task.
+Scheduler, a queue earns no credit while it is empty. Sampling avoids an accounting cost for each task.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RECENT_S: Final = 0.25
 ALLOWED_LEAD_S: Final = 1.0
 """The worker-seconds by which a queue's usage may exceed that of a waiting queue before it is deferred."""
 MAX_LEAD_S: Final = 300.0
-"""The largest lead that is recorded, so that a task that ran for hours does not defer its queue for hours."""
+"""The maximum lead in worker-seconds, so that a task that ran for hours does not defer its queue for hours."""
 FIRST_STALL_S: Final = 10.0
 """The worker-seconds that may stay idle for a task that does not fit, before smaller tasks first get a turn."""
 
@@ -105,7 +105,7 @@ class TimeShare:
         waiting = [usage for usage in waiting if usage.queue not in yielding]
 
         costs = {usage.queue: self._fraction(usage.held) * elapsed_s for usage in usages}
-        # Very short tasks hold almost no capacity, so their turn would never finish if idle capacity were free.
+        # Very short tasks hold almost no capacity, so their turn would never finish unless idle capacity counted.
         served = [usage.queue for usage in waiting if usage.is_served and usage.queue not in self.deferred]
         for queue in served:
             costs[queue] += idle_s / len(served)

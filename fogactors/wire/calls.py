@@ -406,7 +406,7 @@ class Decoder:
         If the function has no return annotation, the value is encoded as plain JSON and the reader chooses its type.
 
         Raises:
-            BAD_VALUE: The value is not JSON serializable, contradicts the annotation, or would change when decoded.
+            BAD_VALUE: The value is not JSON serializable, does not match the annotation, or would change when decoded.
         """
         raw = to_json(value)
         if self._type is Any:

@@ -111,7 +111,7 @@ def test_excessive_time_limit_is_rejected_by_workers_and_clients(app, published)
 
 @pytest.fixture
 def long_task(app, published, monkeypatch: pytest.MonkeyPatch):
-    """Provide the definition of a task with a two-hour time limit, as a separate worker has it."""
+    """Provide a separate worker's definition of a task with a two-hour time limit."""
     monkeypatch.setattr(os, "environ", dict(os.environ))
     define(app, time_limit=7200)
     worker = Worker("celery_project")

@@ -80,7 +80,7 @@ async def test_failed_deletion_is_retried(service, measure, share, monkeypatch):
 
 
 def use_url(fog, url: str) -> None:
-    """Give the client another `[payloads] url` than the workers."""
+    """Give the client a different `[payloads] url` from that of the workers."""
     fog.submitter.direct.payloads.config = PayloadConfig(url=url)
 
 

@@ -1,4 +1,4 @@
-"""The rule for transfer errors: repeat the transfer, not the task."""
+"""The policy for transfer errors: retry the transfer, not the task."""
 
 import asyncio
 from types import SimpleNamespace

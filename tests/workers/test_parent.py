@@ -1,4 +1,4 @@
-"""The parent's cleanup after a worker process exits. The test speaks for the processes over real sockets."""
+"""The parent's cleanup after a worker process exits. The tests simulate the processes over real sockets."""
 
 import os
 import signal

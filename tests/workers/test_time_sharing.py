@@ -1,4 +1,4 @@
-"""Task sizes share a worker by time, across its services and processes. The tests use the model broker."""
+"""Queues share a worker by time, across its services and processes. The tests use the model broker."""
 
 from collections import deque
 from functools import partial

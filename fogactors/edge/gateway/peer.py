@@ -85,7 +85,7 @@ class Center:
     def __init__(self, settings: Settings, bus: Bus, store: Store, tasks: TaskGroup) -> None:
         self.settings, self.bus, self.store, self.tasks = settings, bus, store, tasks
         self.sites: dict[str, Enrollment] = {}
-        # Sites repeat their requests. A long wait at the gateway would delay their other messages.
+        # Sites retry their requests. A long wait at the gateway would delay their other messages.
         self.payloads = Payloads(store, settings.payloads, replace(settings.timings, payload_retry_s=PAYLOAD_RETRY_S))
         self.tracker = Tracker(bus, store, CLIENT_HOOKS, result_ttl_s=settings.store.result_ttl_s, now=store.clock.now)
         self.submitter = cache(partial(create_submitter, settings, bus, store))
@@ -172,7 +172,7 @@ class Peer:
         return hmac.digest(self.enrollment.key.encode(), msgpack.encode(astuple(ticket)[:-1]), "sha256")[:16]
 
     def _count_lease(self, blob: Blob) -> None:
-        """Record a lease in the cache. End the oldest ones if the site holds more than the cache's budget."""
+        """Record a lease in the cache. Release the oldest leases if the site holds more than the cache's budget."""
         if blob not in self._leased:
             self._leased_bytes += blob.size + ENTRY_BYTES
         self._leased[blob] = None

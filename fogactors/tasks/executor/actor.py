@@ -377,7 +377,7 @@ class TierExecutor(Actor[Any]):
                 await anyio.sleep(PREPARE_RETRY_S)
 
     async def _follow_connection(self) -> None:
-        """Tell the state machine whenever the broker connection is opened or lost, once tasks can run."""
+        """Wait until tasks can run, then notify the state machine whenever the broker connection is opened or lost."""
         if self._ready is not None:
             await self._prepare_pool(self._ready)
         await self._guarded.read_clock()

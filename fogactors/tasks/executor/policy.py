@@ -9,8 +9,8 @@ rules refine that order:
 * **Large tasks do not wait forever.** At most `PASSES` tasks may start ahead of a task that does not fit. After that,
   nothing else starts until it fits.
 
-These rules count starts. They apply to the queues that `fogactors.tasks.timeshare`, which measures time, has not
-deferred.
+These rules count task starts. They apply only to queues that `fogactors.tasks.timeshare` has not deferred for exceeding
+their share of the worker's time.
 """
 
 from __future__ import annotations

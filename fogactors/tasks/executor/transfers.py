@@ -128,7 +128,7 @@ class Downloads(ExecutorHooks):
         return FailedPermanently("bad_arguments", error_info(error))
 
     def wait(self, held: HeldTask) -> None:
-        """On a small disk, leave the space to the tasks that the limit allows to run."""
+        """On a small disk, release a waiting task's disk space for the tasks that can run."""
         if self._permits.get(held) is not UNLIMITED:
             self.forget(held)
 

@@ -98,7 +98,10 @@ class Template:
                 await anyio.sleep(EXIT_POLL_S)
 
     def _is_too_large(self, pid: int, memory_mb: float) -> bool:
-        """Return whether the imports exceed the first task's limit. A later replacement would kill running tasks."""
+        """Return whether the imports exceed the first task's memory limit.
+
+        Later tasks are not checked, because replacing the template would kill running tasks.
+        """
         if self._has_forked or not self.can_preload:
             return False
         tree = ProcessTree(pid)
