@@ -14,7 +14,7 @@ import os
 import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, Literal, NamedTuple, cast, get_origin
 
 from msgspec import Raw, Struct, json
 
@@ -54,14 +54,20 @@ def encode_model(model: Any, dump: Any, encode: Encode, decode: Callable[[Any], 
     if not unset:
         return encode(dump)
     complete = _encode_marked(dump, unset, encode)
-    if _decodes_to(model, complete, decode):
+    decoded = _try_decode(complete, decode)
+    if is_equal(model, decoded):
         return complete
     # pydantic does not validate defaults, so some are not valid as input, as in `title: str = None`.
     for field in unset:
-        if is_equal(getattr(field.model, field.name), field.model.__class__.model_fields[field.name].default):
+        info = field.model.__class__.model_fields[field.name]
+        is_discriminator = get_origin(info.annotation) is Literal and info.default is not None
+        if not is_discriminator and is_equal(getattr(field.model, field.name), info.default):
             field.members.pop(field.key + _SUFFIX, None)
     without_defaults = encode(dump).replace(_SUFFIXED, _MARK)
-    return without_defaults if _decodes_to(model, without_defaults, decode) else complete
+    reduced = _try_decode(without_defaults, decode)
+    if reduced is not None and (decoded is None or is_equal(model, reduced)):
+        return without_defaults
+    return complete
 
 
 def restore_unset(value: Any, raw: Raw | bytes, encode: Encode) -> None:
@@ -105,11 +111,11 @@ def _encode_marked(dump: Any, unset: list[_Field], encode: Encode) -> bytes:
     return encode(dump).replace(_SUFFIXED, _MARK)
 
 
-def _decodes_to(model: Any, raw: bytes, decode: Callable[[Any], Any]) -> bool:
+def _try_decode(raw: bytes, decode: Callable[[Any], Any]) -> Any:
     try:
-        return is_equal(model, decode(Raw(raw)))
+        return decode(Raw(raw))
     except Exception:  # A user's validator may raise any error.
-        return False
+        return None
 
 
 def _model_fields(value: Any, node: Any, encode: Encode) -> Iterator[_Field]:
@@ -135,7 +141,8 @@ def _model_fields(value: Any, node: Any, encode: Encode) -> Iterator[_Field]:
 def _own_fields(model: Any, members: dict[str, Any]) -> Iterator[_Field]:
     keys = {str(key).removesuffix(_SUFFIX): key for key in members}
     for name, info in model.__class__.model_fields.items():
-        for spelling in (name, info.serialization_alias, info.validation_alias):
+        preferred = info.serialization_alias if model.model_config.get("serialize_by_alias") else name
+        for spelling in (preferred, name, info.serialization_alias, info.validation_alias):
             if isinstance(spelling, str) and spelling in keys:
                 yield _Field(model, name, members, keys[spelling])
                 break

@@ -2,14 +2,15 @@
 
 import json
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 from msgspec import Struct, field
 from pydantic import BaseModel, Field, RootModel
 
-from fogactors import Context, Durable, Event, Service, chain
+from fogactors import Context, Durable, Event, File, Service, chain
 from fogactors.payloads.values import inflate, shrink
 from fogactors.testing import eventually
 from fogactors.wire.binary import keep_unset
@@ -162,3 +163,33 @@ async def test_unset_fields_survive_an_event():
         await service.publish("changed", SENT)
         await eventually(lambda: received, "the event")
     assert_unchanged(received[0])
+
+
+class Circle(pydantic.BaseModel):
+    kind: Literal["circle"] = "circle"
+
+
+class Square(pydantic.BaseModel):
+    kind: Literal["square"] = "square"
+
+
+class Drawing(pydantic.BaseModel):
+    title: str = None
+    shape: Circle | Square = pydantic.Field(discriminator="kind")
+    scan: File | None = None
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+def test_invalid_default_works_alongside_unions_and_files(has_file):
+    sent = Drawing(shape=Square(), scan=File.from_bytes(b"x", "scan") if has_file else None)
+    received = from_json(to_json(sent), Drawing)
+    assert (received.shape.kind, received.model_fields_set) == ("square", {"shape", "scan"})
+
+
+@pytest.mark.skipif("serialize_by_alias" not in pydantic.ConfigDict.__annotations__, reason="requires pydantic 2.11")
+def test_alias_may_be_the_name_of_another_field():
+    class Record(pydantic.BaseModel, serialize_by_alias=True):
+        id: int | None = pydantic.Field(None, alias="_id")
+        public_id: int | None = pydantic.Field(None, alias="id")
+
+    assert from_json(to_json(Record(id=3)), Record).model_fields_set == {"public_id"}
