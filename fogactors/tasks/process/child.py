@@ -16,8 +16,8 @@ import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Iterable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Generator, Iterable
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 from functools import cache, partial
 from importlib import import_module
@@ -200,8 +200,7 @@ def _ignore(_signal: int, _frame: FrameType | None) -> None:
 def _handle(command: Command, resources: ProcessResources) -> Reply:
     match command:
         case RunTask():
-            with channel.running(command), closing(AttemptDirectory()) as directory:
-                current_directory.set(directory)
+            with channel.running(command), _private_directory():
                 return _run(command, resources)
         case OpenResource():
             return _open(command, resources)
@@ -210,6 +209,23 @@ def _handle(command: Command, resources: ProcessResources) -> Reply:
         case LimitThreads():
             native_threads.limit(command.count)
             return ChildReady()
+
+
+@contextmanager
+def _private_directory() -> Generator[None]:
+    """Give a task a private directory. Restore the working directory afterward, in case the task has entered it."""
+    directory = AttemptDirectory()
+    current_directory.set(directory)
+    previous = Path()
+    with suppress(OSError):  # A deploy may have deleted the working directory.
+        previous = Path.cwd()
+    try:
+        yield
+    finally:
+        if directory.path is not None:
+            with suppress(OSError):
+                os.chdir(previous)
+        directory.close()
 
 
 def _load(module: str) -> ChildReady | Failed:

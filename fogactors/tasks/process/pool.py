@@ -229,6 +229,8 @@ class ProcessPool:
         self._children: set[_Child] = set()
         # Reuse the most recently used child first. Its caches are warm, and the other children can stay swapped out.
         self._idle: list[_Child] = []
+        self._imported: set[str] = set()
+        """The modules that any child has imported successfully."""
         self._leaking: set[str] = set()
         """The tasks whose retained memory has turned out to be a leak rather than a cache."""
         self._template = Template(start_s, timings)
@@ -419,7 +421,10 @@ class ProcessPool:
             if reply is None:
                 raise self._template.import_timed_out(module, limit_s)
             if isinstance(reply, Failed):
+                if module in self._imported:  # The code on disk has changed, which is not the task's fault.
+                    raise StartFailed(f"a child process can no longer import {module}: {brief(reply.error)}")
                 return reply
+            self._imported.add(module)
             child.loaded.add(module)
             child.fresh_mb += child.measure() - before_mb
         return None

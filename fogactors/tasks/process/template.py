@@ -166,7 +166,7 @@ class Template:
 
 
 def _exceeds(memory_mb: float) -> str:
-    return f"importing all of it exceeds a task's limit of {memory_mb:g} MiB"
+    return f"importing all modules exceeds a task's limit of {memory_mb:g} MiB"
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

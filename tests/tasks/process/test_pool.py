@@ -520,3 +520,41 @@ async def test_prepared_imports_of_other_tasks_do_not_exceed_a_limit(
         pool.modules = ["bulky", "slim"]
         await pool.prepare()
         assert await pool.run("slim", "slim.one", b"{}", timeout=20, memory_mb=120) == Done(b"false")
+
+
+RELEASE = """
+import os
+import threading
+
+from fogactors import Context, task
+
+threading.Thread(target=threading.Event().wait, daemon=True).start()  # Each child must import this module itself.
+
+
+@task(name="work", process=True)
+def work(ctx: Context = Context()) -> str:
+    before = os.getcwd()
+    os.chdir(ctx.scratch_dir)
+    return before
+"""
+
+
+@pytest.fixture
+def release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (tmp_path / "release.py").write_text(RELEASE)
+    monkeypatch.syspath_prepend(tmp_path)
+    return tmp_path / "release.py"
+
+
+async def test_task_may_enter_its_scratch_directory(release: Path):
+    async with ProcessPool(1) as pool:
+        for _ in range(2):
+            assert await pool.run("release", "work", b"{}", timeout=20) == Done(msgspec.json.encode(str(Path.cwd())))
+
+
+async def test_code_that_breaks_on_disk_does_not_fail_tasks(release: Path):
+    async with ProcessPool(1, recycle_after=1) as pool:
+        await pool.run("release", "work", b"{}", timeout=20)
+        await anyio.Path(release).write_text("1 / 0")
+        with pytest.raises(StartFailed, match="ZeroDivisionError"):
+            await pool.run("release", "work", b"{}", timeout=20)
