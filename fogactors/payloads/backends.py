@@ -131,9 +131,13 @@ class Folder(ExternalBackend):
     def __init__(self, path: Path) -> None:
         self._path = path
         self._marker = path / ".fogactors"
+        self._id_file = path / ".fogactors.id"
+        self._evidence: Path | None = None
+        """A file that this process has seen in the folder. An empty mount point lacks it."""
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray | memoryview) -> None:
         def write() -> None:
+            self._check_still_mounted()
             self._free_space(rest)
             with open_for_update(self._file(copy)) as stream:
                 stream.seek(number * (self.part_bytes + CHECKSUM_BYTES))
@@ -175,15 +179,18 @@ class Folder(ExternalBackend):
         """Return a random ID that is stored in the folder, because its path may differ between machines."""
 
         def identify() -> str:
-            path = self._path / ".fogactors.id"
+            self._check_still_mounted()
+            path = self._id_file
             if may_create and not (path.exists() and path.stat().st_size):
                 with path.open("a") as stream:  # If several processes append an ID, the first one applies.
                     stream.write(f"{random_hex(8)}\n")
+                self._check_still_mounted()
             return path.read_text(errors="replace").partition("\n")[0]
 
         return f"folder {await self._run(identify)}"
 
     async def exists(self, copy: str) -> bool:
+        await self._run(self._check_still_mounted)
         return await self._run(lambda: self._file(copy).exists() or self._file(copy, DATA).exists())
 
     def _free_space(self, size: int, headroom: int = 0) -> None:
@@ -204,7 +211,18 @@ class Folder(ExternalBackend):
         available = max(0, disk_space(self._path).spare)
         if needed > available:
             text = f"{format_size(needed)} is needed, but only {format_size(available)} is available"
+            if headroom:
+                text += f" ({format_size(headroom)} must stay free for running tasks)"
             raise OSError(errno.ENOSPC, text)
+
+    def _check_still_mounted(self) -> None:
+        """Prevent writes to the mount point of a folder that has been unmounted, because they would be lost."""
+        if self._marker.exists():
+            self._evidence = self._marker
+        elif self._evidence is None:
+            self._evidence = self._id_file if self._id_file.exists() else None
+        elif not self._evidence.exists():
+            raise OSError(errno.ENOENT, "it is no longer mounted; if you have emptied it, restart this process")
 
     def _check_mounted(self) -> None:
         if not self._marker.exists():
@@ -223,7 +241,8 @@ class Folder(ExternalBackend):
             reason = error.strerror or "timed out"
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 text = f"the disk of the payload folder {self._path} is full: {reason}"
-                raise PayloadStoreFull(f"{text}; free disk space, or set [payloads] url to a larger store") from error
+                advice = "free disk space, purge dead letters that have files, or set [payloads] url to a larger store"
+                raise PayloadStoreFull(f"{text}; {advice}") from error
             kind = StoreRejected if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS) else StoreUnavailable
             raise kind(f"cannot use the payload folder {self._path}: {reason}") from error
 

@@ -237,10 +237,8 @@ class Payloads:
         return pins
 
     async def _store_pinned(self, references: list[Reference], holder: Holder) -> None:
-        if self.config.url and holder.kind != "result":
-            registered = await self._retry("index", partial(readers.registered_stores, self.index, self._scope))
-            readers.check_store(await self._retry("identify", self._identify), registered)
         if self.config.url:
+            await self._check_readers(holder)
             await for_each(references, self._check_external_copy)
         ids = list(dict.fromkeys(reference.id for reference in references))
         hold = partial(self._retry, "hold", partial(self.index.hold, holder, self._ttl_s(holder), ids))
@@ -252,6 +250,13 @@ class Payloads:
             if not await hold():
                 raise StoreUnavailable("a payload was deleted during its upload, because the upload stalled")
         await self.keeper.count(total)
+
+    async def _check_readers(self, holder: Holder) -> None:
+        if holder.kind == "result":
+            registered = await self._retry("index", partial(readers.result_stores, self.index))
+        else:
+            registered = await self._retry("index", partial(readers.registered_stores, self.index, self._scope))
+        readers.check_store(await self._retry("identify", self._identify), registered)
 
     async def _check_external_copy(self, reference: Reference) -> None:
         """Mark a payload for another upload if the index lists a copy that was stored under an earlier URL."""

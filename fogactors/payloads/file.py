@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, Final, NamedTuple, Self
 from msgspec import Raw
 
 from fogactors.errors import PayloadLost
-from fogactors.payloads.cache import SEALED_AT, Pin, content_id, has_content, local_cache, seal, stamp, writing
+from fogactors.payloads.cache import Pin, content_id, has_content, local_cache, seal, stamp, writing
 from fogactors.payloads.private import ATTEMPTS, DirectoryFinder, PrivateDirectory
 from fogactors.payloads.references import Reference, safe_name
 
@@ -159,7 +159,8 @@ class File:
                 path = directory.new_input(safe_name(self.name))
                 with local_cache().replacing(path) as draft:
                     local_cache().copy(self._original(), draft)
-                os.utime(path, (SEALED_AT, SEALED_AT))  # Even an immediate edit then changes the stamp.
+                modified = path.stat().st_mtime - 2  # Even an immediate edit must change the stamp.
+                os.utime(path, (modified, modified))
                 self._copies[directory] = _Copy(path, stamp(path))
             return self._copies[directory].path
 

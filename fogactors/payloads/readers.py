@@ -59,12 +59,20 @@ async def registered_stores(index: PayloadIndex, scope: str) -> set[str]:
     return await index.readers(scope) or await index.readers(REAPER)
 
 
+async def result_stores(index: PayloadIndex) -> set[str]:
+    """Return the identities of the external stores that may hold results. The set is empty if none is known.
+
+    Clients do not register, and a worker always agrees with its own registration, so only the reaper's counts.
+    """
+    return await index.readers(REAPER) - {NO_URL, UNAVAILABLE}
+
+
 def check_store(identity: str, registered: set[str]) -> None:
     """Raise `StoreRejected` if the readers are known not to read the store that has this identity."""
     if not registered or identity in registered:
         return
     raise StoreRejected(
-        f"the workers or the uplink cannot read this process's payload store ({identity}; theirs: "
+        f"other processes cannot read the uploader's payload store ({identity}; theirs: "
         f"{', '.join(sorted(registered))}); set the same [payloads] url for every process, "
         "and check that a shared folder is mounted"
     )

@@ -6,12 +6,13 @@ import pytest
 
 from fogactors import File, TaskFailed
 from fogactors.deadletters.store import DeadLetterIndex
+from fogactors.edge.protocol import Blob, Upload
 from fogactors.errors import StoreRejected
 from fogactors.payloads.cache import CACHE_DIR, local_cache
 from fogactors.payloads.config import PayloadConfig
 from fogactors.payloads.served import ServedFolder
 from tests.edge.network import Network
-from tests.payloads.support import clear_cache, data, limit_disk
+from tests.payloads.support import MIB, clear_cache, data, limit_disk, used_bytes
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
@@ -100,3 +101,10 @@ async def test_outage_of_the_payload_store_delays_only_the_affected_queue(tmp_pa
                         assert await (await net.look.options(on="north").submit(text)).result(TIMEOUT_S) == text
             async with net.running_site(), net.site_worker():
                 assert await handle.result(TIMEOUT_S) == len(data(2))
+
+
+async def test_unfinished_uploads_cannot_fill_the_gateways_disk(tmp_path):
+    async with Network.open(tmp_path, payloads=PayloadConfig(cache_mb=1)) as net, net.running_site() as site:
+        for number in range(60):
+            await site.uplink.request(Upload(Blob(f"{number:02x}" * 16, 100_000), 0, bytes(50_000)), int)
+        assert used_bytes(local_cache().root) <= MIB

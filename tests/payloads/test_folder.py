@@ -4,6 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors import StoreUnavailable, track_transfers
@@ -11,7 +12,9 @@ from fogactors.errors import StoreRejected
 from fogactors.payloads.backends import Folder
 from fogactors.payloads.client import Payloads
 from fogactors.payloads.config import PayloadConfig
+from fogactors.payloads.index import Holder
 from fogactors.payloads.readers import REFRESH_S
+from fogactors.wire.calls import to_json
 from tests.payloads.support import MIB, clear_cache, data, pass_time
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time, pytest.mark.usefixtures("rare_polls")]
@@ -51,6 +54,23 @@ async def test_task_waits_while_the_folder_is_not_mounted(service, measure, shar
         assert await handle.result(300) == 2 * MIB
 
 
+async def test_result_is_not_written_to_an_empty_mount_point(service, share, tmp_path):
+    @service.task
+    async def render() -> bytes:
+        return data(1)
+
+    async with service.testing():
+        share.rename(tmp_path / "server")
+        share.mkdir()
+        handle = await render.submit()
+        await asyncio.sleep(10)
+        assert not list(share.iterdir())
+        (tmp_path / "server").replace(share)
+        await handle.outcome(60)
+        clear_cache()
+        assert await handle.result(60) == data(1)
+
+
 async def test_interrupted_upload_does_not_hide_a_copy_that_the_index_has_lost(service, measure, share):
     def interrupt(_):
         raise InterruptedError
@@ -87,7 +107,7 @@ def use_url(fog, url: str) -> None:
 async def test_client_with_another_folder_is_rejected(service, measure, share, tmp_path):
     async with service.testing() as fog:
         use_url(fog, tmp_path.as_uri())
-        with pytest.raises(StoreRejected, match="cannot read this process's payload store"):
+        with pytest.raises(StoreRejected, match="cannot read the uploader's payload store"):
             await measure.submit(data(2))
 
 
@@ -126,3 +146,11 @@ async def test_payload_is_uploaded_again_if_the_folder_lacks_it(service, measure
         handle = await measure.options(delay_s=2).submit(data(2))
         clear_cache()
         assert await handle.result(30) == 2 * MIB
+
+
+async def test_worker_that_starts_without_the_mount_stores_no_result(service, measure, share, tmp_path):
+    async with service.testing() as fog:
+        unmounted = Payloads(fog.submitter.direct.store, scope=service.name)
+        unmounted.config = PayloadConfig(url=tmp_path.as_uri())
+        with pytest.raises(StoreRejected, match="mounted"):
+            await unmounted.put(Raw(to_json(data(0.1))), 1000, Holder("result a", "result"))
