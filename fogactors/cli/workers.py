@@ -148,6 +148,7 @@ class Application:
         If the block raises `typer.Exit` with the code `RESTART`, the command starts again.
         """
         restart, application, hint = restart_command(), cls(command), None
+        ignore_hangups()  # There are no processes to replace yet.
         hide_memory(unless=state.debug)
         with suppress(ConfigError):  # The application may complete the settings by setting environment variables.
             hint = command.settings()

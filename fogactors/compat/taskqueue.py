@@ -152,7 +152,7 @@ class TaskQueueOptions:
         connect_timeout_s: Seconds to wait for the broker when connecting. Defaults to 10.
         max_body: The maximum size of a task message, in bytes. Defaults to 1 MiB.
         consumer_timeout_s: The consumer timeout that is configured on the broker, in seconds. A handler's time limit
-            must be shorter. Defaults to 1,800.
+            must be shorter. Defaults to 25 hours, which `fogactors topology apply` configures.
         unknown_for_s: Seconds that a task waits for a handler that accepts its type and data before it is
             dead-lettered. Defaults to one hour, or to 0 with a `memory://` broker, which no other process can use.
     """

@@ -430,7 +430,8 @@ def _check_worker_processes(snapshot: SystemStatus) -> Iterator[Problem]:
                 "worker_process_unavailable",
                 f"{beat.role} on {beat.node} reports that {problem}",
                 "That process starts no tasks. The worker's other processes, if any, continue with less capacity.",
-                f"search the log on {beat.node} for LoopBlocked, WorkerExited and startup errors, and fix the cause",
+                f"search the log on {beat.node} for LoopBlocked, WorkerExited and startup errors; "
+                "kill a frozen process to have it replaced",
             )
 
 
