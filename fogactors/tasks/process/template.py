@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from math import inf
 from typing import Final
 
@@ -89,13 +89,8 @@ class Template:
         process, self._process = self._process, None
         if process is not None:
             self._pipe.close()
-            await self._wait(process)
-            _kill(process)
-
-    async def _wait(self, process: subprocess.Popen[bytes]) -> None:
-        with anyio.move_on_after(self._timings.process_exit_s, shield=True):
-            while process.poll() is None:  # noqa: ASYNC110 - uvloop's subprocesses inherit copies of the socket.
-                await anyio.sleep(EXIT_POLL_S)
+            await _wait(process, self._timings.process_exit_s)
+            await _kill(process)
 
     def _is_too_large(self, pid: int, memory_mb: float) -> bool:
         """Return whether the imports exceed the first task's memory limit.
@@ -155,13 +150,13 @@ class Template:
         except TimeoutError:
             raise self.import_timed_out("the application", limit_s) from None
         except EOFError:
-            await self._wait(process)
+            await _wait(process, self._timings.process_exit_s)
             problem = f"it exited with code {process.returncode} during startup; check stderr for the cause"
         finally:
             if problem:
                 self._process = None
                 pipe.close()
-                _kill(process)
+                await _kill(process)
         return problem
 
 
@@ -169,7 +164,12 @@ def _exceeds(memory_mb: float) -> str:
     return f"importing all modules exceeds a task's limit of {memory_mb:g} MiB"
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
+async def _wait(process: subprocess.Popen[bytes], timeout_s: float) -> None:
+    with anyio.move_on_after(timeout_s, shield=True):
+        while process.poll() is None:  # noqa: ASYNC110 - uvloop's subprocesses inherit copies of the socket.
+            await anyio.sleep(EXIT_POLL_S)
+
+
+async def _kill(process: subprocess.Popen[bytes]) -> None:
     ProcessGroup(process.pid).kill()
-    with suppress(subprocess.TimeoutExpired):
-        process.wait(1.0)
+    await _wait(process, 1.0)
