@@ -45,7 +45,16 @@ DELAY_TOLERANCE_S = 1.0
 RATE_WINDOW_S = 5
 
 UNCONSUMED_QUEUES = ("cancellations", "dlq.parked", "metrics.node", "results.failed", "results.success")
-PERMANENT_KEYS = ("fog:history:", "fog:dlq:", "fog:schedule:", "fog:beats", "fog:nodes", "fog:cancelled", "fog:sites")
+PERMANENT_KEYS = (
+    "fog:history:",
+    "fog:dlq:",
+    "fog:schedule:",
+    "fog:beats",
+    "fog:nodes",
+    "fog:cancelled",
+    "fog:sites",
+    "fog:payload:state",
+)
 
 Check = Callable[[Ledger], Iterator[str]]
 

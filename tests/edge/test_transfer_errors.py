@@ -1,6 +1,7 @@
 """A payload that cannot cross the uplink blocks no other message."""
 
-from unittest.mock import patch
+import os
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -84,6 +85,7 @@ async def test_result_larger_than_the_sites_disk_is_reported(tmp_path, monkeypat
             return video()
 
         limit_disk(monkeypatch, tmp_path, 1)
+        monkeypatch.setattr(os, "link", Mock(side_effect=OSError("the cache is on another file system")))
         async with net.worker(), net.running_site():
             with pytest.raises(TaskFailed, match="ran, but its result cannot be sent to the site"):
                 await (await render.submit()).result(TIMEOUT_S)
