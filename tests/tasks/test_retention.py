@@ -269,6 +269,11 @@ async def test_flow_with_too_many_results_fails_with_clear_error():
             await flow.result(timeout=30)
 
 
+def without_recount(**changes: float) -> Timings:
+    """Return timings in which the reaper never corrects the usage that `limit_flows` sets, even on a slow machine."""
+    return fast(store_timeout_s=30, budget_s=HOUR, **changes)
+
+
 def limit_flows(fog, size: int) -> None:
     """Limit flows to `size` bytes, and leave enough memory for results that no test has to wait for eviction."""
     fog.store.max_memory = limit = 100 << 20
@@ -278,7 +283,7 @@ def limit_flows(fog, size: int) -> None:
 @pytest.mark.system
 async def test_backlog_of_flows_drains_without_failures():
     # All first steps precede the second steps in one queue, and the pending results exceed the reaper's prefetch.
-    async with shop.testing(timings=fast(store_timeout_s=30, flow_repair_s=0.02), skip_delays=False) as fog:
+    async with shop.testing(timings=without_recount(flow_repair_s=0.02), skip_delays=False) as fog:
         limit_flows(fog, 2 << 20)
         flow = chain(page.options(delay_s=HOUR).call(30_000), report.options(delay_s=24 * HOUR).call())
         handles = [await flow.submit() for _ in range(170)]
@@ -290,7 +295,7 @@ async def test_backlog_of_flows_drains_without_failures():
 
 @pytest.mark.system
 async def test_waiting_step_results_do_not_block_other_pending_results():
-    async with shop.testing(timings=fast(store_timeout_s=30), skip_delays=False) as fog:
+    async with shop.testing(timings=without_recount(), skip_delays=False) as fog:
         limit_flows(fog, 1 << 20)
         pages = gather([page.options(delay_s=60).call(10_000)] * 40)
         for _ in range(7):
@@ -314,7 +319,7 @@ async def stall_flows(fog, count: int) -> list:
 
 @pytest.mark.system
 async def test_reaper_does_not_pause_before_it_has_seen_every_result():
-    async with shop.testing(timings=fast(store_timeout_s=30, retry_s=1000 * HOUR), skip_delays=False) as fog:
+    async with shop.testing(timings=without_recount(retry_s=1000 * HOUR), skip_delays=False) as fog:
         await stall_flows(fog, 140)
         other = TaskResult(task_id="a-1", name="t", state="succeeded", finished=fog.now())
         await fog.bus.publish(RESULTS, RESULTS_PENDING, Message(encode(other), type="result"), timeout=30)
