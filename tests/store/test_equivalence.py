@@ -394,6 +394,8 @@ FEATURES = [
         call("payloads.sweep", shortage, idle_s=seconds, max_age_s=seconds, dead_s=seconds),
         call("payloads.report", one("", "é")),
         call("payloads.has_folder"),
+        call("payloads.readers", one("shop", "*")),
+        call("payloads.set_readers", one("shop", "*"), st.sets(one("none", "s3://bucket/é"))),
         call("record", result),
         call("dlq.mark", update),
     ],

@@ -129,6 +129,8 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         assert await PayloadIndex(store).read_part((await PayloadIndex(store).find(reference.id)).name, 0)
         await PayloadIndex(store).release("upload a")
         await PayloadIndex(store).report("an error")
+        await PayloadIndex(store).set_readers("shop", {"none"})
+        assert await PayloadIndex(store).readers("shop") == {"none"}
 
     async def free_payloads() -> None:
         await store.record(replace(RESULT, state="failed", generation=1))
