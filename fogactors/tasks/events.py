@@ -35,6 +35,18 @@ class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
     traceparent: str | None = None
 
 
+class TaskRedelivered(TaskEvent, frozen=True, kw_only=True):
+    """The worker has received a task after an earlier delivery failed, because of a crash or a lost connection.
+
+    `failed_deliveries` is the broker's count. The task may not have started before. Before RabbitMQ 4.3, the count also
+    includes deliveries that a worker requeued.
+    """
+
+    failed_deliveries: int
+
+    level = "debug"
+
+
 class TaskStarted(TaskEvent, frozen=True, kw_only=True):
     """An attempt to run a task has started.
 

@@ -26,7 +26,7 @@ from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import current_node
 from fogactors.tasks.data_loss import LossWatcher
-from fogactors.tasks.events import TaskIsolated, TaskStarted, ThreadAbandoned
+from fogactors.tasks.events import TaskIsolated, TaskRedelivered, TaskStarted, ThreadAbandoned
 from fogactors.tasks.executor.admission import Admission, Rejection, waited_s
 from fogactors.tasks.executor.attempt import Attempt, intercept_task
 from fogactors.tasks.executor.cancellations import Cancellations, Loader
@@ -446,6 +446,9 @@ class TierExecutor(Actor[Any]):
             if not self._jobs.is_closed:
                 self._jobs.start(self._reject(held))
             return
+        if delivery.redelivered and delivery.delivery_count:
+            fields = held.event_fields(self._config.worker, self._config.now())
+            self.ctx.emit(TaskRedelivered(**fields, failed_deliveries=delivery.delivery_count))
         if self._cancelled.should_stop(held.task):
             held.outcome = Cancelled(with_flow=self._cancelled.has_flow_of(held.task))
         elif delivery.redelivered and (delivery.delivery_count or 0) >= RECYCLE_AFTER:

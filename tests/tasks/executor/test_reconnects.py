@@ -16,7 +16,14 @@ from fogactors.store import Store
 from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.registry import local_store
 from fogactors.store.outage import StoreOutageStarted
-from fogactors.tasks.events import DuplicateResult, TaskFinished, TaskIsolated, TaskRequeued, TaskStarted
+from fogactors.tasks.events import (
+    DuplicateResult,
+    TaskFinished,
+    TaskIsolated,
+    TaskRedelivered,
+    TaskRequeued,
+    TaskStarted,
+)
 from fogactors.tasks.executor.cancellations import POLL_BACKOFF, Cancellations
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.store import GuardedStore
@@ -49,6 +56,17 @@ async def test_task_redelivered_while_running_is_not_started_again(function):
         assert (result.state, result.attempts, tasks.runs["a"]) == ("succeeded", 1, 1)
         assert not system.ready("tasks.normal")
         assert not system.recorder.of(DuplicateResult)
+
+
+@pytest.mark.asyncio
+async def test_redelivery_after_a_lost_connection_is_reported():
+    async with fog() as system:
+        handle = await system.submit(tasks.hold, "a")
+        await system.recorder.wait_for(TaskStarted)
+        assert not system.recorder.of(TaskRedelivered)
+        await reconnect(system)
+        await system.recorder.wait_for(TaskRedelivered, task_id=handle.id, failed_deliveries=1)
+        tasks.gate("a").set()
 
 
 @pytest.mark.parametrize("verdict", [None, "start"], ids=["queued", "preparing"])
