@@ -4,7 +4,7 @@
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv demo shop kitt edge photos failover screenshots fmt services services-stop images clean
+.PHONY: help venv demo demo-cluster recording shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
 .PHONY: check lint docs test test-system test-python test-lowest test-compatibility test-full simulate
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
@@ -59,8 +59,20 @@ STORE_SCENARIOS := $(PY) -m pytest tests/swarm/test_store_scenarios.py
 help: ## List the available targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s  %s\n", $$1, $$2 }' Makefile
 
-demo: $(RUNTIME) ## Run the demo job on real files, e.g. make demo ARGS="~/src --out results.jsonl"
+demo: $(RUNTIME) ## Run a job on three nodes, and kill a node and the servers, e.g. make demo ARGS=--keep
 	@$(PY) -m fogactors demo $(ARGS)
+
+# This target has no prerequisites, so that it states its requirements before anything is installed.
+demo-cluster: ## Run the same job on three RabbitMQ nodes, and kill the master (requires root on Debian)
+	@echo "This demo requires root on Debian, 2 GiB of memory and 1 GB of disk space." >&2
+	@echo "The first run installs Python packages into .venv and debootstrap with apt," >&2
+	@echo "and downloads RabbitMQ and Redis into $${XDG_CACHE_HOME:-~/.cache}/fogactors." >&2
+	@[ "$$(id -u)" = 0 ] || { echo "Run it as root, or run 'make demo', which needs no privileges." >&2; exit 2; }
+	@$(SUBMAKE) --silent venv >&2
+	@$(PY) -m tests.demo.cluster $(ARGS)
+
+recording: $(DEV) ## Regenerate the README's recording of the demo, docs/images/demo.svg
+	@$(PY) -m tests.demo.recording docs/images/demo.svg
 
 shop: $(RUNTIME) ## Run the example in examples/shop, on the embedded broker or on RabbitMQ
 	@cd examples/shop && ../../$(PY) shop.py

@@ -15,6 +15,7 @@ from typer.main import get_command, get_group
 
 from fogactors.cli.common import state
 from fogactors.runtime import boot
+from fogactors.runtime.process import exit_with_parent
 
 __all__ = ["app", "main", "preload"]
 
@@ -100,11 +101,14 @@ def options(
     show_version: Annotated[
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
     ] = False,
+    parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
 ) -> None:
     """Store the global options."""
     del show_version
     state.config = config
     state.debug = debug
+    if parent is not None:  # `fogactors demo` passes this option to its subprocesses.
+        exit_with_parent(parent)
 
 
 def _failed_command(error: typer.TyperException) -> str:

@@ -11,8 +11,7 @@ import anyio
 from fogactors.cli.common import print_stderr
 from fogactors.core.scopes import background
 from fogactors.runtime.boot import Stopping
-from fogactors.runtime.workers import WorkerExited
-from fogactors.workers.parent import Workers
+from fogactors.workers.parent import WorkerExited, Workers
 
 
 def ignore_hangups() -> None:

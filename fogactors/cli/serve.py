@@ -56,7 +56,6 @@ from fogactors.runtime.discovery import data_directory, memory_directory, with_i
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
 from fogactors.runtime.program import Program
 from fogactors.runtime.recovery import describe
-from fogactors.runtime.workers import stop_with
 from fogactors.schedules.store import service_of
 from fogactors.store.embedded.registry import embedded_store
 from fogactors.tasks.tiers import MAX_PROCESSES, MAX_SLOTS
@@ -130,11 +129,8 @@ def run(
     processes: Processes = None,
     labels: Labels = None,
     imports: Imports = None,
-    parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
 ) -> None:
     """Run one role until SIGTERM or SIGINT, then shut down gracefully."""
-    if parent is not None:
-        stop_with(parent)
     if role not in ROLES:
         near = get_close_matches(role, ROLES, n=1)
         hint = f" (did you mean {near[0]}?)" if near else ""

@@ -1,4 +1,7 @@
-"""The job that `fogactors demo` runs. It processes every file in a directory tree, using three resource tiers.
+"""`fogactors demo`: a small deployment that processes real files while its processes are killed.
 
-Nothing is re-exported here, because child processes import only `work`.
+Start reading at `run`. It starts a `deployment`, submits the `job`, injects the `faults` and returns a `report`.
+Meanwhile, `narrator` reads the logs of the processes, `monitor` polls the servers, and `view` displays both.
+
+Nothing is re-exported here, because workers import only `work`.
 """

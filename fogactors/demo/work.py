@@ -1,5 +1,7 @@
 """The demo's three file-processing tasks, ordered from least to most resource-intensive.
 
+Every result includes the SHA-256 checksum of its input, so that the client can verify it.
+
 Child processes import this module, so it has few imports. Files are read in chunks, so memory usage does not depend on
 file size.
 """
@@ -40,6 +42,7 @@ class Compression(Struct, frozen=True):
     Each ratio is the original size divided by the compressed size, or 1 for an empty file.
     """
 
+    sha256: str
     size: int
     zlib: int
     bz2: int
@@ -50,6 +53,7 @@ class Compression(Struct, frozen=True):
 class Tokens(Struct, frozen=True, tag="tokens"):
     """Line and token counts for a Python source file. `code_lines` excludes blank lines and comment-only lines."""
 
+    sha256: str
     lines: int
     code_lines: int
     comments: int
@@ -61,6 +65,7 @@ class Tokens(Struct, frozen=True, tag="tokens"):
 class Unparsable(Struct, frozen=True, tag="unparsable"):
     """The result for a source file that is not valid Python. The standard library's tests include such files."""
 
+    sha256: str
     reason: str
 
 
@@ -74,16 +79,19 @@ def digest(path: Path) -> Digest:
 @task(name="demo.compression", tier="medium")
 def compression(path: Path) -> Compression:
     """Compress a file with two codecs. This runs in a thread, because compression releases the GIL."""
-    deflate, burrows_wheeler = zlib.compressobj(), bz2.BZ2Compressor()
+    checksum = hashlib.sha256()
+    deflate = zlib.compressobj()
+    burrows_wheeler = bz2.BZ2Compressor()
     size = by_zlib = by_bz2 = 0
     with path.open("rb") as file:
         while chunk := file.read(CHUNK_BYTES):
             size += len(chunk)
+            checksum.update(chunk)
             by_zlib += len(deflate.compress(chunk))
             by_bz2 += len(burrows_wheeler.compress(chunk))
     by_zlib += len(deflate.flush())
     by_bz2 += len(burrows_wheeler.flush())
-    return Compression(size, by_zlib, by_bz2, _ratio(size, by_zlib), _ratio(size, by_bz2))
+    return Compression(checksum.hexdigest(), size, by_zlib, by_bz2, _ratio(size, by_zlib), _ratio(size, by_bz2))
 
 
 def _ratio(size: int, compressed: int) -> float:
@@ -93,19 +101,20 @@ def _ratio(size: int, compressed: int) -> float:
 @task(name="demo.tokens", tier="heavy", cpu=True)
 def tokens(path: Path) -> Tokens | Unparsable:
     """Count the tokens of a source file. This runs in a child process to avoid blocking the event loop."""
+    sha256 = digest(path).sha256
     try:
-        return _count_tokens(path)
+        return _count_tokens(path, sha256)
     except (SyntaxError, tokenize.TokenError) as error:
-        return Unparsable(error.args[0].replace(f" for {str(path)!r}", ""))
+        return Unparsable(sha256, error.args[0].replace(f" for {str(path)!r}", ""))
     except (UnicodeError, LookupError) as error:  # The declared encoding is wrong, or is not a text encoding.
-        return Unparsable(str(error))
+        return Unparsable(sha256, str(error))
     except SystemError as error:  # Python 3.12 and 3.13 raise `SystemError` if a null byte follows an indented line.
         if not isinstance(error.__cause__, SyntaxError):
             raise
-        return Unparsable(error.__cause__.msg)
+        return Unparsable(sha256, error.__cause__.msg)
 
 
-def _count_tokens(path: Path) -> Tokens:
+def _count_tokens(path: Path, sha256: str) -> Tokens:
     kinds = Counter[int]()
     code: set[int] = set()
     last = 0
@@ -116,6 +125,7 @@ def _count_tokens(path: Path) -> Tokens:
             if token.type not in LAYOUT:
                 code.add(last)
     return Tokens(
+        sha256=sha256,
         lines=last - 1,  # Do not count the extra line that holds the tokenizer's end marker.
         code_lines=len(code),
         comments=kinds[tokenize.COMMENT],

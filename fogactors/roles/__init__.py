@@ -64,7 +64,7 @@ ROLES: dict[str, Role] = {
 """All roles, in the order in which they start. Executors start last, so that they are the first to stop."""
 
 WORK: Final = ("heartbeat", "dlq-reaper", "tier-executor")
-"""The roles needed to run tasks. The `demo` and `submit` commands run these roles in their own process."""
+"""The roles needed to run tasks. The `submit` command can run these roles in its own process."""
 UP: Final = ("heartbeat", "dlq-reaper", metrics_sink.NAME, "tier-executor")
 """The roles that `fogactors up` runs. The executors run in its worker processes."""
 ROOT: Final = "fogactors"

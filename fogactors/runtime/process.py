@@ -7,6 +7,7 @@ import signal
 import sys
 from typing import Final
 
+_PR_SET_PDEATHSIG: Final = 1
 _PR_SET_DUMPABLE: Final = 4
 _PR_SET_PTRACER: Final = 0x59616D61
 _ANY_PROCESS: Final = -1
@@ -23,6 +24,16 @@ def hide_memory(*, unless: bool = False) -> None:
 
         option, value = (_PR_SET_PTRACER, _ANY_PROCESS) if unless else (_PR_SET_DUMPABLE, 0)
         ctypes.CDLL(None).prctl(option, ctypes.c_long(value), 0, 0, 0)
+
+
+def exit_with_parent(parent: int) -> None:
+    """Arrange for this process to receive SIGKILL when its parent exits or is killed. This works only on Linux."""
+    if sys.platform == "linux":
+        import ctypes
+
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL), 0, 0, 0)
+    if os.getppid() != parent:  # The parent may have exited before the `prctl` call.
+        sys.exit(f"fogactors: the parent process {parent} has exited")
 
 
 def fork_from_init() -> None:

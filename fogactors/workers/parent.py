@@ -25,12 +25,11 @@ from fogactors.config.settings import Settings
 from fogactors.core import Actor, ActorSystem, Backoff, ChildSpec, Events, Intensity, StopRequested, SupervisorSpec
 from fogactors.core.scopes import background, move_on_when
 from fogactors.entropy import random_hex
-from fogactors.errors import ConfigError
+from fogactors.errors import ConfigError, FogError
 from fogactors.logs.events import log_event
 from fogactors.roles.health import OK, PROGRAM
 from fogactors.roles.heartbeat import loop_blocked
 from fogactors.runtime.boot import EXIT_STUCK, RESTART, THREAD_WAIT_S, Stopping
-from fogactors.runtime.workers import WorkerExited
 from fogactors.store import AttemptStart
 from fogactors.tasks.process import forkserver
 from fogactors.tasks.process.forked import REAP_S, ForkedProcess, Pipe
@@ -66,6 +65,10 @@ BACKOFF: Final = Backoff(first_s=0.2, max_s=10.0)
 
 _SERVER: Final = "FOGACTORS_FORK_SERVER"
 _TMPFS: Final = "/dev/shm"  # noqa: S108
+
+
+class WorkerExited(FogError):
+    """A worker process exited unexpectedly."""
 
 
 class ForkServer:

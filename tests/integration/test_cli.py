@@ -9,10 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-import psutil
 import pytest
 
-from tests.integration.fog import Services, apply_topology, connected
+from tests.integration.fog import Services, connected
 from tests.integration.own import wait_consumers
 from tests.support.errors import Mentions
 from tests.support.polling import eventually
@@ -111,33 +110,22 @@ async def test_submit_times_out_without_executor(fog):
 async def test_demo_runs_executor_processes_without_losing_tasks(fog, tmp_path):
     out = tmp_path / "rows.jsonl"
     urls = ("--amqp", fog.services.amqp_url, "--redis", fog.services.redis_url)
-    done = await fog.run("demo", "--no-live", "--limit", "60", "--json", "--out", str(out), *urls, timeout=60)
+    done = await fog.run("demo", "--no-live", "--limit", "60", "--json", "--out", str(out), *urls, timeout=300)
     assert done.code == 0, done.err
     figures = json.loads(done.out)
     rows = [json.loads(line) for line in out.read_text().splitlines()]
-    assert (figures["lost"], figures["failed"], figures["recorded"]) == (0, 0, figures["tasks"])
+    assert (figures["lost"], figures["failed"], figures["verified"]) == (0, 0, figures["tasks"])
     assert figures["files"] == 60
     assert len({(row["path"], row["kind"]) for row in rows}) == len(rows) == figures["tasks"]
 
 
 @pytest.mark.asyncio
-async def test_child_processes_exit_when_demo_is_killed(fog, bare):
-    await apply_topology(bare)
-    demo = fog.start("demo", "--no-live", "--limit", "2000", services=bare)
-    await eventually(lambda: len(demo.children()) >= 4, f"its executors and the reaper: {demo}")
-    async with connected(bare) as bus:
-        await eventually(lambda: taken(bus), "work for them")
-    left = demo.children()
-    demo.kill9()
-    await eventually(lambda: not any(map(alive, left)), f"the end of {left}")
-
-
-async def taken(bus) -> bool:
-    return all([(await bus.inspect(f"tasks.normal{end}")).consumers for end in ("", ".medium", ".heavy")])
-
-
-def alive(process: psutil.Process) -> bool:
-    return process.is_running() and process.status() != psutil.STATUS_ZOMBIE  # an orphan may never be reaped
+async def test_demo_can_use_running_workers(fog):
+    fog.start("run", "tier-executor", "--tier", "heavy", "--import", "fogactors.demo.work")
+    done = await fog.run("demo", "--no-workers", "--limit", "10", "--json", timeout=120)
+    assert done.code == 0, done.err
+    report = json.loads(done.out)
+    assert (report["verified"], report["recoveries"]) == (report["tasks"], [])
 
 
 # -- exit codes

@@ -57,7 +57,7 @@ def folder(tmp_path: Path) -> Path:
 async def test_executor_and_broker_kills_cause_no_loss_or_duplicates(own, fog, folder, tmp_path, record_property):
     out = tmp_path / "rows"
     urls = ("--amqp", own.broker.amqp_url, "--redis", own.redis.url)
-    demo = fog.start("demo", str(folder), *urls, "--out", str(out), "--no-live", "--json")
+    demo = fog.start("demo", str(folder), *urls, "--out", str(out), "--no-faults", "--json")
     done = share_done(out)
     await eventually(lambda: done() > 0.2 or demo.process.poll() is not None, f"a fifth of the work of {demo}", JOB_S)
     assert demo.process.poll() is None, str(demo)
@@ -79,7 +79,7 @@ async def test_executor_and_broker_kills_cause_no_loss_or_duplicates(own, fog, f
     ended = await demo.wait(JOB_S)
     assert ended.code == 0, str(demo)
     report = json.loads(ended.out)
-    assert (report["tasks"], report["succeeded"], report["lost"]) == (TASKS, TASKS, 0)
+    assert (report["tasks"], report["verified"], report["lost"]) == (TASKS, TASKS, 0)
     rows = [json.loads(line) for line in out.read_text().splitlines()]
     assert len({(row["path"], row["kind"]) for row in rows}) == len(rows) == TASKS
     await each_recorded_once(own)
@@ -98,7 +98,7 @@ def executors(demo: Command, tier: str) -> list[psutil.Process]:
     found: list[psutil.Process] = []
     for child in demo.children():
         with suppress(psutil.NoSuchProcess):
-            if child.ppid() == demo.process.pid and child.cmdline()[3:7] == ["run", "tier-executor", "--tier", tier]:
+            if child.ppid() == demo.process.pid and f"--tier {tier}" in " ".join(child.cmdline()):
                 found.append(child)
     return found
 

@@ -156,11 +156,13 @@ def test_baseline_load_has_no_publish_errors(stack: Stack, rate: float) -> None:
 def test_demo_job_runs_on_swarm(stack: Stack) -> None:
     began = time.monotonic()
     said = json.loads(run_client(stack, "demo", "--no-workers", "--no-live", "--json", timeout=600))
-    figures = {name: said[name] for name in ("files", "tasks", "succeeded", "failed", "lost", "tasks_per_s")}
+    figures = {name: said[name] for name in ("files", "tasks")}
+    figures |= {"succeeded": said["completed"], "failed": said["failed"], "lost": said["lost"]}
+    figures["tasks_per_s"] = round(said["completed"] / said["seconds"], 1)
     figures["seconds"] = round(time.monotonic() - began, 1)
     failover.record("the main job", SERVERS, SEED, 0, figures, versions=stack.versions)
-    assert said["lost"] == said["not_run"] == 0
-    assert said["succeeded"] > 0
+    assert said["problems"] == []
+    assert said["verified"] == said["tasks"]
 
 
 @pytest.mark.overload
