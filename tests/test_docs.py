@@ -171,3 +171,17 @@ def test_readme_figures_match_the_performance_page():
     assert quoted
     for name, *figures in quoted:
         assert any(row[0].startswith(name) and set(figures) <= set(row) for row in measured), name
+
+
+def test_readme_failover_figures_match_the_measurements():
+    def rows(text: str) -> list[list[str]]:
+        return [line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")]
+
+    page = (ROOT / "docs/reference/failover.md").read_text()
+    section = (ROOT / "README.md").read_text().split("\n## Failover\n")[1].split("\n## ")[0]
+    _, *scenarios = rows(section)
+    assert len(scenarios) == 4
+    for name, *cells in scenarios:
+        runs = rows(page.split(f"\n### {name}\n")[1].split("\n### ")[0])
+        measured = {cell.split()[0] for run in runs if run[1:3] == ["4.3", "100"] for cell in run}
+        assert {cell.split()[0] for cell in cells} <= measured, name
