@@ -22,9 +22,12 @@ def main() -> None:
     # The imported modules are never freed, so exclude them from garbage collection. Scanning them during the imports
     # and again at exit would take 20 to 30% of a short command's time.
     gc.disable()
-    from fogactors import cli
+    try:
+        from fogactors import cli
 
-    cli.preload(sys.argv[1:])
+        cli.preload(sys.argv[1:])
+    except KeyboardInterrupt:
+        sys.exit(130)
     gc.freeze()
     gc.enable()
     cli.main()
