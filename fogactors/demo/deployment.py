@@ -77,6 +77,7 @@ async def deploy(narrator: Narrator, urls: ServerUrls | None = None) -> AsyncGen
     Raises:
         CommandFailed: A process did not start.
     """
+    narrator.report("info", "demo", "starting three nodes, each in a separate process")
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="fogactors-demo-")))
         commands = _Commands(directory, narrator)
