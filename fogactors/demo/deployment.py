@@ -44,7 +44,7 @@ _SETTINGS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ServerUrls:
-    """The URLs of a running broker and store. `management` is needed only if RabbitMQ's API has an unusual port."""
+    """The URLs of a running broker and store. Set `management` if RabbitMQ's API uses a nondefault port."""
 
     bus: str = field(repr=False)
     store: str = field(repr=False)
@@ -59,7 +59,7 @@ class Deployment:
         settings: The settings for a client.
         nodes: The workers that the demo has started, from the smallest tier to the largest.
         servers: The embedded servers, if the demo has started them.
-        links: The web addresses at which a user can inspect the system, by label.
+        links: The URLs of the console and the metrics endpoint, by label.
         config: The configuration file with which other commands can connect to the system.
     """
 

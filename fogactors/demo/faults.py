@@ -23,10 +23,10 @@ from fogactors.store import Store
 POLL_S: Final = 0.005
 STORE_POLL_S: Final = 0.1
 MEDIUM: Final = 1
-"""The position of the medium tier among the default tiers."""
+"""The index of the medium tier in the default tiers."""
 BUSY_TASKS: Final = 40
 BUSY_WAIT_S: Final = 2.0
-"""The longest time in seconds that a fault waits for a backlog of `BUSY_TASKS`. A small job never has one."""
+"""The timeout in seconds for `wait_until_busy`. A small job never reaches a backlog of `BUSY_TASKS`."""
 
 
 class Recovery(Struct, kw_only=True):
@@ -60,7 +60,7 @@ class FaultContext:
 
 
 Fault = Callable[[FaultContext], Awaitable[Recovery]]
-"""A function that injects a fault. The caller limits its duration."""
+"""A function that injects a fault and waits for recovery. The caller applies a timeout."""
 
 
 async def submit_bad_input(demo: FaultContext) -> Recovery:

@@ -16,12 +16,12 @@ from fogactors.errors import ConfigError
 
 SAMPLE_FILES: Final = 500
 SAMPLE_MAX_BYTES: Final = 256 * 1024
-"""The size of the largest file in the sample. Some installations contain libraries that take a minute to compress."""
+"""The size limit for a sampled file. Some installations contain libraries that take a minute to compress."""
 
 
 @dataclass(frozen=True, slots=True)
 class InputFile:
-    """A file's absolute path, and its size in bytes and status change time when it was found."""
+    """A file's absolute path, size in bytes and `st_ctime_ns` at the time of the scan."""
 
     path: str
     size: int

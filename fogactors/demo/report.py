@@ -100,7 +100,7 @@ def _wait(priority: Priority, waits_s: list[float]) -> Wait:
 
 
 def print_report(console: Console, report: Report) -> None:
-    """Print the report. The input's problems come first, so that the summary stays on the screen."""
+    """Print the report. Errors for individual files come first, so that the summary stays on the screen."""
     console.print()
     for error in report.unreadable_directories:
         console.print(printable(f"cannot list {error}"), style="yellow", soft_wrap=True)

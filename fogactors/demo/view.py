@@ -1,4 +1,4 @@
-"""Display the narration, above a live table on a terminal, or with periodic status lines otherwise."""
+"""Display the narration and the job's progress: a live table on a terminal, or periodic lines otherwise."""
 
 from __future__ import annotations
 

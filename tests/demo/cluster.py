@@ -139,7 +139,7 @@ async def kill_master(brokers: Brokers, demo: FaultContext) -> Recovery:
     stopwatch.record("new master")
     demo.narrator.report("recovery", successor.host, "NodeSentinel acquired the master lease")
 
-    # Keep the node down until a sentinel has reported it, so that the narration shows who noticed.
+    # Delay the restart until the failure is reported, so that the narration shows which sentinel detected it.
     while not is_reported_down(master, successor):  # noqa: ASYNC110
         await anyio.sleep(POLL_S)
     await anyio.sleep(POLL_S)  # Let `follow_sentinels` print the report first.

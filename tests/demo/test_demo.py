@@ -1,4 +1,4 @@
-"""The whole demo, with real processes."""
+"""End-to-end tests of the demo, with real processes."""
 
 import hashlib
 import json
