@@ -182,6 +182,14 @@ def test_readme_failover_figures_match_the_measurements():
     _, *scenarios = rows(section)
     assert len(scenarios) == 4
     for name, *cells in scenarios:
-        runs = rows(page.split(f"\n### {name}\n")[1].split("\n### ")[0])
-        measured = {cell.split()[0] for run in runs if run[1:3] == ["4.3", "100"] for cell in run}
-        assert {cell.split()[0] for cell in cells} <= measured, name
+        worst: dict[str, float] = {}
+        for row in rows(page.split(f"\n### {name}\n")[1].split("\n### ")[0]):
+            if row[0] == "fogactors":
+                header = row
+            elif row[1:3] == ["4.3", "100"]:
+                for column, cell in zip(header[3:], row[3:], strict=True):
+                    if cell[0].isdigit():
+                        worst[column] = max(worst.get(column, 0), float(cell.split()[0]))
+        recovery = next(column for column in worst if column.endswith("(s)"))
+        measured = [worst[column] for column in ("Processing pause (s)", "p99 wait (s)", recovery, "Lost")]
+        assert [float(cell.split()[0]) for cell in cells] == pytest.approx(measured, abs=0.05), name

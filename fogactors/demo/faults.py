@@ -93,7 +93,7 @@ async def kill_node(demo: FaultContext) -> Recovery:
 
     await wait_until(lambda: node.is_up and demo.monitor.nodes.get(node.name) == "up")
     stopwatch.record("running again")
-    demo.narrator.report("recovery", node.name, "is sending heartbeats and accepting tasks again")
+    demo.narrator.report("recovery", node.name, "is ready and sending heartbeats again")
     return stopwatch.recovery
 
 
@@ -102,13 +102,14 @@ async def kill_servers(demo: FaultContext) -> Recovery:
     servers = demo.deployment.servers
     assert servers is not None  # noqa: S101
     await wait_until_busy(demo)
+    connections = demo.narrator.connections.copy()
     servers.kill()
     stopwatch = Stopwatch("servers killed")
     demo.narrator.report("fault", "demo", "killed the broker and the store with SIGKILL")
 
     await wait_until(lambda: bool(demo.narrator.disconnected))
     stopwatch.record("noticed")
-    await wait_until(lambda: servers.is_up and not demo.narrator.disconnected)
+    await wait_until(lambda: all(demo.narrator.connections[node] > count for node, count in connections.items()))
     stopwatch.record("all nodes reconnected")
     return stopwatch.recovery
 

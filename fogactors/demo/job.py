@@ -26,7 +26,7 @@ TASKS: Final[dict[str, TaskDef[..., Any]]] = {
 }
 """The kinds of tasks, which run on the smallest, middle and largest tier."""
 SMALL_BYTES: Final = 4 * 1024
-LARGE_BYTES: Final = 32 * 1024
+LARGE_BYTES: Final = 12 * 1024
 MAX_IN_FLIGHT: Final = 512
 """The maximum number of unfinished tasks. This is enough for a backlog in which priorities take effect."""
 RETRY_S: Final = 0.5

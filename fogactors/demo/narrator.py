@@ -39,6 +39,7 @@ class Narrator:
         report: A function that displays one line of narration, given its tone, subject and text.
         started: The number of attempts that each node has started.
         finished: The number of tasks that each node has finished.
+        connections: The number of times that each node has connected to the broker.
         disconnected: The nodes whose workers have lost their broker connection.
     """
 
@@ -46,6 +47,7 @@ class Narrator:
         self.report = report
         self.started = Counter[str]()
         self.finished = Counter[str]()
+        self.connections = Counter[str]()
         self.disconnected: set[str] = set()
         self._runs = Counter[str]()
         self._failed_deliveries = Counter[str]()
@@ -82,10 +84,12 @@ class Narrator:
             case "ActorExited" if actor == "link" and line.exit == "failed":
                 self.disconnected.add(line.node)
                 self.report("warning", line.node, "actor 'link' noticed that the broker connection was lost")
-            case "ActorStarted" if actor == "link" and line.incarnation > 1:
+            case "ActorStarted" if actor == "link":
                 self.disconnected.discard(line.node)
-                text = f"supervisor '{supervisor.rpartition('/')[2]}' restarted actor '{actor}'"
-                self.report("recovery", line.node, text)
+                self.connections[line.node] += 1
+                if line.incarnation > 1:
+                    text = f"supervisor '{supervisor.rpartition('/')[2]}' restarted actor '{actor}'"
+                    self.report("recovery", line.node, text)
             case _:
                 pass
 

@@ -116,7 +116,6 @@ class Command:
         with suppress(anyio.IncompleteRead):
             while True:
                 self._read_line(await output.receive_until(b"\n", MAX_LINE_BYTES))
-        self.is_up = False
         self._has_exited = True
 
     def _read_line(self, line: bytes) -> None:
@@ -140,6 +139,8 @@ class CommandActor(Actor[Any]):
             try:
                 async with background(self._stop_on_request):
                     await self._command.read_output(process)
+                if self._command.is_up and not self.ctx.stop_requested:
+                    self._command.narrator.report("warning", self._command.name, "exited unexpectedly")
             finally:
                 self._command.kill()
         if self.ctx.stop_requested:

@@ -90,6 +90,8 @@ def create_report(demo: FaultContext, recoveries: list[Recovery], problems: Sequ
         report.problems.append(f"{count_of(report.lost, 'task')} lost")
     if report.mismatched:
         report.problems.append(count_of(report.mismatched, "wrong result"))
+    if report.unverified == report.tasks:
+        report.problems.append("no result could be verified")
     return report
 
 

@@ -117,7 +117,9 @@ async def _run_with_faults(demo: FaultContext, faults: Sequence[Fault]) -> Repor
 
     async def detect_stall() -> None:
         await _wait_for_stall(demo)
-        problems.append(f"no progress for {STALL_S} s")
+        queued = sum(sum(lengths) for lengths in demo.monitor.queues.values())
+        state = f"{queued:,} still queued" if demo.monitor.queues else "the broker is unavailable"
+        problems.append(f"no progress for {STALL_S} s ({state})")
 
     async def inject(fault: Fault) -> None:
         with anyio.move_on_after(RECOVERY_TIMEOUT_S) as timeout:

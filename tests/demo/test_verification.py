@@ -122,6 +122,13 @@ def test_unreadable_file_counts_as_failed_not_lost(demo, folder, after_scan):
 
 
 @pytest.mark.system
+def test_demo_fails_if_no_file_is_readable(demo, folder, after_scan):
+    after_scan.append(lambda: folder.rename(folder.with_name("moved")))
+    code, report = demo("--no-faults")
+    assert (code, report["problems"]) == (1, ["no result could be verified"])
+
+
+@pytest.mark.system
 def test_file_modified_after_its_task_is_not_a_mismatch(demo, folder, monkeypatch):
     digest = work.Digest
 

@@ -100,7 +100,7 @@ FIRST_CONFIRM = "first confirm again on every task queue, s"
 _SECTIONS = {
     "cold start": ("Cold start", "The stack is deployed from scratch. Recovery is measured from the deployment."),
     "no fault": ("No failure", "The stack runs for a minute at each load, to establish a baseline."),
-    "the main job": ("Demo job", "The job from `make demo` runs on the stack, and no failure is injected."),
+    "the main job": ("Demo job", "The demo's tasks run on the stack, and no failure is injected."),
     "one node killed": ("One broker killed", "A randomly chosen broker is killed, and Swarm restarts it."),
     "the master killed": (
         "Master killed",
