@@ -38,6 +38,12 @@ PYTEST = ["-m", "pytest", "-o", "asyncio_default_fixture_loop_scope=function", "
 # Load the plugins by name, because the entry points of an older installation may be out of date.
 PYTEST += ["-p", "pytest_asyncio.plugin", "-p", "fogactors.testing.plugin"]
 FILE = re.compile(r"# (\w+\.py)(, continued)?\n")
+UTILITIES = (
+    "base64|cat|chmod|chown|cp|cut|date|df|du|grep|head|install|kill|ln|ls|mkdir|mktemp|mv|ps|readlink|rm|rmdir|sed|"
+    "sort|stat|tail|tee|touch|tr|uniq|wc|xargs"
+)
+UTILITY_CALL = re.compile(rf"(?:^|[$`(|;&]|sudo) *({UTILITIES})( [^`|;&)\n]*)", re.MULTILINE)
+GNU_SHORT_OPTIONS = {"base64": "w", "cp": "tTu", "date": "d", "grep": "P", "mv": "tTu", "sed": "iz", "stat": "c"}
 
 
 def blocks(page: Path) -> Iterator[Any]:
@@ -118,6 +124,28 @@ def test_link_targets_exist():
             found = page.parent / target if target else page
             assert found.exists(), f"{page.name} links to {target}"
             assert not anchor or anchor in anchors(found), f"{page.name} links to {target}#{anchor}"
+
+
+def gnu_only_options(text: str) -> list[str]:
+    """Return the options of standard utilities that fail or have another meaning on macOS and BSD."""
+    found = []
+    for program, arguments in UTILITY_CALL.findall(text):
+        for option in re.findall(r" (--?[a-zA-Z]+)", arguments):
+            if option.startswith("--") or set(option) & set(GNU_SHORT_OPTIONS.get(program, "")):
+                found.append(f"{program} {option}")
+    return found
+
+
+@pytest.mark.parametrize(
+    "line", ["$ mkdir --parents a", "cd a && rm -r b --force", "`sed -i s/a/b/ c`", "$(date -ud x)"]
+)
+def test_gnu_only_option_is_detected(line: str):
+    assert gnu_only_options(line)
+
+
+def test_shell_commands_avoid_gnu_only_options():
+    for page in (*PAGES, *ROOT.glob("docs/**/*.yml"), *ROOT.glob("examples/**/README.md")):
+        assert gnu_only_options(page.read_text()) == [], page
 
 
 def test_architecture_lists_every_package():

@@ -20,7 +20,7 @@ _PLAIN: Final = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
 
 _UNIT: Final = """\
 # A user service that runs `fogactors up`. To install it:
-#     mkdir --parents ~/.config/systemd/user
+#     mkdir -p ~/.config/systemd/user
 #     {command} > ~/.config/systemd/user/fogactors.service
 #     systemctl --user daemon-reload
 #     systemctl --user enable --now fogactors
