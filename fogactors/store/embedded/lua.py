@@ -23,8 +23,14 @@ local globals = setmetatable({
   assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs, pcall = pcall, select = select,
   tonumber = tonumber, tostring = tostring, type = type, unpack = unpack,
 }, {__index = undefined, __newindex = undefined})
-return function(source) return setfenv(assert(loadstring('local KEYS, ARGV = ...; ' .. source, '=script')), globals) end
+local function compile(source)
+  return string.dump(assert(loadstring('local KEYS, ARGV = ...; ' .. source, '=script')))
+end
+local function load(bytecode) return setfenv(assert(loadstring(bytecode)), globals) end
+return compile, load
 """
+_bytecode: Final[dict[str, bytes]] = {}
+"""The compiled scripts, by source. All runtimes share them, because a test suite creates a store for every test."""
 _JSON_NULL: Final = object()
 _parse_json: Final = json.JSONDecoder(parse_int=float).decode
 """A JSON parser that matches cjson: every number is a float, and out-of-range numbers become infinite."""
@@ -44,14 +50,17 @@ class LuaSandbox:
             encoding=None, register_eval=False, register_builtins=False, attribute_filter=_deny_attribute
         )
         self._table = runtime.table_from
-        self._compile = runtime.execute(_COMPILER, self._call, self._protected_call, self._decode, _JSON_NULL)
+        bindings = (self._call, self._protected_call, self._decode, _JSON_NULL)
+        self._compile, self._load = runtime.execute(_COMPILER, *bindings)
         self._compiled: dict[str, Any] = {}
 
     def run(self, source: str, keys: Sequence[bytes], args: Sequence[bytes]) -> Any:
         """Run a script and return its reply. Raises `ReplyError` if the script or one of its commands fails."""
         try:
             if source not in self._compiled:
-                self._compiled[source] = self._compile(source.removeprefix(SHEBANG).encode())
+                if source not in _bytecode:
+                    _bytecode[source] = self._compile(source.removeprefix(SHEBANG).encode())
+                self._compiled[source] = self._load(_bytecode[source])
             return self._to_reply(self._compiled[source](self._table(keys), self._table(args)))
         except self._lupa.LuaError as error:
             raise ReplyError(f"ERR {error}") from error
