@@ -179,7 +179,8 @@ def read_stack(file: Path, values: Mapping[str, str]) -> Stack:
 
 def _read(path: Path) -> dict[str, Any]:
     try:
-        found: Any = yaml.safe_load(path.read_text())
+        loader = yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader  # libyaml is ten times faster.
+        found: Any = yaml.load(path.read_text(), loader)  # noqa: S506 - both loaders are safe
     except OSError as error:
         reason = error.strerror or error
         raise ConfigError(f"{path}: {reason}; run this in a clone of the repository, or use --file") from None

@@ -51,12 +51,17 @@ def documented() -> list[str]:
     return names + [name for module in modules for name in exported(module)]
 
 
+@cache
+def documented_objects() -> list[object]:
+    return [resolve_name(name) for name in documented() if not name.startswith(DJANGO)]
+
+
 def is_documented(name: str) -> bool:
     """Return whether the reference covers an object, possibly under another module that exports it."""
     if name.startswith(DJANGO):
         return name in documented()
     value = resolve_name(name)
-    return any(resolve_name(other) is value for other in documented() if not other.startswith(DJANGO))
+    return any(other is value for other in documented_objects())
 
 
 def has_docstring(name: str) -> bool:

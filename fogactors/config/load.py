@@ -253,15 +253,15 @@ def _secret(name: str, path: str) -> str:
 
 def _convert(key: str, hint: Any, value: object, source: str, *, is_text: bool = False, is_secret: bool = False) -> Any:
     """Validate a value, converting text from the environment to the key's type. Errors never include secrets."""
-    info = inspect.type_info(hint)
     given = value
-    if is_text and isinstance(info, inspect.VarTupleType):
+    if is_text and isinstance(inspect.type_info(hint), inspect.VarTupleType):
         given = [part.strip() for part in str(value).split(",") if part.strip()]
     try:
         return msgspec.convert(given, hint, strict=not is_text)
     except msgspec.ValidationError:
         got = "" if is_secret or key.endswith(SECRET_KEYS) else f", got {_shown(value)}"
-        raise setting_error(source, key, f"expected {_expected(info, given, is_text)}{got}") from None
+        expected = _expected(inspect.type_info(hint), given, is_text)
+        raise setting_error(source, key, f"expected {expected}{got}") from None
 
 
 def _expected(info: inspect.Type, value: object, is_text: bool) -> str:

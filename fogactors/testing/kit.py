@@ -627,8 +627,8 @@ async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve:
     routes = {tier: context.executor(tier).routes or TaskRoutes(context.tiers.names) for tier in serve}
     queues = [each.of(each.priorities[-1], tier).queue for tier, each in routes.items()]
     for _ in range(_SUBSCRIBE_TURNS):
-        depths = broker.depths()
-        if all(queue in depths and depths[queue].consumers for queue in queues):
+        declared = broker.queues
+        if all(queue in declared and declared[queue].depth().consumers for queue in queues):
             return
         await anyio.lowlevel.checkpoint()
 
