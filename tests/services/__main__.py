@@ -106,9 +106,8 @@ async def _status(options: argparse.Namespace) -> int:
 
 
 async def _fetch(options: argparse.Namespace) -> int:
-    with suppress(ServiceUnavailable):  # The tests that need the service report this.
-        for server in _wanted(options, os.environ, kept=False):
-            await choose_route(server.release)
+    for server in _wanted(options, os.environ, kept=False):
+        await choose_route(server.release)
     return 0
 
 

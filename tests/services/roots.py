@@ -20,6 +20,9 @@ from tests.services.errors import ServiceUnavailable, tail
 from tests.services.processes import file_lock
 from tests.services.releases import Suite
 
+CHROOT_TOOLS = {"unshare": "util-linux", "setpriv": "util-linux", "nsenter": "util-linux", "mount": "mount"}
+"""The programs that run a server in a root, and their Debian packages."""
+
 _RECIPE = "1"  # Part of a root's name. Increment it when a change to the build steps affects the result.
 _BUILD_S = 1800
 _NAMESPACES = (
@@ -56,7 +59,7 @@ def cached_root(suite: Suite) -> Path | None:
 async def ensure_root(suite: Suite) -> Path:
     """Return the suite's root, building it if necessary. Raise `ServiceUnavailable` if that fails."""
     require_privilege()
-    await ensure_tools(unshare="util-linux", setpriv="util-linux", nsenter="util-linux", mount="mount")
+    await ensure_tools(**CHROOT_TOOLS)
     root = cached_root(suite)
     if root is not None:
         return root

@@ -21,7 +21,7 @@ import anyio
 from tests.services.errors import ServiceFailed, ServiceUnavailable
 from tests.services.processes import ProcessId, wait_gone
 from tests.services.releases import Release
-from tests.services.roots import cached_root, ensure_conda, ensure_root, require_privilege
+from tests.services.roots import CHROOT_TOOLS, cached_root, ensure_conda, ensure_root, require_privilege
 
 HOME = "/srv"
 _DOCKER_ANSWERS_S = 3
@@ -175,18 +175,27 @@ class Docker:
         return ["docker", "exec", *variables, running.container, *program]
 
 
+async def cached_route(release: Release) -> Route | None:
+    """Return a route to a Docker image or Debian root that is already on this machine, or `None`. Install nothing."""
+    if await _docker_engine() and await _docker("image", "inspect", release.image, timeout=_DOCKER_ANSWERS_S):
+        return Docker(release.image)
+    if os.geteuid() != 0 or release.suite is None or not all(map(shutil.which, CHROOT_TOOLS)):
+        return None
+    root = cached_root(release.suite)
+    return None if root is None else Chroot(root, release.user)
+
+
 async def choose_route(release: Release) -> Route:
     """Return the cheapest available route, preferring one that needs no download.
 
     Raise `ServiceUnavailable` if Docker cannot provide the image and this process is not running as root.
     """
     with _test_timeout_paused():
-        engine = await _docker_engine()
-        if engine and await _docker("image", "inspect", release.image, timeout=_DOCKER_ANSWERS_S):
-            return Docker(release.image)
+        if route := await cached_route(release):
+            return route
         source = cached_root(release.suite) if release.suite else shutil.which("micromamba")
         chroot_ready = os.geteuid() == 0 and source is not None
-        if not chroot_ready and engine and await _docker("pull", release.image, timeout=_DOCKER_PULL_S):
+        if not chroot_ready and await _docker_engine() and await _docker("pull", release.image, timeout=_DOCKER_PULL_S):
             return Docker(release.image)
         require_privilege()
         if release.suite is None:
