@@ -6,7 +6,7 @@
 .NOTPARALLEL:
 .PHONY: help venv demo demo-cluster recording shop kitt edge photos failover screenshots fmt services services-stop images clean
 .PHONY: bench bench-actors bench-scheduling bench-parts bench-check
-.PHONY: check lint docs test test-system test-python test-lowest test-compatibility test-full simulate
+.PHONY: check lint docs test test-smoke test-system test-python test-lowest test-compatibility test-full simulate
 .PHONY: secrets certs label doctor up update status rabbitmq redis scale logs backup restore down
 
 # Use the first interpreter that runs and is recent enough. A version manager's shim can exist but fail to run.
@@ -18,10 +18,16 @@ PY := .venv/bin/python
 # Enable bytecode caching. Without it, each of the hundreds of test processes would recompile its imports.
 export PYTHONDONTWRITEBYTECODE :=
 PIP := $(PY) -m pip --disable-pip-version-check --quiet --quiet
+# Install this package. Argument: its extras. uv is five times faster than pip, but it ignores pip's configuration, so pip
+# takes over if uv fails, for example on a network that only reaches a private index.
+install = $(PIP) install -c constraints.txt uv && $(PY) -m uv pip install --quiet -p $(PY) -c constraints.txt -e '.[$(1)]' \
+	|| $(PIP) install --no-compile -c constraints.txt -e '.[$(1)]'
 
 # Stamp names include a checksum of this directory's path, because a moved or copied environment must be reinstalled.
 HERE := $(shell pwd | cksum | cut -d ' ' -f 1)
 RUNTIME := .venv/.installed-runtime-$(HERE)
+TEST := .venv/.installed-test-$(HERE)
+TEST_EXTRAS := swarm,test,web
 DEV := .venv/.installed-dev-$(HERE)
 DOCS := .venv/.installed-docs-$(HERE)
 THEIRS := .venv-bench/.installed-$(HERE)
@@ -34,7 +40,7 @@ BY_FILE := --dist loadfile --no-loadscope-reorder
 # Run a command and print its duration. Arguments: the name of the stage, then the command.
 STAGE := sh .ci/stage
 SUBMAKE := $(MAKE) --no-print-directory
-FAST := -m "not system and not slow"
+FAST := -m "not system and not expensive and not slow"
 
 # Run pytest with a dedicated RabbitMQ and Redis per worker. Argument: options for `tests.services run`.
 with-services = $(PY) -m pytest $(BY_FILE) --tx '$(WORKERS)*popen//python=$(PY) -m tests.services run $(1) -- $(PY)'
@@ -106,22 +112,20 @@ docs: $(DOCS) ## Build the documentation site in build/docs; warnings and broken
 	@$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/docs
 	@echo "Open build/docs/index.html in a browser."
 
-# The type checker uses only one core, so it runs alongside the tests. The tests are collected once beforehand, because
-# every worker would otherwise compile all of them.
-test: $(DEV) ## Run the checks, the fast tests and a smoke test (3-5 minutes), e.g. make test ARGS=tests/core
-	@$(PY) -m tests.services fetch &
-	@$(STAGE) "lint" $(SUBMAKE) lint
-	@$(STAGE) "types, alongside the tests" $(PY) -m basedpyright >.venv/types.log 2>&1 & types=$$!; \
-	$(STAGE) "fast tests" sh -c '$(PY) -m pytest --collect-only "$$@" >/dev/null 2>&1; \
-		$(PY) -m pytest $(BY_FILE) -n $(WORKERS) "$$@"' sh $(FAST) $(ARGS); tests=$$?; \
-	wait $$types; types=$$?; cat .venv/types.log; exit $$((types || tests))
+# This target must change nothing outside the repository, except for temporary files and package caches.
+test: $(TEST) ## Run the fast tests and a smoke test (about 3 minutes), e.g. make test ARGS=tests/core
+	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
+
+test-smoke: $(TEST) ## Download RabbitMQ and Redis (with Docker, or as root with apt) and run the smoke test on them
+	@$(PY) -m tests.services fetch
+	@$(PY) -m pytest tests/test_smoke.py
 
 # Use more workers, because these tests wait in real time for servers and processes. The documentation is built
 # alongside the Swarm tests, which use only one core while they build their images.
 test-system: WORKERS = 5
-test-system: $(DEV) ## Run the tests that need processes or servers, and build the docs (30-35 minutes)
+test-system: $(DEV) ## Run the system tests and the expensive tests, and build the docs (about 50 minutes)
 	@$(STAGE) "system tests" $(call with-services) --durations=10 \
-		-m "system and not slow and not alone and not swarm" $(ARGS)
+		-m "(system or expensive) and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
 	@$(STAGE) "three-node RabbitMQ cluster" $(PY) -m pytest tests/integration -m "alone and not slow"
 	@$(SUBMAKE) --silent $(DOCS)
@@ -281,12 +285,17 @@ $(RUNTIME): $(PY) pyproject.toml constraints.txt
 	@$(PIP) install -c constraints.txt -e '.[swarm,web]'
 	@touch $@
 
-$(DEV): $(RUNTIME)
+$(TEST): $(PY) pyproject.toml constraints.txt
+	@echo "Installing fogactors and the test dependencies into .venv"
+	@$(call install,$(TEST_EXTRAS))
+	@touch $(RUNTIME) $@
+
+$(DEV): $(TEST)
 	@echo "Installing the development tools into .venv"
-	@$(PIP) install --no-compile -c constraints.txt -e '.[dev]'
+	@$(call install,dev)
 	@touch $@
 
 $(DOCS): $(RUNTIME)
 	@echo "Installing the documentation tools into .venv"
-	@$(PIP) install --no-compile -c constraints.txt -e '.[docs]'
+	@$(call install,docs)
 	@touch $@

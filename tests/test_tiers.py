@@ -29,7 +29,7 @@ def run(tmp_path):
     def run(folder, source, *arguments, ci=""):
         (tmp_path / folder).mkdir(parents=True)
         (tmp_path / folder / "test_sample.py").write_text(source)
-        plugins = ["--disable-plugin-autoload", "-p", "asyncio", "-p", "timeout", "-p", "tests.tiers"]
+        plugins = ["-p", "tests.tiers"]
         command = [sys.executable, "-m", "pytest", "--color=no", *plugins, *arguments]
         env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": "", "CI": ci, UNAVAILABLE: "no Docker"}
         done = subprocess.run(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True, timeout=60)
@@ -69,6 +69,16 @@ def test_contract(store): assert store == "memory"
 def test_smoke(): pass
 """
     assert run("tests/store", source, "-m", "not system")[-1].startswith("2 passed, 1 deselected")
+
+
+@pytest.mark.parametrize(("ci", "outcome"), [("", "1 skipped"), ("true", "1 error")])
+def test_smoke_test_installs_nothing_without_cached_servers(tmp_path, ci, outcome):
+    environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "DOCKER_HOST": "unix:///missing", "CI": ci}
+    command = [sys.executable, "-m", "pytest", "--color=no", "tests/test_smoke.py"]
+    done = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, timeout=300)
+    assert f"1 passed, {outcome}" in done.stdout
+    assert "make test-smoke" in done.stdout
+    assert list(tmp_path.rglob("*")) == []
 
 
 def test_fast_tier_does_not_import_system_folders(run):

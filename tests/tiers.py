@@ -99,7 +99,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
     lines = [f"{count} skipped: {reason}" for reason, count in reasons.most_common()]
     if _excludes_system_tests(config):
-        lines.append("`make test-system` runs the tests that need processes or servers.")
+        lines.append("`make test-system` runs the expensive tests, and those that need processes or servers.")
     if lines:
         terminalreporter.section("tests not run")
         terminalreporter.line("\n".join(lines))

@@ -13,7 +13,7 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  # The smoke test starts RabbitMQ and Redis itself, using the runner's Docker engine.
+  # `make test-smoke` downloads RabbitMQ and Redis, using the runner's Docker engine.
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 15
@@ -27,7 +27,10 @@ jobs:
           python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
-      - run: make test PYTHON=python
+      - run: make check PYTHON=python
+      - run: make test-smoke
+      - run: make test
+      - run: make test ARGS="-m 'expensive and not system and not slow'"
 
   docs:
     runs-on: ubuntu-latest

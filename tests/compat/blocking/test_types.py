@@ -13,8 +13,6 @@ from .programs import ROOT
 
 pytestmark = pytest.mark.system
 
-pytest.importorskip("basedpyright")
-
 PROGRAM = """
 from dataclasses import dataclass
 from typing import Any, assert_type
