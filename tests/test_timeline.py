@@ -263,6 +263,7 @@ async def test_result_keeps_its_retention_period_across_a_step_and_a_restart(app
         await app.service.handle(handle.id).result(timeout=10)
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_interval_schedule_continues_after_a_boot_with_an_old_clock(app, machine):
     app.service.every(minutes=1)(app.note)

@@ -707,6 +707,7 @@ async def test_full_store_delays_state_growth_without_using_attempts(shop):
         assert await Box.ref("a").ask(Box.put, "") == "x" * 1000
 
 
+@pytest.mark.expensive
 @asynchronous
 async def test_backlog_that_fills_the_memory_budget_can_grow_to_drain(shop):
     published = []

@@ -304,6 +304,7 @@ async def test_failed_call_marks_client_and_server_spans_as_errors(spans: Spans)
     assert errors == {SpanKind.SERVER: "KeyError", SpanKind.CLIENT: "RemoteError"}
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_rejected_publish_records_failed_span(spans: Spans):
     async with shop.testing():

@@ -197,6 +197,7 @@ async def test_supervision_messages_bypass_full_mailbox(tree, gate):
         assert tree.recorder.of(MessagesDiscarded)[0].tells == 3
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio_loops
 @pytest.mark.parametrize("overflow", ["block", "reject", "drop_oldest"])
 async def test_fast_producer_does_not_exceed_mailbox_capacity(tree, overflow):

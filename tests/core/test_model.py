@@ -4,6 +4,7 @@ import random
 from dataclasses import dataclass, field
 
 import anyio
+import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
@@ -243,6 +244,7 @@ class World:
         assert [life.path for life in since if life.what == "stopped" and life.path in expected] == expected
 
 
+@pytest.mark.expensive
 @settings(max_examples=150, print_blob=True)
 @given(
     trees,

@@ -240,6 +240,7 @@ async def test_purged_dead_letters_do_not_fill_a_rebuilt_index():
         await index_holds(system, "a-198", "a-199")
 
 
+@pytest.mark.expensive
 async def test_replayed_dead_letters_stay_replayed_in_a_full_rebuilt_index():
     async with reaper() as system:
         await rebuild_beyond_share(system, "replayed", 200)

@@ -59,6 +59,7 @@ async def test_small_flow_overtakes_large_flows():
             await handle.cancel()
 
 
+@pytest.mark.expensive
 async def test_many_flows_finish_without_reaper():
     async with site.testing(roles=("tier-executor",), timings=SMALL):
         handles = [await export(size).submit() for size in [3 * WINDOW, *[1, 2] * WINDOW]]
@@ -99,6 +100,7 @@ async def test_delayed_steps_wait_in_the_store_beyond_one_window():
         assert fog.ready("retry.1024") <= WINDOW
 
 
+@pytest.mark.expensive
 async def test_steps_that_await_flows_do_not_deadlock():
     async with site.testing(timings=SMALL):
         handle = await gather(map(parent.call, range(4 * WINDOW))).submit()

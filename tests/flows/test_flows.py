@@ -284,6 +284,7 @@ async def test_cancelled_step_fails_its_flow(number):
         seen.append("open a")
 
 
+@pytest.mark.expensive
 async def test_flow_continues_if_step_finishes_during_store_outage():
     async with shop.testing() as fog:
         handle = await gather([hold.call("a")], into=total).submit()
@@ -351,6 +352,7 @@ async def test_flow_larger_than_its_queue_waits_in_store():
         await eventually(lambda: fog.ready("tasks.normal") == Timings().flow_window, "one window of steps")
 
 
+@pytest.mark.expensive
 @pytest.mark.real_time
 async def test_generator_is_consumed_lazily_until_flow_finishes():
     async with shop.testing():
@@ -373,6 +375,7 @@ def breaking():
     raise OSError("no more rows")
 
 
+@pytest.mark.expensive
 @pytest.mark.real_time
 @pytest.mark.parametrize("is_blocking", [False, True])
 async def test_generator_error_propagates_and_fails_flow(is_blocking):
@@ -385,6 +388,7 @@ async def test_generator_error_propagates_and_fails_flow(is_blocking):
             await shop.flow(key.removeprefix("fog:flow:")).result(30)
 
 
+@pytest.mark.expensive
 async def test_flow_fails_when_submitter_stops_midway():
     async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_abandoned_s=0.2)):
         submission = await shop.submission(gather(breaking(), into=total))
@@ -435,6 +439,7 @@ async def test_flow_that_was_not_stored_is_not_retried(fault, error):
     assert "may run" not in str(caught.value)
 
 
+@pytest.mark.expensive
 async def test_store_outage_or_oversized_step_publishes_nothing():
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         with raises(MessageTooLarge, "[payloads] url"):

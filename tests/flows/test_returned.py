@@ -115,6 +115,7 @@ async def test_result_of_returned_flow_becomes_result_of_step(flow, result):
     assert not seen
 
 
+@pytest.mark.expensive
 async def test_returned_flow_can_span_several_batches():
     async with shop.testing():
         handle = await chain(fan_out.call(PAGE + 1), total).submit()

@@ -199,6 +199,7 @@ async def test_site_runs_its_saved_command(app: App):
         assert await result(app, "id-command") == "for-site"
 
 
+@pytest.mark.expensive
 @resumed
 async def test_site_with_another_protocol_keeps_its_backlog(app: App):
     with patch("fogactors.edge.uplink.VERSION", "site/0"):

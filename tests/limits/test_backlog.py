@@ -191,6 +191,7 @@ async def test_reaper_measures_the_backlog():
         await shop.finish(handles)
 
 
+@pytest.mark.expensive
 async def test_backlog_that_exceeds_its_share_of_the_store_finishes():
     shop = Shop(at_once=1)
     async with shop.testing(serve=("heavy",), timings=fast(status_s=0.02)) as fog:

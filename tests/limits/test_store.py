@@ -195,6 +195,7 @@ async def test_dead_tickets_behind_a_live_one_do_not_inflate_positions(store):
     assert (await LimitStore(store).acquire(permit("3"))).position < FRONT
 
 
+@pytest.mark.expensive
 async def test_cancelled_backlog_of_higher_priority_does_not_delay_live_task(store, harness):
     await LimitStore(store).acquire(permit("a", lease_s=600))
     for number in range(PRUNE + 10):

@@ -368,6 +368,7 @@ async def test_lost_connections_do_not_dead_letter_an_event(open_backend: OpenBa
         assert got.all == [1]
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 @pytest.mark.virtual_time
 async def test_event_that_always_causes_a_disconnect_is_dead_lettered():

@@ -33,6 +33,7 @@ def entries(letters):
     return [entry_of(letter, offset) for offset, letter in enumerate(letters)]
 
 
+@pytest.mark.expensive
 async def test_reading_offsets_in_ascending_order_reuses_one_consumer():
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(1_000)]
@@ -46,6 +47,7 @@ async def test_reading_offsets_in_ascending_order_reuses_one_consumer():
         assert here.broker.depths()[DLQ_STREAM].consumers == 0
 
 
+@pytest.mark.expensive
 async def test_reader_skips_large_gaps_and_seeks_backward():
     async with desk() as here:
         letters = [letter_of(f"a-{n}") for n in range(700)]

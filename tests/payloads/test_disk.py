@@ -15,7 +15,7 @@ from fogactors.wire.calls import to_json
 from tests.payloads.support import MIB, clear_cache, data, limit_disk, used_bytes
 from tests.support.polling import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time]
+pytestmark = [pytest.mark.expensive, pytest.mark.asyncio, pytest.mark.virtual_time]
 
 
 @pytest.fixture

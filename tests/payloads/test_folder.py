@@ -43,6 +43,7 @@ def measure(service):
     return measure
 
 
+@pytest.mark.expensive
 async def test_task_waits_while_the_folder_is_not_mounted(service, measure, share, tmp_path):
     async with service.testing(skip_delays=False):
         handle = await measure.options(delay_s=60).submit(data(2))
@@ -71,6 +72,7 @@ async def test_result_is_not_written_to_an_empty_mount_point(service, share, tmp
         assert await handle.result(60) == data(1)
 
 
+@pytest.mark.expensive
 async def test_interrupted_upload_does_not_hide_a_copy_that_the_index_has_lost(service, measure, share):
     def interrupt(_):
         raise InterruptedError

@@ -24,7 +24,12 @@ from fogactors.tasks.requests import Pause
 from tests.payloads.support import MIB, clear_cache, data, parts, pass_time, replay, settings, stored_bytes
 from tests.support.polling import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time, pytest.mark.usefixtures("rare_polls")]
+pytestmark = [
+    pytest.mark.expensive,
+    pytest.mark.asyncio,
+    pytest.mark.virtual_time,
+    pytest.mark.usefixtures("rare_polls"),
+]
 
 SHORT = {"settings": settings(max_age_s=300), "dlq": DlqConfig(retention_s=1000), "result_ttl_s": 200}
 LATER = {"skip_delays": False}

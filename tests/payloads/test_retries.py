@@ -13,7 +13,12 @@ from fogactors.tasks.tiers import Tier
 from tests.payloads.support import RESULT_BUDGET_S, data
 from tests.support.polling import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.virtual_time, pytest.mark.usefixtures("rare_polls")]
+pytestmark = [
+    pytest.mark.expensive,
+    pytest.mark.asyncio,
+    pytest.mark.virtual_time,
+    pytest.mark.usefixtures("rare_polls"),
+]
 
 ONE_SLOT = {"tiers": (Tier("light", 1.0, 1024, 1),)}
 BLOB = data(0.8)

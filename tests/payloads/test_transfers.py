@@ -158,6 +158,7 @@ async def test_transfers_report_progress(service):
     assert {(each.name, each.size) for each in reports} == {("video.mp4", 2.5 * MIB)}
 
 
+@pytest.mark.expensive
 async def test_gather_uploads_and_downloads_a_shared_value_once(service, downloads):
     @service.task
     async def pick(table: bytes, at: int) -> int:
@@ -210,6 +211,7 @@ async def test_returned_flow_may_have_large_arguments(service, reverse):
         assert await (await split.submit()).result(30) == [data(2, 1)[::-1], data(2, 2)[::-1]]
 
 
+@pytest.mark.expensive
 async def test_flow_survives_an_upload_that_outlasts_its_lease(service, reverse, monkeypatch):
     async def write(*args):
         await asyncio.sleep(400)
@@ -353,6 +355,7 @@ async def test_worker_leaves_most_downloads_in_the_broker(service, reverse, down
         assert (await fog.load()).waiting <= 3
 
 
+@pytest.mark.expensive
 async def test_cancellation_stops_a_download(service, reverse, downloads):
     downloads.delay_s = 100
     async with service.testing(**LATER):
@@ -363,6 +366,7 @@ async def test_cancellation_stops_a_download(service, reverse, downloads):
     assert not downloads
 
 
+@pytest.mark.expensive
 async def test_cache_stays_within_its_budget(service, reverse):
     async with service.testing(settings=settings(cache_mb=6)):
         for seed in range(8):
@@ -373,6 +377,7 @@ async def test_cache_stays_within_its_budget(service, reverse):
 # -- failures
 
 
+@pytest.mark.expensive
 async def test_outage_uses_no_attempt_and_the_download_resumes(service, reverse, downloads):
     downloads.error = StoreUnavailable("the store is restarting")
     async with service.testing(**LATER) as fog:
@@ -459,6 +464,7 @@ async def test_event_with_a_missing_payload_produces_a_dead_letter(service, down
         assert fog.dead_letters[0].error.type == "PayloadLost"
 
 
+@pytest.mark.expensive
 async def test_event_waits_for_the_store_without_using_an_attempt(service, downloads):
     attempts = []
 
@@ -508,6 +514,7 @@ async def test_reply_that_can_never_fit_is_reported_to_the_caller(service):
             await render.call()
 
 
+@pytest.mark.expensive
 async def test_mismatched_large_argument_waits_for_another_worker(service, reverse):
     async with service.testing(unknown_for_s=60, **LATER) as fog:
         handle = await fog.submitter.submit_raw("reverse", Raw(b'{"blob":[%b1]}' % (b"1," * MIB)))
@@ -551,6 +558,7 @@ async def test_task_that_returns_a_path_instead_of_a_file_fails(service):
             await (await export.submit()).result(30)
 
 
+@pytest.mark.expensive
 async def test_file_that_changes_during_its_upload_is_rejected(service, tmp_path):
     @service.task
     async def inspect(video: File) -> None: ...

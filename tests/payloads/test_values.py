@@ -31,6 +31,7 @@ documents = st.recursive(
 )
 
 
+@pytest.mark.expensive
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @settings(suppress_health_check=list(HealthCheck))
 @given(documents, st.integers(300, 100_000))

@@ -332,6 +332,7 @@ async def test_store_outage_is_logged_once_and_delays_run():
         assert (shop.ran, len(fog.recorder.of(ScheduleFailed))) == ([1], 1)
 
 
+@pytest.mark.expensive
 async def test_unpublishable_run_is_reported_then_submitted_after_schedule_is_fixed():
     shop = Shop("0 0 1 1 *")
     async with shop.testing() as fog:
@@ -344,6 +345,7 @@ async def test_unpublishable_run_is_reported_then_submitted_after_schedule_is_fi
         assert (submitted(fog), (await shop.schedules.list())[0].error) == (["01:00"], "")
 
 
+@pytest.mark.expensive
 async def test_workers_restore_schedules_after_store_data_loss():
     async with Shop().testing() as fog:
         await live(fog, HOUR_S, fog.scheduler)
@@ -365,6 +367,7 @@ async def test_due_times_during_pause_are_skipped():
     assert shop.ran == [4]
 
 
+@pytest.mark.expensive
 async def test_manual_run_waits_for_unfinished_run_and_ignores_pause():
     shop = Shop(holds=True)
     async with shop.testing() as fog:
@@ -392,6 +395,7 @@ async def test_runtime_schedule_can_be_added_changed_and_removed():
 # -- deploys
 
 
+@pytest.mark.expensive
 async def test_changed_schedule_takes_effect_while_old_workers_run():
     async with Shop().testing() as fog:
         await live(fog, HOUR_S, fog.scheduler, worker(fog, Shop("15 * * * *")))
@@ -413,6 +417,7 @@ async def test_run_due_during_a_deploy_is_not_missed():
         assert submitted(fog) == ["01:00"]
 
 
+@pytest.mark.expensive
 async def test_rollback_restores_old_definition():
     async with Shop().testing() as fog:
         await live(fog, 600, fog.scheduler, worker(fog, Shop("15 * * * *")))
@@ -420,6 +425,7 @@ async def test_rollback_restores_old_definition():
         assert submitted(fog) == ["01:00"]
 
 
+@pytest.mark.expensive
 async def test_removed_schedule_stops_when_last_old_worker_exits():
     shop = Shop(overlap="allow")
     async with shop.testing() as fog:

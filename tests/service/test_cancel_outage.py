@@ -8,6 +8,7 @@ from tests.actors.conftest import open_system, services, shared_services, shop
 __all__ = ["open_system", "services", "shared_services", "shop"]  # fixtures
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_new_worker_skips_cancelled_task_and_runs_the_others(open_system, shop):
     runs = []

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 
 import anyio
+import pytest
 
 from fogactors import Service
 from fogactors.bus.embedded.client import MemoryBus
@@ -99,6 +100,7 @@ def test_idle_subscriber_does_not_query_its_queue(monkeypatch):
     run_virtual(scenario)
 
 
+@pytest.mark.expensive
 def test_metered_worker_submits_scheduled_run_on_time():
     async def scenario():
         async with idle_worker() as (fog, _):
@@ -131,6 +133,7 @@ def test_scheduler_polls_if_subscription_is_denied(monkeypatch):
     run_virtual(scenario)
 
 
+@pytest.mark.expensive
 def test_other_workers_keep_schedule_that_metered_worker_declares():
     async def scenario():
         async with idle_worker() as (fog, schedules):

@@ -483,6 +483,7 @@ async def test_submit_hook_learns_the_id_of_the_original_task(install):
     assert [(before == handle, after) for before, after in ids] == [(True, handle), (False, handle)]
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_error_on_exit_from_submit_hook_does_not_change_the_outcome(install, caplog):
     def broken(outgoing):
@@ -723,6 +724,7 @@ async def test_failed_calls_are_reported(install):
     assert failures.summary() == [("KeyError", "failed", True), ("TimeLimitExceeded", "time_limit", True)]
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_oversized_reply_is_reported(install):
     failures, service = install(Failures()), Service("large")

@@ -209,6 +209,7 @@ async def test_replaced_result_is_not_evicted_with_its_predecessor(store, keyspa
     assert await store.finished(["b-1"]) == ["b-1"]
 
 
+@pytest.mark.expensive
 async def test_eviction_removes_attempts_steps_and_flows(store, keyspace):
     await store.start_attempt(AttemptStart("b-1", 0, 1, "", 0, "w:1"), ttl_s=DAY)
     await StepStore(store).put("b-1", "charge", "1", DAY)
@@ -268,6 +269,7 @@ async def test_trim_recovers_from_a_lowered_limit(store, keyspace):
     await store.check_writable()
 
 
+@pytest.mark.expensive
 async def test_history_shrinks_when_memory_is_short(store, keyspace):
     for _ in range(50):
         await store.history.append(b"x" * 20_000)
@@ -300,6 +302,7 @@ async def test_usage_returns_to_zero_when_everything_has_expired(store, keyspace
 # -- Live data
 
 
+@pytest.mark.expensive
 async def test_new_idempotency_keys_are_rejected_and_existing_ones_kept(store, keyspace):
     accepted = await fill(lambda number: claim(store, number))
     with pytest.raises(StoreFull) as rejection:
@@ -448,6 +451,7 @@ async def test_result_of_cancelled_flow_does_not_wait(store, keyspace):
     assert await offer(store, keyspace, [first]) == []
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("shrinks", [False, True])
 async def test_half_finished_gathers_finish_one_at_a_time(store, keyspace, shrinks):
     ids = await add_flows(store, flows.joined(20), 8)
@@ -539,6 +543,7 @@ async def test_steps_of_one_task_are_limited(store):
         await fill(lambda number: StepStore(store).put("a-1", str(number), LARGE.decode(), DAY))
 
 
+@pytest.mark.expensive
 async def test_dead_letter_index_pauses_until_entries_are_purged(store):
     accepted = await fill(lambda offset: index(store, offset))
     assert await DeadLetterIndex(store).position() == accepted - 1
@@ -655,6 +660,7 @@ async def test_deleting_every_key_frees_all_counted_memory(store, keyspace):
     assert keyspace.database.memory_bytes == 0
 
 
+@pytest.mark.expensive
 async def test_backlog_of_a_limit_stops_growing_but_accepts_urgent_tasks(store):
     def permit(number: int, level: int = 1) -> Permit:
         return Permit("shop work ", "channel", f"{number:05}", str(number), 1, 0.0, 600, level)
@@ -693,6 +699,7 @@ async def test_new_key_waits_while_the_keys_of_its_limit_use_their_share(store, 
     assert await LimitStore(store).acquire(limited("a", 399, key=399, interval_s=60)) is None
 
 
+@pytest.mark.expensive
 async def test_idle_keys_are_evicted_for_new_keys(store, keyspace):
     for key in range(400):
         permit = replace(limited("a", key, key=key, interval_s=0), at_once=1)

@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 import anyio
+import pytest
 
 from fogactors.errors import StoreUnavailable
 from fogactors.store.redis import CALL_TIMEOUT_S, CONNECTIONS, RedisTransport
@@ -25,6 +26,7 @@ class SlowRedis:
         self.replies += 1
 
 
+@pytest.mark.expensive
 def test_overloaded_client_keeps_its_throughput_and_connections():
     async def scenario():
         transport, seconds = RedisTransport("redis://overloaded", "test"), 5 * CALL_TIMEOUT_S

@@ -239,6 +239,7 @@ async def test_expired_gather_results_are_reported_as_expired():
             await flow.result(timeout=30)
 
 
+@pytest.mark.expensive
 async def test_worker_stops_taking_tasks_until_the_store_has_memory():
     def waited_at() -> bytes | None:
         return fog.store.execute("HGET", "fog:budget:usage", "waited_at")
@@ -350,6 +351,7 @@ async def test_timeout_of_a_waiting_flow_mentions_memory():
         raise timeout.value
 
 
+@pytest.mark.expensive
 async def test_submitting_an_oversized_flow_raises_and_fails_it():
     async with shop.testing() as fog:
         fog.store.max_memory = 2 << 20

@@ -81,6 +81,7 @@ def pieces(rng: random.Random, data: bytes) -> list[bytes]:
     return found
 
 
+@pytest.mark.expensive
 def test_frame_parsing_matches_pamqp_for_any_chunking(rng: random.Random):
     for _ in range(300):
         frames = [(rng.randrange(2048), some_frame(rng)) for _ in range(rng.randrange(12))]

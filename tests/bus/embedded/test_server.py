@@ -451,6 +451,7 @@ async def test_ack_all_in_transaction_does_not_cover_later_deliveries():
         assert await by_pika(port, work) == b"two"
 
 
+@pytest.mark.expensive
 async def test_get_waits_for_message_to_load_from_disk(tmp_path):
     def work(channel: Any) -> int:
         channel.queue_declare("q", durable=True)

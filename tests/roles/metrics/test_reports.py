@@ -141,6 +141,7 @@ def test_valid_report_is_accepted(kept):
     )
 
 
+@pytest.mark.expensive
 def test_number_of_kept_reports_is_limited(kept, clock):
     assert all(kept.take(report(id=n)) == "accepted" for n in range(reports.MAX_PROCESSES))
     assert kept.take(report(id=reports.MAX_PROCESSES)) == "rejected"

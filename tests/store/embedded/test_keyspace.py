@@ -184,6 +184,7 @@ async def test_system_clock_change_affects_timestamps_but_does_not_expire_permit
     assert await LimitStore(store).acquire(Permit("k", "c", "2", "2", 1, 0, 60)) is not None
 
 
+@pytest.mark.expensive
 async def test_expired_results_are_freed():
     now = 0.0
     keyspace = Keyspace(lambda: now)

@@ -260,6 +260,7 @@ async def test_cancellation_from_the_broker_applies_only_to_its_generation():
         assert (tasks.runs["cancelled"], tasks.runs["replayed"]) == (0, 1)
 
 
+@pytest.mark.expensive
 async def test_executor_waits_while_neither_server_can_list_cancellations():
     async with fog() as system:
         (handle,) = await paused(system, (tasks.note, "a"))

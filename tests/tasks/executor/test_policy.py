@@ -80,6 +80,7 @@ def test_chosen_task_fits_free_capacity_and_idle_worker_always_starts_a_task(nee
     assert queues.starts(1) != [None]
 
 
+@pytest.mark.expensive
 @given(st.sets(st.sampled_from(QUEUES), min_size=1))
 def test_every_waiting_queue_is_served_within_fairness_bound(waiting):
     """Each competitor that is also overdue can add one start to the wait, both among priorities and within one."""

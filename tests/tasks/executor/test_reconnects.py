@@ -93,6 +93,7 @@ async def test_duplicate_messages_do_not_run_concurrently_during_store_outage():
         tasks.gate("a").set()
 
 
+@pytest.mark.expensive
 @virtual
 async def test_task_that_must_register_waits_for_the_store():
     async with fog(skip_delays=False) as system:
@@ -106,6 +107,7 @@ async def test_task_that_must_register_waits_for_the_store():
         tasks.gate("a").set()
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("store_is_down", [False, True])
 @virtual
 async def test_task_that_finishes_during_broker_outage_is_not_rerun_on_redelivery(store_is_down):
@@ -202,6 +204,7 @@ async def test_task_requeued_between_registration_and_start_expires_at_its_deadl
 # -- cancellations during a broker outage
 
 
+@pytest.mark.expensive
 @virtual
 async def test_running_task_is_cancelled_while_executor_cannot_reach_broker():
     async with fog(fast(cancel_poll_s=0.1), intensity=Intensity(1000), roles=("tier-executor",)) as system:

@@ -136,6 +136,7 @@ async def test_full_worker_requeues_republished_high_priority_task_before_rabbit
         assert unsettled(system) == 1 + is_kept
 
 
+@pytest.mark.expensive
 @virtual
 async def test_large_task_is_not_starved_before_rabbitmq_4_3():
     async with fog(wrap_bus=broker_version((4, 0))) as system:
@@ -163,6 +164,7 @@ async def test_task_blocked_by_stuck_thread_does_not_block_other_tasks():
 # -- order
 
 
+@pytest.mark.expensive
 @virtual
 async def test_long_tasks_start_in_order_after_short_tasks_have_raised_prefetch():
     async with fog() as system:

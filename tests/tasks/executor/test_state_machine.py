@@ -3,6 +3,7 @@
 import sys
 from random import Random
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -332,5 +333,5 @@ class Workers(RuleBasedStateMachine):
         assert all(not worker.state.tasks and worker.state.budget.free == SIZE for worker in self.workers)
 
 
-TestWorkers = Workers.TestCase
+TestWorkers = pytest.mark.expensive(Workers.TestCase)
 TestWorkers.settings = settings(max_examples=50, stateful_step_count=10)

@@ -1,6 +1,7 @@
 """Tests for tasks that have a `submission`. Like Celery tasks, several of them may share a task ID."""
 
 import anyio
+import pytest
 from msgspec import Raw
 
 from fogactors import task
@@ -42,6 +43,7 @@ async def test_redelivery_of_a_replaced_task_is_a_duplicate():
         assert (len(system.recorder.of(TaskStarted)), len(system.dead_letters)) == (1, 0)
 
 
+@pytest.mark.expensive
 @virtual
 async def test_results_are_batched_only_if_the_task_may_rerun(monkeypatch):
     batches, record_new, count = [], Store.record_new, 1000
