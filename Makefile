@@ -18,16 +18,17 @@ PY := .venv/bin/python
 # Enable bytecode caching. Without it, each of the hundreds of test processes would recompile its imports.
 export PYTHONDONTWRITEBYTECODE :=
 PIP := $(PY) -m pip --disable-pip-version-check --quiet --quiet
-# Install this package. Argument: its extras. uv is five times faster than pip, but it ignores pip's configuration, so pip
+# Install this package. Argument: an extra. uv is five times faster than pip, but it ignores pip's configuration, so pip
 # takes over if uv fails, for example on a network that only reaches a private index.
-install = $(PIP) install -c constraints.txt uv && $(PY) -m uv pip install --quiet -p $(PY) -c constraints.txt -e '.[$(1)]' \
-	|| $(PIP) install --no-compile -c constraints.txt -e '.[$(1)]'
+install = $(PIP) install -c constraints.txt uv \
+	&& $(PY) -m uv pip install --quiet -p $(PY) -c constraints.txt -e '.[swarm,web,$(1)]' \
+	|| $(PIP) install --no-compile -c constraints.txt -e '.[swarm,web,$(1)]'
 
 # Stamp names include a checksum of this directory's path, because a moved or copied environment must be reinstalled.
 HERE := $(shell pwd | cksum | cut -d ' ' -f 1)
 RUNTIME := .venv/.installed-runtime-$(HERE)
 TEST := .venv/.installed-test-$(HERE)
-TEST_EXTRAS := swarm,test,web
+COMPILED := .venv/.compiled-$(HERE)
 DEV := .venv/.installed-dev-$(HERE)
 DOCS := .venv/.installed-docs-$(HERE)
 THEIRS := .venv-bench/.installed-$(HERE)
@@ -113,7 +114,7 @@ docs: $(DOCS) ## Build the documentation site in build/docs; warnings and broken
 	@echo "Open build/docs/index.html in a browser."
 
 # This target must change nothing outside the repository, except for temporary files and package caches.
-test: $(TEST) ## Run the fast tests and a smoke test (about 3 minutes), e.g. make test ARGS=tests/core
+test: $(COMPILED) ## Run the fast tests and a smoke test (about 3 minutes), e.g. make test ARGS=tests/core
 	@$(STAGE) "fast tests" $(PY) -m pytest $(BY_FILE) -n $(WORKERS) $(FAST) $(ARGS)
 
 test-smoke: $(TEST) ## Download RabbitMQ and Redis (with Docker, or as root with apt) and run the smoke test on them
@@ -287,8 +288,15 @@ $(RUNTIME): $(PY) pyproject.toml constraints.txt
 
 $(TEST): $(PY) pyproject.toml constraints.txt
 	@echo "Installing fogactors and the test dependencies into .venv"
-	@$(call install,$(TEST_EXTRAS))
+	@$(call install,test)
 	@touch $(RUNTIME) $@
+
+# Collect the tests once, in two halves, because every worker would otherwise compile them. The test run reports errors.
+$(COMPILED): $(TEST)
+	@echo "Compiling the tests"
+	@for half in a-l m-z; do \
+		$(PY) -m pytest --collect-only $(FAST) --ignore-glob "tests/[$$half]*" >/dev/null 2>&1 & done; wait
+	@touch $@
 
 $(DEV): $(TEST)
 	@echo "Installing the development tools into .venv"
