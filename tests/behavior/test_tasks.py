@@ -3,12 +3,13 @@
 import threading
 import traceback
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import anyio
 import pytest
 
 from fogactors import PermanentError, RetryableError, RetryPolicy, Skip
+from fogactors.clock import utc_now
 from fogactors.errors import (
     BusUnavailable,
     ResultTimeout,
@@ -261,7 +262,7 @@ async def test_task_past_its_deadline_does_not_run(open_api, gate):
 
 async def test_delayed_task_starts_later_without_blocking_others(open_api):
     async with open_api(echo) as api, api.worker():
-        submitted = datetime.now(UTC)
+        submitted = utc_now()
         await api.submit(echo, delay_s=900)
         handle = await api.submit(echo, delay_s=1)
         assert (await handle.outcome(TIMEOUT_S)).started - submitted > timedelta(seconds=0.5)

@@ -1,6 +1,7 @@
 """Tests for event delivery to subscribers that may fail, and for the actor test kit."""
 
 import asyncio
+import threading
 import time
 from datetime import UTC, datetime
 
@@ -195,8 +196,15 @@ def test_virtual_time_passes_while_a_task_polls():
 
 @pytest.mark.parametrize("to_thread", [asyncio.to_thread, anyio.to_thread.run_sync])
 def test_virtual_clock_waits_for_a_thread(to_thread):
+    has_advanced = threading.Event()
+
+    def work():
+        assert has_advanced.wait(30)
+        time.sleep(0.05)
+
     async def wait():
-        await to_thread(time.sleep, 0.05)
+        asyncio.get_running_loop().call_later(0.05, has_advanced.set)
+        await to_thread(work)
         await anyio.sleep(3600)
         return anyio.current_time()
 

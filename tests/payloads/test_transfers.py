@@ -439,6 +439,7 @@ async def test_corrupt_cache_entry_is_downloaded_again(service, reverse):
     async with service.testing(**LATER):
         handle = await reverse.options(delay_s=2).submit(data(2))
         (path,) = local_cache().root.glob("*/data")
+        path.chmod(0o644)
         path.write_bytes(bytes(2 * MIB))
         assert await handle.result(30) == data(2)[::-1]
 
