@@ -203,6 +203,7 @@ def app(tmp_path: Path) -> App:
     return App(tmp_path)
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 @pytest.mark.parametrize("step_s", [-2 * DAY, 2 * DAY])
 async def test_delays_and_timers_keep_their_length_across_a_step_and_a_restart(app, machine, step_s):
@@ -217,6 +218,7 @@ async def test_delays_and_timers_keep_their_length_across_a_step_and_a_restart(a
         await app.wait_for("delay", "timer")
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_delays_and_timers_count_the_downtime_once_the_clock_is_corrected(app, machine):
     async with app.up():

@@ -659,6 +659,7 @@ async def test_actors_run_in_process_without_servers():
         assert await Box.ref("a").ask(Box.put, "a") == "a"
 
 
+@pytest.mark.expensive
 @asynchronous
 async def test_states_at_their_share_can_shrink_but_not_grow(shop):
     Box, _ = define_box(shop)
@@ -1011,6 +1012,7 @@ async def test_ask_timeout_reports_a_full_store(shop):
             await Box.ref("a").options(timeout=0.1).ask(Box.put, "b")
 
 
+@pytest.mark.expensive
 @asynchronous
 async def test_slow_key_leaves_memory_for_other_mailboxes(shop):
     Box, functions = define_box(shop)
@@ -1026,6 +1028,7 @@ async def test_slow_key_leaves_memory_for_other_mailboxes(shop):
         resume.set()
 
 
+@pytest.mark.expensive
 @asynchronous
 async def test_backlog_of_keyed_messages_stays_within_their_share(shop):
     Box, _ = define_box(shop)

@@ -166,6 +166,7 @@ async def test_task_that_crashes_worker_is_dead_lettered_and_others_finish(open_
 # -- the connection
 
 
+@pytest.mark.expensive
 @pytest.mark.asyncio
 async def test_no_submitted_task_is_lost_while_connections_break(open_backend: OpenBackend):
     name = word()

@@ -110,6 +110,7 @@ async def test_timers_stop_when_actor_instance_exits(tree):
         assert notes[1:] == []
 
 
+@pytest.mark.expensive
 @settings(max_examples=100)
 @given(st.lists(st.floats(0, 30, allow_nan=False), min_size=1, max_size=30))
 def test_deadlines_never_fire_early_or_more_than_one_bucket_late(timeouts):

@@ -234,6 +234,7 @@ async def rebuild_beyond_share(system, state, handled):
     await system.recorder.wait_for(StoreOutageStarted, component="dead-letter index")
 
 
+@pytest.mark.expensive
 async def test_purged_dead_letters_do_not_fill_a_rebuilt_index():
     async with reaper() as system:
         await rebuild_beyond_share(system, "purged", 198)

@@ -30,6 +30,7 @@ def define_counter(service: Service):
     return Counter
 
 
+@pytest.mark.expensive
 async def test_ask_follows_the_tells_that_were_sent_offline(tmp_path):
     async with Network.open(tmp_path, online=False) as net:
         counter = define_counter(net.hub)

@@ -22,6 +22,8 @@ from tests.formats.app import DELAY_S, SITE, build
 from tests.formats.golden import FOLDER, RELEASES
 from tests.formats.scenario import IDS, PHOTO, START
 
+pytestmark = pytest.mark.expensive
+
 RESTART = START + timedelta(seconds=DELAY_S - 10)
 WAIT_S = 120
 

@@ -24,6 +24,7 @@ async def wait_for_backlog(fog, count):
     await eventually(is_reached, f"{count} waiting tasks", 60)
 
 
+@pytest.mark.expensive
 @pytest.mark.real_time
 @pytest.mark.parametrize("limit", [{"at_once": 1}, {"rate": "1/h"}, {"rate": "1/h", "per": "order.customer"}])
 async def test_high_priority_goes_first_and_low_priority_gets_every_tenth_start(limit):

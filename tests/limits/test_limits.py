@@ -258,6 +258,7 @@ async def test_duplicate_waiting_task_runs_once_without_counting_as_crash():
     assert shop.started == [0, 1]
 
 
+@pytest.mark.expensive
 async def test_store_outage_blocks_only_limited_tasks():
     shop = Shop(at_once=5)
     async with shop.testing(timings=fast(limit_poll_s=0.05)) as fog:

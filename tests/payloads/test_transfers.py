@@ -173,6 +173,7 @@ async def test_gather_uploads_and_downloads_a_shared_value_once(service, downloa
     assert len(uploads) == len(downloads) == 3
 
 
+@pytest.mark.expensive
 async def test_gather_passes_large_results_to_its_last_step(service, reverse):
     @service.task
     async def listed(blobs: list[bytes]) -> bytes:
@@ -202,6 +203,7 @@ async def test_results_pages_through_a_large_list(service):
         assert await (await chain(numbers.call(), total).submit()).result(30) == sum(range(50_000))
 
 
+@pytest.mark.expensive
 async def test_returned_flow_may_have_large_arguments(service, reverse):
     @service.task
     async def split() -> Flow[list[bytes]]:
@@ -265,6 +267,7 @@ async def test_each_group_receives_a_large_event(service):
         await eventually(lambda: received == [(data(2), b"raw")] * 2, timeout=30)
 
 
+@pytest.mark.expensive
 async def test_call_may_have_a_large_request_and_reply(service):
     @service.rpc
     async def mirror(blob: bytes) -> bytes:
@@ -311,6 +314,7 @@ async def test_actor_may_submit_a_large_task(service):
         await eventually(lambda: received == [data(2)], timeout=30)
 
 
+@pytest.mark.expensive
 async def test_unique_task_compares_large_arguments(service, reverse):
     unique = reverse.options(unique="args", delay_s=5)
     async with service.testing(**LATER):
@@ -339,6 +343,7 @@ async def test_download_holds_no_capacity(service, reverse, downloads):
         assert (await large.status()).state == "waiting"
 
 
+@pytest.mark.expensive
 async def test_time_limit_starts_after_the_download(service, reverse, downloads):
     downloads.delay_s = 100
     async with service.testing(**LATER):
@@ -346,6 +351,7 @@ async def test_time_limit_starts_after_the_download(service, reverse, downloads)
         assert (await handle.outcome(300)).state == "succeeded"
 
 
+@pytest.mark.expensive
 async def test_worker_leaves_most_downloads_in_the_broker(service, reverse, downloads):
     downloads.delay_s = 100
     async with service.testing(**ONE_SLOT, **LATER) as fog:

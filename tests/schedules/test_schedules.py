@@ -203,6 +203,7 @@ async def test_overlap_policy_applies_while_run_is_unfinished(overlap, begun, en
         assert (await shop.status()).skipped == totals(fog).runs_skipped == 3 - len(ends)
 
 
+@pytest.mark.expensive
 async def test_run_with_expired_result_counts_as_finished():
     shop = Shop()
     async with shop.testing() as fog:
@@ -214,6 +215,7 @@ async def test_run_with_expired_result_counts_as_finished():
         assert submitted(fog) == ["01:00", "02:00"]
 
 
+@pytest.mark.expensive
 async def test_run_that_expired_unseen_is_not_replaced():
     shop = Shop(overlap="replace")
     async with shop.testing(roles=("dlq-reaper",)) as fog:
@@ -402,6 +404,7 @@ async def test_changed_schedule_takes_effect_while_old_workers_run():
         assert submitted(fog) == ["01:15"]
 
 
+@pytest.mark.expensive
 async def test_paused_schedule_stays_paused_after_deploy():
     shop = Shop()
     async with shop.testing() as fog:
@@ -435,6 +438,7 @@ async def test_removed_schedule_stops_when_last_old_worker_exits():
         assert (submitted(fog), await shop.schedules.list()) == (["01:00"], [])
 
 
+@pytest.mark.expensive
 async def test_worker_that_cannot_publish_run_does_not_stall_schedule():
     shop = Shop("0 0 1 1 *")
     async with shop.testing() as fog:
@@ -445,6 +449,7 @@ async def test_worker_that_cannot_publish_run_does_not_stall_schedule():
         assert (submitted(fog), (await shop.schedules.list())[0].error) == (["01:00"], "")
 
 
+@pytest.mark.expensive
 async def test_run_due_just_after_rollback_is_not_missed():
     shop = Shop(missed="skip")
     async with shop.testing() as fog:
@@ -453,6 +458,7 @@ async def test_run_due_just_after_rollback_is_not_missed():
         assert submitted(fog) == ["01:00"]
 
 
+@pytest.mark.expensive
 async def test_rollback_catches_up_on_due_times_of_restored_timing():
     async with Shop().testing() as fog:
         await live(fog, 1800 - 10, fog.scheduler, worker(fog, Shop("15 * * * *")))
@@ -460,6 +466,7 @@ async def test_rollback_catches_up_on_due_times_of_restored_timing():
         assert submitted(fog) == ["01:00"]
 
 
+@pytest.mark.expensive
 async def test_rollback_does_not_repeat_due_time_of_both_timings():
     async with Shop().testing() as fog:
         await live(fog, 1800, fog.scheduler, worker(fog, Shop("0,15 * * * *")))
@@ -477,6 +484,7 @@ async def test_old_worker_that_restarts_during_deploy_does_not_delay_next_run():
         assert submitted(fog) == ["01:00"]
 
 
+@pytest.mark.expensive
 async def test_run_of_renamed_task_does_not_block_schedule_after_rollback():
     async with Shop("*/10 * * * *").testing(unknown_for_s=3600, skip_delays=False) as fog:
         await live(fog, 600, fog.scheduler, deployed(fog, renamed_task()))  # No executor can run this task.
@@ -486,6 +494,7 @@ async def test_run_of_renamed_task_does_not_block_schedule_after_rollback():
         assert fog.store.result(event.task_id).state == "cancelled"
 
 
+@pytest.mark.expensive
 async def test_running_task_is_not_replaced_when_it_is_renamed():
     shop = Shop("*/10 * * * *", holds=True)
     async with shop.testing() as fog:

@@ -116,6 +116,7 @@ def test_blocking_as_completed_stops_waiting_when_the_loop_is_left():
         release.set()
 
 
+@pytest.mark.expensive
 def test_loop_over_blocking_handles_reads_results_in_batches(reads):
     with shop.blocking as service:
         handles = [service.submit(double, number) for number in range(200)]

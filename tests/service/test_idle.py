@@ -68,6 +68,7 @@ def count_calls(monkeypatch, owner: type, method: str) -> Counter[str]:
     return calls
 
 
+@pytest.mark.expensive
 def test_metered_worker_sends_no_store_requests_between_polls(monkeypatch):
     async def scenario():
         async with idle_worker():

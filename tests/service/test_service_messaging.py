@@ -258,6 +258,7 @@ async def test_invalid_definitions_are_rejected():
         shop.resource(audit)  # pyright: ignore[reportArgumentType, reportCallIssue]
 
 
+@pytest.mark.expensive
 async def test_submit_many_preserves_order():
     async with shop:
         handles = await shop.submit_many(double.call(number) for number in range(500))

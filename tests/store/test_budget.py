@@ -87,6 +87,7 @@ def index(store: Store, offset: int):
 # -- Results
 
 
+@pytest.mark.expensive
 async def test_oldest_results_are_evicted_first(store, keyspace):
     await overflow(store, keyspace)
     kept = await store.finished([f"a-{number}" for number in range(300)])
@@ -96,6 +97,7 @@ async def test_oldest_results_are_evicted_first(store, keyspace):
     assert usage.retention_s == pytest.approx(len(kept), abs=1)
 
 
+@pytest.mark.expensive
 async def test_evicted_result_is_reported_as_expired(store, keyspace):
     await overflow(store, keyspace)
     assert await store.expired(["a-0", "a-299", "a-300"]) == ["a-0"]
@@ -144,6 +146,7 @@ async def test_backpressure_admits_results_gradually(store, keyspace):
         keyspace.now += 5
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("ttl_s", [600, DAY])
 async def test_busy_task_does_not_displace_rare_results(store, keyspace, ttl_s):
     await store.record(result("b-1", result_ttl=ttl_s))
@@ -174,6 +177,7 @@ async def fill_with_old_results(store: Store, keyspace: Small) -> None:
     keyspace.now += DAY / 2
 
 
+@pytest.mark.expensive
 async def test_old_results_with_long_ttl_do_not_displace_new_ones(store, keyspace):
     await fill_with_old_results(store, keyspace)
     await overflow_slowly(store, keyspace)
@@ -182,6 +186,7 @@ async def test_old_results_with_long_ttl_do_not_displace_new_ones(store, keyspac
     assert old == [f"b-{number}" for number in range(100 - len(old), 100)]
 
 
+@pytest.mark.expensive
 async def test_effective_retention_is_the_lowest_of_all_ttls(store, keyspace):
     await fill_with_old_results(store, keyspace)
     await overflow_slowly(store, keyspace)
@@ -243,6 +248,7 @@ async def test_failed_flow_is_evicted_after_it_was_reopened(store, keyspace, is_
     assert not any((await store.budget.usage()).kinds.values())
 
 
+@pytest.mark.expensive
 async def test_failed_flow_is_evicted_as_a_whole(store, keyspace):
     await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     await store.record(flows.result(1, "failed"))
@@ -261,6 +267,7 @@ async def test_unattainable_limit_evicts_nothing(store, keyspace):
     assert await store.finished(["a-1"]) == ["a-1"]
 
 
+@pytest.mark.expensive
 async def test_trim_recovers_from_a_lowered_limit(store, keyspace):
     await overflow(store, keyspace)
     keyspace.now += 60
@@ -334,6 +341,7 @@ async def test_new_flows_are_rejected_while_running_flows_finish(store):
     assert await flows.states(store) == ["succeeded"] * 3
 
 
+@pytest.mark.expensive
 async def test_manually_closed_flows_stop_counting(store):
     await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     still_open = (await store.budget.usage()).kinds["flows"]
@@ -347,6 +355,7 @@ async def test_manually_closed_flows_stop_counting(store):
     assert (await store.budget.usage()).kinds["flows"] == still_open
 
 
+@pytest.mark.expensive
 async def test_manually_removed_schedule_stops_counting(store, keyspace):
     keyspace.max_memory = 10 * LIMIT
     for number in range(LEDGER_PAGE):
@@ -552,6 +561,7 @@ async def test_dead_letter_index_pauses_until_entries_are_purged(store):
     assert await index(store, accepted) == accepted
 
 
+@pytest.mark.expensive
 async def test_purged_dead_letters_do_not_use_up_the_share(store, keyspace):
     keyspace.max_memory, rounds = LIMIT // 8, []
     for _ in range(4):
@@ -571,6 +581,7 @@ async def test_history_does_not_reduce_the_share_of_live_data(store):
     assert (await store.budget.usage()).limits["flows"] == pytest.approx(before, rel=0.05)
 
 
+@pytest.mark.expensive
 async def test_provisional_record_is_not_evicted(store, keyspace):
     await store.record(result("b-1"), is_provisional=True)
     await overflow(store, keyspace)
@@ -580,6 +591,7 @@ async def test_provisional_record_is_not_evicted(store, keyspace):
 # -- Holds
 
 
+@pytest.mark.expensive
 async def test_hold_shorter_than_the_ttl_prevents_eviction(store, keyspace):
     await store.record(result("b-1"))
     await store.holds.hold("parent", ["b-1"], 400)
@@ -587,6 +599,7 @@ async def test_hold_shorter_than_the_ttl_prevents_eviction(store, keyspace):
     assert await store.finished(["b-1"]) == ["b-1"]
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("order", ["hold first", "record first", "hold, then batch"])
 async def test_held_result_neither_expires_nor_is_evicted(store, keyspace, order):
     if order == "record first":
@@ -652,6 +665,7 @@ async def test_large_results_stay_on_disk_across_a_restart(tmp_path):
             assert keyspace.database.disk_bytes > 50 * len(LARGE)
 
 
+@pytest.mark.expensive
 async def test_deleting_every_key_frees_all_counted_memory(store, keyspace):
     await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
     await store.history.append(b"chunk")
@@ -687,6 +701,7 @@ async def test_backlogs_of_all_limits_have_one_share(store, keyspace):
     assert [each.task for each in await limit_backlogs(store)] == list("abcde")
 
 
+@pytest.mark.expensive
 async def test_new_key_waits_while_the_keys_of_its_limit_use_their_share(store, keyspace):
     waits = [await LimitStore(store).acquire(limited("a", key, key=key, interval_s=60)) for key in range(400)]
     assert 50 < waits.count(None) < 200
@@ -731,6 +746,7 @@ async def test_small_result_cannot_exceed_the_memory_limit(store, keyspace):
     assert await store.expired(["a-2"]) == []
 
 
+@pytest.mark.expensive
 async def test_small_results_get_backpressure_before_the_store_is_full(store):
     await fill(lambda number: store.record_new([replace(result(f"a-{number}"), value=Raw(b"1" * 1500))]))
     assert (await store.budget.usage()).used < 0.9 * LIMIT

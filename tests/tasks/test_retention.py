@@ -328,6 +328,7 @@ async def test_reaper_does_not_pause_before_it_has_seen_every_result():
         await eventually(lambda: fog.store.result("a-1"), "the result", 30)
 
 
+@pytest.mark.expensive
 async def test_waiting_results_are_recorded_while_the_broker_rejects_publishes():
     async with shop.testing(timings=fast(store_timeout_s=30), skip_delays=False) as fog:
         waiting = await stall_flows(fog, 30)
@@ -340,6 +341,7 @@ async def test_waiting_results_are_recorded_while_the_broker_rejects_publishes()
         await eventually(lambda: all(fog.store.result(f"{each.id}.1") for each in waiting), "the results", 30)
 
 
+@pytest.mark.expensive
 async def test_timeout_of_a_waiting_flow_mentions_memory():
     async with shop.testing(timings=fast(store_timeout_s=30), skip_delays=False) as fog:
         handle, *_ = await stall_flows(fog, 30)

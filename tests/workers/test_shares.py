@@ -110,6 +110,7 @@ class Machine:
         raise AssertionError("the processes exchange messages forever")
 
 
+@pytest.mark.expensive
 @pytest.mark.parametrize("count", [2, 3, 8])
 def test_every_task_runs_without_exceeding_the_machine(count):
     needs = [SLOT, SLOT, SLOT, Amount(2.5, 100), Amount(0.1, 4000), MACHINE]

@@ -97,6 +97,7 @@ async def test_open_respects_its_timeout_while_another_bus_is_connecting():
         proxy.resume()
 
 
+@pytest.mark.expensive
 async def test_publish_backlog_does_not_delay_another_bus_on_the_same_connection():
     async with sharing() as (first, second, _):
         for bus in (first, second):

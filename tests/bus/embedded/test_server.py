@@ -122,6 +122,7 @@ async def test_pika_consumes_with_prefetch_and_acks_multiple_messages():
         assert await by_pika(port, work) == [b"%d" % number for number in range(10)]
 
 
+@pytest.mark.expensive
 async def test_consumer_without_prefetch_drains_queue_larger_than_socket_buffers():
     def work(channel: Any) -> int:
         channel.queue_declare("jobs")
@@ -329,6 +330,7 @@ async def test_stalled_consumer_uses_bounded_memory():
         await bus.close()
 
 
+@pytest.mark.expensive
 async def test_stalled_consumer_joining_long_queue_uses_bounded_memory():
     async with served() as port:
         bus = AmqpBus(f"amqp://user:{KEY}@127.0.0.1:{port}")
@@ -377,6 +379,7 @@ def frames(rng: random.Random) -> list[bytes]:
     return whole
 
 
+@pytest.mark.expensive
 async def test_malformed_input_affects_only_senders_connection():
     seed = random.SystemRandom().getrandbits(32)
     print(f"random.Random({seed})")  # noqa: T201 - pytest shows it when the test fails

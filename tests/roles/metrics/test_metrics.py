@@ -232,6 +232,7 @@ def lane(name, value, priority="normal", **more):
     return series(name, value, tier="light", priority=priority, **more)
 
 
+@pytest.mark.expensive
 async def test_metrics_page_shows_executor_activity():
     port = free_port()
     async with fog(("dlq-reaper", "metrics-sink", "tier-executor"), port=port) as system:

@@ -102,6 +102,7 @@ async def test_id_can_be_reused_after_its_result_has_expired():
         assert await (await echo.options(id="order-7").submit("second", 5)).result(30) == "second"
 
 
+@pytest.mark.expensive
 async def test_reused_id_shares_saved_steps_only_if_arguments_match():
     async with shop.testing():
         for customer in ("ada", "bob", "ada"):

@@ -71,6 +71,7 @@ async def test_only_unfinished_tasks_in_a_batch_run(rejected):
     assert runs == Counter(IDS)
 
 
+@pytest.mark.expensive
 @virtual
 async def test_whole_batch_runs_if_its_registration_times_out():
     async with wide_worker(wrap_store=lambda store: Hanging(store, "start_attempts")) as system:

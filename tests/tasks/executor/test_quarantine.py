@@ -47,6 +47,7 @@ async def fleet(*broken: str, serve: tuple[str, ...] = ("light", "heavy")) -> As
         scene.finish.set()
 
 
+@pytest.mark.expensive
 async def test_broken_worker_is_quarantined_before_any_task_succeeds():
     async with fleet("light") as scene:
         handles = await scene.submit(200)
@@ -82,6 +83,7 @@ async def test_worker_that_cannot_start_tasks_is_quarantined():
         await scene.fog.recorder.wait_for(WorkerQuarantined)
 
 
+@pytest.mark.expensive
 async def test_quarantine_continues_during_store_outage_unless_worker_is_last():
     async with fleet("light") as scene:
         await scene.submit(200)

@@ -216,6 +216,7 @@ async def test_running_task_is_cancelled_while_executor_cannot_reach_broker():
         system.broker.faults.up()
 
 
+@pytest.mark.expensive
 @virtual
 async def test_cancellation_during_broker_outage_survives_later_store_outage():
     async with fog(fast(cancel_poll_s=0.1), intensity=Intensity(1000), roles=("tier-executor",)) as system:
