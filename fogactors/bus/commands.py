@@ -27,7 +27,7 @@ from fogactors.bus.replies import ReplyQueue
 from fogactors.clock import utc_now
 from fogactors.core import ChildSpec, Exit
 from fogactors.entropy import random_hex
-from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, WireError
+from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, QueueFull, WireError
 from fogactors.wire.access import control_queue
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import decode, encode
@@ -109,6 +109,7 @@ class CommandClient:
         Raises:
             BusUnavailable: There is no connection, the connection was lost before enough replies arrived, or neither a
                 publisher confirm nor a reply was received.
+            QueueFull: The broker rejected the command, and no role replied.
             AccessRefused: The user is not permitted to send this command.
         """
         with anyio.move_on_after(BUS_TIMEOUT_S):
@@ -128,6 +129,7 @@ class CommandClient:
         )
         message = Message(encode(control), type="control", reply_to=key, correlation_id=id_, persistent=False)
         asked = self._replies.pending[id_] = _PendingCommand(enough)
+        rejection: QueueFull | None = None
         try:
             try:
                 await self._bus.publish(exchange, "", message, mandatory=False, timeout=BUS_TIMEOUT_S)
@@ -136,8 +138,13 @@ class CommandClient:
                 # proves that the command was delivered through the other nodes.
                 if not asked.replies:
                     raise
+            except QueueFull as error:
+                # While that node is down, RabbitMQ sends a nack instead, which can arrive before the replies.
+                rejection = error
             with anyio.move_on_after(wait_s):
                 await asked.done.wait()
+            if rejection is not None and not asked.replies:
+                raise rejection
         except AccessRefused as error:
             needs = "operator" if exchange == CONTROL else "submitter"
             text = f"{command}: user {self._bus.user} is not authorized; log in as a user with the role {needs}"

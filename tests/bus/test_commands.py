@@ -9,7 +9,7 @@ from fogactors.bus import Message
 from fogactors.bus.commands import CommandClient
 from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.embedded.client import MemoryBus
-from fogactors.errors import BusUnavailable
+from fogactors.errors import BusUnavailable, QueueFull
 from fogactors.testing import eventually
 from fogactors.wire import decode, encode, fog_topology
 from fogactors.wire.messages import Control, ControlReply
@@ -82,6 +82,19 @@ async def test_replies_are_collected_and_sorted():
         assert [reply.role for reply in replies] == ["a", "b"]
         [command] = roles.received
         assert (command.command, command.node, command.role, command.task_id) == ("ping", "node", "a", "t-1")
+
+
+async def test_command_succeeds_if_only_some_queues_reject_it():
+    async with operator("a") as (broker, bus, client, _):
+        broker.faults.reject(await bus.open_exclusive("ctl.down", ((CONTROL, ""),)))
+        assert [reply.role for reply in await client.ask("ping")] == ["a"]
+
+
+async def test_rejected_command_without_replies_raises():
+    async with operator("a") as (broker, _, client, _):
+        broker.faults.reject(CONTROL)
+        with pytest.raises(QueueFull):
+            await client.ask("ping")
 
 
 async def test_wait_returns_early_after_enough_replies():
