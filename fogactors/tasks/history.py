@@ -7,7 +7,7 @@ lost if a process is killed. Results and dead letters do not depend on the histo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Final, Literal
@@ -16,6 +16,7 @@ import anyio
 import msgspec
 from msgspec import Raw, Struct
 
+from fogactors.clock import unix_time
 from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
@@ -63,6 +64,8 @@ class Record(Struct, array_like=True, gc=False):
         output: The end of what the attempt printed and logged.
         written: The length of the whole output, in characters.
         note: Where a task with `offload=True` runs, and why.
+        writer: A number that distinguishes the writer from other processes with the same `worker`, or 0 if unknown.
+        is_redelivered: Whether the broker counted an earlier delivery as failed, such as after a crash.
     """
 
     id: Text
@@ -84,6 +87,8 @@ class Record(Struct, array_like=True, gc=False):
     output: str = ""
     written: Count = 0
     note: str = ""
+    writer: Count = 0
+    is_redelivered: bool = False
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -111,6 +116,7 @@ class HistoryWriter:
     def __init__(self, store: Store, worker: str = "") -> None:
         self._store = store
         self._worker = worker
+        self._writer = int(unix_time() * 1e6) % 2**32 if worker else 0
         self._records: list[Record] = []
         self._binary: dict[int, Sequence[str]] = {}
         """The paths of the binary values in small records, keyed by the record's position.
@@ -131,6 +137,7 @@ class HistoryWriter:
         output: Tail | None = None,
         worker: str | None = None,
         note: str = "",
+        is_redelivered: bool = False,
     ) -> None:
         """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
         # Concatenating with `b""` is twice as fast as `bytes(...)[:JSON_BYTES]`.
@@ -160,6 +167,8 @@ class HistoryWriter:
                 "",
                 0,
                 note,
+                self._writer,
+                is_redelivered,
             )
         )
         if output is not None:
@@ -167,10 +176,11 @@ class HistoryWriter:
         if len(self._records) >= CHUNK_RECORDS:
             self._seal()
 
-    async def run(self) -> None:
-        """Write records periodically until cancelled."""
+    async def run(self, before_write: Callable[[], None] = lambda: None) -> None:
+        """Write records periodically until cancelled. `before_write` may add records to each write."""
         while True:
             await anyio.sleep(WRITE_EVERY_S)
+            before_write()
             with suppress(StoreError):  # The records stay buffered, and the executor reports the outage.
                 await self.write()
 

@@ -282,7 +282,8 @@ class TierExecutor(Actor[Any]):
             tasks.start_soon(hooks.run)
         tasks.start_soon(self._statuses.run)
         if self._history is not None:
-            tasks.start_soon(self._history.run)
+            # Each write includes the running tasks, so the last write of a killed process shows that it was busy.
+            tasks.start_soon(self._history.run, lambda: self._settler.record_running(self._state.tasks))
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         # Clean up concurrently, so that a slow broker does not keep the child processes alive.
@@ -355,7 +356,6 @@ class TierExecutor(Actor[Any]):
             if held.handles and (handles := self._holds.due(held, now)):
                 self._jobs.start(self._holds.hold(held, handles))
         self._state.regroup_limited(now)
-        self._settler.record_running(self._state.tasks)
         for hooks in self._hooks:
             hooks.tick()
         self._stuck.check()

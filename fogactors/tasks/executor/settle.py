@@ -141,7 +141,7 @@ class Settler:
             await delivery.requeue()
 
     def record_running(self, held_tasks: Iterable[HeldTask]) -> None:
-        """Add a `running` record to the history for each new running task. Short tasks never get such a record."""
+        """Add a `running` record to the history for each new running task. Most short tasks never get one."""
         for held in held_tasks:
             if held.started is not None and held.finished is None and not held.is_in_history:
                 held.is_in_history = True
@@ -333,7 +333,16 @@ class Settler:
         if self._history is not None:
             at = held.finished or self._config.now()
             output = None if state == "running" else held.output
-            self._history.add(held.task, held.delivery.queue, state, at, held.started, error=error, output=output)
+            self._history.add(
+                held.task,
+                held.delivery.queue,
+                state,
+                at,
+                held.started,
+                error=error,
+                output=output,
+                is_redelivered=bool(held.delivery.delivery_count),
+            )
 
     async def _record(self, held: HeldTask, result: TaskResult) -> None:
         if await self._write(result) == "duplicate":
@@ -365,8 +374,17 @@ class Settler:
             )
         )
         if self._history is not None:
-            queue, at = held.delivery.queue, result.finished
-            self._history.add(task, queue, result.state, at, held.started, result.value, result.error, held.output)
+            self._history.add(
+                task,
+                held.delivery.queue,
+                result.state,
+                result.finished,
+                held.started,
+                result.value,
+                result.error,
+                held.output,
+                is_redelivered=bool(held.delivery.delivery_count),
+            )
         if self._config.feed or task.reply_to:
             announce(self._bus, result, task.reply_to, feed=self._config.feed)
 
