@@ -178,8 +178,8 @@ failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/re
 	$(PY) -m tests.swarm.failover docs/reference/failover.json; exit $$failed
 
 screenshots: $(DEV) ## Regenerate the console screenshots in docs/images/console
-	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/web/test_story.py
-	@for name in overview tasks task flow queues workers trees actors letter; do cp "build/screenshots/$$name.png" docs/images/console; done
+	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/web/test_story.py tests/web/test_pictures.py
+	@for name in overview map timeline tasks task flow queues workers trees actors letter; do cp "build/screenshots/$$name.png" docs/images/console; done
 
 fmt: $(DEV) ## Format the code and apply automatic lint fixes
 	@$(PY) -m ruff check --fix --quiet --exit-zero .

@@ -59,10 +59,14 @@ CREATE INDEX by_time ON tasks (at);
 CREATE INDEX by_parent ON tasks (parent) WHERE parent NOT NULL;
 CREATE INDEX unfinished ON tasks (state, queue) WHERE rank < 2;
 CREATE TABLE attempts (
-    id, generation, attempt, state, at, started, wait_s, name, worker, position, error, traceback, output,
+    id, generation, attempt, state, at, started, wait_s, name, worker, position, error, traceback,
+    queue, writer, is_redelivered, output,
     UNIQUE (id, generation, attempt, state, at) ON CONFLICT IGNORE
 );
 CREATE INDEX by_position ON attempts (position);
+CREATE INDEX by_end ON attempts (at);
+CREATE INDEX by_writer ON attempts (writer, at);
+CREATE INDEX starts ON attempts (at) WHERE state = 'running';
 CREATE TABLE totals (
     at, name, tier, state, count, runs, wait_s, max_wait_s, run_s, max_run_s, PRIMARY KEY (at, name, tier, state)
 ) WITHOUT ROWID;
@@ -120,6 +124,23 @@ SELECT name, count(*) AS steps, total(state = 'succeeded') AS succeeded, total(s
     total(rank < 2 AND state != 'unknown') AS unfinished, avg(run_s) AS run_s, max(run_s) AS max_run_s,
     min(created) AS created, min(started) AS started, max(at) AS at, max(number) AS last
 FROM {_OF_FLOW} WHERE number > 0 GROUP BY name ORDER BY min(created), min(number)
+"""
+_IS_RUN: Final = f"""
+started NOT NULL AND worker != '' AND id NOT GLOB '*{FLOW}'
+    AND (:node IN ('', worker) OR substr(worker, 1, length(:node) + 1) = :node || '/')
+"""
+_RUN: Final = "id, name, worker, writer, queue, state, is_redelivered, started, at"
+_FINISHED_RUNS: Final = f"""
+SELECT {_RUN} FROM attempts WHERE at >= :since AND started <= :until AND state != 'running' AND {_IS_RUN}
+ORDER BY at DESC LIMIT :limit
+"""
+_OPEN_RUNS: Final = f"""
+SELECT {_RUN},
+    (SELECT min(ifnull(started, at)) FROM attempts WHERE id = run.id AND ifnull(started, at) > run.started) AS next_at,
+    iif(writer, (SELECT max(at) FROM attempts WHERE writer = run.writer), at) AS writer_at
+FROM attempts AS run WHERE state = 'running' AND started <= :until AND {_IS_RUN}
+    AND NOT EXISTS (SELECT 1 FROM attempts WHERE id = run.id AND started = run.started AND state != 'running')
+ORDER BY at DESC LIMIT :limit
 """
 _AMONG: Final = "IN (SELECT value FROM json_each(?))"
 
@@ -257,7 +278,7 @@ class Index:
             "UPDATE tasks SET note = ? WHERE id = ?", [(it.note, it.id) for _, it in records if it.note]
         )
         attempts = [self._attempt_row(position, each) for position, each in records if each.state != "queued"]
-        self._db.executemany("INSERT INTO attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", attempts)
+        self._db.executemany("INSERT INTO attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", attempts)
         run(_COUNT, {"after": self.position, "step": BUCKET_S})
         run("DELETE FROM tasks WHERE at <= ? AND position < ?", (first / 1e6, first))
         run("DELETE FROM attempts WHERE position < ?", (first,))
@@ -340,6 +361,26 @@ class Index:
         rows = await self._rows("SELECT * FROM attempts WHERE id = ? ORDER BY at DESC LIMIT 400", id_)
         return list({row["started"] or row["at"]: row for row in reversed(rows)}.values())
 
+    async def last_run_at(self, node: str, now: float) -> float | None:
+        """Return the time of the latest record of an attempt on a node, or on any node if `node` is empty."""
+        query = f"SELECT at FROM attempts WHERE at <= :now AND {_IS_RUN} ORDER BY at DESC LIMIT 1"
+        row = await self._run(lambda: self._db.execute(query, {"node": node, "now": now}).fetchone())
+        return row["at"] if row else None
+
+    async def runs(self, node: str, since: float, until: float, limit: int) -> tuple[list[Row], list[Row]]:
+        """Return the finished attempts that overlap a period, and the attempts that have no recorded outcome.
+
+        Each list has at most `limit` rows, newest first. An attempt without an outcome also has `next_at`, the time of
+        the task's next attempt, and `writer_at`, the time of the last record from its process.
+        """
+        values = {"node": node, "since": since, "until": until, "limit": limit}
+
+        def read() -> tuple[list[Row], list[Row]]:
+            finished = self._db.execute(_FINISHED_RUNS, values).fetchall()
+            return finished, self._db.execute(_OPEN_RUNS, values).fetchall()
+
+        return await self._run(read)
+
     async def steps(self, wanted: StepFilter, now: float) -> list[Row]:
         """Return one page of a flow's steps."""
         if numbers := wanted.numbers:
@@ -378,6 +419,7 @@ def _attempt_row(position: int, it: Record) -> tuple[Any, ...]:
     return (
         *(it.id, it.generation, it.attempt, it.state, it.at.timestamp(), started, wait_s, it.name, it.worker, position),
         *(brief(it.error), it.error and it.error.traceback),
+        *(it.queue, it.writer, it.is_redelivered),
     )
 
 

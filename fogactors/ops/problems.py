@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from difflib import get_close_matches
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import Struct, field
 
@@ -32,6 +32,8 @@ from fogactors.wire.access import control_queue
 from fogactors.wire.messages import Heartbeat, LiveKind, SiteProblem, SiteReport, StoreMemory, UplinkReport
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, SITE_INGRESS_PREFIX, SITE_REPLIES_PREFIX, WORK_PREFIX
 from fogactors.wire.work import actor_service
+
+Area = Literal["servers", "nodes", "queues", "actors", "schedules", "dead_letters"]
 
 NEAR: Final = 0.8
 """The usage threshold, as a fraction of the limit, at which a queue, a backlog or the store is nearly full."""
@@ -85,31 +87,38 @@ class Problem(Struct, frozen=True):
 
 def problems_of(snapshot: SystemStatus) -> list[Problem]:
     """Return all problems in order of urgency."""
-    checks = (
-        _check_broker,
-        _check_store,
-        _check_replication,
-        _check_store_memory,
-        _check_payloads,
-        _check_data_loss,
-        _check_damage,
-        _check_nodes,
-        _check_uplinks,
-        _check_site_names,
-        _check_sites,
-        _check_worker_processes,
-        _check_workers,
-        _check_placements,
-        _check_threads,
-        _check_jobs,
-        _check_queues,
-        _check_consumer_timeout,
-        _check_actors,
-        _check_schedules,
-        _check_reaper,
-        _check_clocks,
-    )
-    return [problem for check in checks for problem in check(snapshot)]
+    return [problem for _, problem in problems_with_areas(snapshot)]
+
+
+def problems_with_areas(snapshot: SystemStatus) -> list[tuple[Area, Problem]]:
+    """Return all problems in order of urgency, each with the part of the installation that it affects."""
+    checks: dict[Callable[[SystemStatus], Iterator[Problem]], Area] = {
+        _check_broker: "servers",
+        _check_store: "servers",
+        _check_replication: "servers",
+        _check_store_memory: "servers",
+        _check_payloads: "servers",
+        _check_data_loss: "servers",
+        _check_damage: "servers",
+        _check_nodes: "nodes",
+        _check_uplinks: "nodes",
+        _check_site_names: "nodes",
+        _check_sites: "nodes",
+        _check_worker_processes: "nodes",
+        _check_consumers: "queues",
+        _check_workers: "nodes",
+        _check_placements: "queues",
+        _check_threads: "nodes",
+        _check_jobs: "nodes",
+        _check_queues: "queues",
+        _check_consumer_timeout: "queues",
+        _check_actors: "actors",
+        _check_schedules: "schedules",
+        _check_reaper: "queues",
+        _check_dead_letters: "dead_letters",
+        _check_clocks: "nodes",
+    }
+    return [(area, problem) for check, area in checks.items() for problem in check(snapshot)]
 
 
 def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -435,7 +444,7 @@ def _check_worker_processes(snapshot: SystemStatus) -> Iterator[Problem]:
             )
 
 
-def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
+def _check_consumers(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.queues and (snapshot.queues.lacks_dlq if snapshot.queues.note else _queue(snapshot, DLQ) is None):
         yield Problem(
             "no_topology",
@@ -460,6 +469,8 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
             command,
         )
 
+
+def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
     if beats := [beat for beat in snapshot.processes or () if beat.unknown]:
         names = ", ".join(sorted({name for beat in beats for name in beat.unknown}))
         nodes = ", ".join(sorted({beat.node for beat in beats}))
@@ -709,6 +720,8 @@ def _check_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
             "fogactors run dlq-reaper",
         )
 
+
+def _check_dead_letters(snapshot: SystemStatus) -> Iterator[Problem]:
     letters = snapshot.letters
     if letters and letters.last:
         last = letters.last

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import sqlite3
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
@@ -35,6 +35,8 @@ from fogactors.store import CLUSTER_MASTER, Store
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.executor.inspection import Inspection, Signature
 from fogactors.tasks.history import HistoryWriter
+from fogactors.web.system_map import Group, SystemMap, groups_of, map_of
+from fogactors.web.task_stream import RunningTasks
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ClusterChange, Command, Reason, Text
 
@@ -111,6 +113,10 @@ class Monitor:
         self.errors: dict[str, str] = {}
         self.caught_up = anyio.Event()
         self._is_guest = is_guest
+        self._groups: Mapping[str, Group] = {}
+        self._caught_up_at = -math.inf
+        self._inspections: deque[tuple[float, list[Inspection]]] = deque(maxlen=3)
+        """The last few rounds of replies. The older ones list the tasks whose outcomes may not be indexed yet."""
         self._watched_until = -math.inf
         self._cancellations_at = -math.inf
         self._wake = anyio.Event()
@@ -130,6 +136,29 @@ class Monitor:
         """All queues, or an empty tuple while the broker is unavailable."""
         return self.snapshot.queues.queues if self.snapshot and self.snapshot.queues else ()
 
+    def system_map(self) -> SystemMap | None:
+        """Return the map of the installation, or `None` until the first poll completes."""
+        if self.snapshot is None:
+            return None
+        has_replies = self._inspected.is_set() and "workers" not in self.errors
+        return map_of(self.snapshot, self.executors if has_replies else None, self.leader, self._groups)
+
+    def running_tasks(self) -> RunningTasks:
+        """Return the tasks that the executors have recently reported as running."""
+        if not self._inspections:
+            return RunningTasks(known_until=-math.inf)
+        replies = [reply for _, replies in self._inspections for reply in replies]
+        crowded: dict[str, float] = {}
+        for reply in replies:
+            if reply.load.running > len(reply.running):
+                listed_until = max((status.since.timestamp() for status in reply.running.values()), default=0.0)
+                crowded[reply.worker] = min(listed_until, crowded.get(reply.worker, math.inf))
+        return RunningTasks(
+            known_until=min(self._inspections[-1][0], self._caught_up_at),
+            tasks={(reply.worker, id_) for reply in replies for id_ in reply.running},
+            crowded=crowded,
+        )
+
     @property
     def _is_watched(self) -> bool:
         return loop_time() < self._watched_until
@@ -138,6 +167,7 @@ class Monitor:
         """Record that a page is open. If no page was open before, wait briefly for the view to catch up."""
         was_watched, self._watched_until = self._is_watched, loop_time() + UNWATCHED_S
         if not was_watched:
+            self._inspections.clear()
             self._wake.set()
             self._wake, self.caught_up, self._inspected = anyio.Event(), anyio.Event(), anyio.Event()
             with anyio.move_on_after(COMMAND_WAIT_S + CATCH_UP_S):
@@ -171,6 +201,7 @@ class Monitor:
         # If the connection is closed, pass `None` so that `read_status` opens a new one and reports any error.
         bus = self.bus if self.bus.is_open else None
         snapshot = self.snapshot = await read_status(self.settings, self.snapshot, bus, self.store)
+        self._groups = groups_of(snapshot, self._groups)
         now = self.now()
         if snapshot.queues:
             waiting = Counter({each.name: each.ready for each in self.queues if each.ready and not each.is_feed})
@@ -207,6 +238,8 @@ class Monitor:
     async def _inspect(self) -> None:
         if self._is_watched:  # Every worker receives this command and replies, even over a metered link.
             self.executors = await self._ask("inspect", Inspection)
+            if "history" not in self.errors:  # Otherwise, every task that finishes would appear to be interrupted.
+                self._inspections.append((self.now(), [reply for _, _, reply in self.executors]))
             self._inspected.set()
 
     async def _read_history(self) -> None:
@@ -214,6 +247,7 @@ class Monitor:
             page = await self.store.history.read(self.index.position)
             await self.index.add(page, self.now())
             if not page.chunks:
+                self._caught_up_at = self.now()
                 self.caught_up.set()
                 await self._compare()
                 return

@@ -21,6 +21,7 @@ from fogactors.ops.activity import activity_of
 from fogactors.ops.actors import list_keys, no_actor, report
 from fogactors.ops.dlq import Operator, task_of
 from fogactors.ops.index import FAILURES, FINAL_STATES, ROWS, Paged, Row, StepFilter, TaskFilter
+from fogactors.ops.problems import Area
 from fogactors.ops.queues import unfolded
 from fogactors.ops.trees import trees_by_process
 from fogactors.payloads.references import Reference, find_references
@@ -29,6 +30,7 @@ from fogactors.store.breaker import within
 from fogactors.store.results import holder_of
 from fogactors.web.charts import charts_of
 from fogactors.web.monitor import DeadLetterFilter, Monitor
+from fogactors.web.task_stream import StreamFilter, read_stream
 from fogactors.web.timeline import Axis, Lane, group_bars_of, lane_of
 from fogactors.wire.binary import with_sizes
 from fogactors.wire.calls import brief
@@ -45,6 +47,14 @@ Values = dict[str, Any]
 View = Callable[[Monitor, Query], Awaitable[Values]]
 
 WINDOWS_S: Final = {"5m": 300, "15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 24 * 3600}
+PROBLEM_PAGES: Final[dict[Area, str]] = {
+    "servers": "/cluster",
+    "nodes": "/workers",
+    "queues": "/queues",
+    "actors": "/actors",
+    "schedules": "/schedules",
+    "dead_letters": "/letters",
+}
 STORE_S: Final = 1.0
 """The timeout in seconds for optional store queries. On timeout, the page is rendered without the store's data."""
 FLOW_STORE_S: Final = 3.0
@@ -71,6 +81,7 @@ def flow_of(task_id: str) -> str:
 async def overview(monitor: Monitor, query: Query) -> Values:
     window = query["window"] if query.get("window") in WINDOWS_S else "15m"
     return {
+        "map": monitor.system_map(),
         "window": window,
         "windows": WINDOWS_S,
         "charts": await charts_of(monitor, WINDOWS_S[window]),
@@ -78,6 +89,29 @@ async def overview(monitor: Monitor, query: Query) -> Values:
         "waiting": sum(each.ready for each in monitor.queues if not each.is_feed),
         "oldest_s": max((each.oldest_s or 0 for each in monitor.queues), default=0),
         "running": sum(each.load.running for _, _, each in monitor.executors),
+    }
+
+
+async def timeline(monitor: Monitor, query: Query) -> Values:
+    wanted = parsed(query, StreamFilter)
+    stream = await read_stream(monitor.index, wanted, monitor.running_tasks(), monitor.now())
+    return {"filter": wanted, "stream": stream}
+
+
+async def node(monitor: Monitor, query: Query) -> Values:
+    name = query.get("name")
+    if not name:
+        raise HTTPException(404, "the URL is missing a node name")
+    system = monitor.system_map()
+    if system is None or monitor.snapshot is None:
+        return {"name": name, "card": None}
+    cards = (*system.workers, *system.sites, *system.others)
+    return {
+        "name": name,
+        "card": next((card for card in cards if card.name == name), None),
+        "state": next((state for state in monitor.snapshot.nodes or () if state.name == name), None),
+        "roles": [beat.role for beat in monitor.snapshot.processes or () if beat.node == name],
+        "report": monitor.snapshot.sites.get(name),
     }
 
 

@@ -37,7 +37,7 @@ from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, Payloa
 from fogactors.ops import formats
 from fogactors.ops.index import FINAL_STATES, ROWS
 from fogactors.ops.nodes import condition_of
-from fogactors.ops.problems import backlog_text, memory_text, offloaded_text, problems_of
+from fogactors.ops.problems import backlog_text, count_of, memory_text, offloaded_text, problems_with_areas
 from fogactors.util.text import printable
 from fogactors.web import actions, pages
 from fogactors.web.access import Access, relative_url
@@ -101,13 +101,14 @@ class ConsoleApp:
             lstrip_blocks=True,
         )
         filters: Any = (formats.clock, formats.indented, formats.number, formats.span, formats.unix, memory_text)
-        filters += (formats.described, formats.limit_text, backlog_text, offloaded_text, condition_of)
+        filters += (formats.described, formats.limit_text, backlog_text, offloaded_text, condition_of, count_of)
         shared: Any = {
             "url": self._url,
             "flow_of": pages.flow_of,
             "monitor": monitor,
             "ACTIONS": actions.ACTIONS,
             "FINAL_STATES": FINAL_STATES,
+            "PROBLEM_PAGES": pages.PROBLEM_PAGES,
             "ROWS": ROWS,
         }
         self._templates.filters.update({each.__name__: each for each in filters})
@@ -117,7 +118,7 @@ class ConsoleApp:
         """Return the ASGI application, wrapped in the access checks."""
         views: list[View] = [
             *(pages.tasks, pages.task, pages.flow, pages.queues, pages.workers, pages.letters, pages.letter),
-            *(pages.actors, pages.actor),
+            *(pages.actors, pages.actor, pages.timeline, pages.node),
             *(pages.schedules, pages.messaging, pages.cluster, pages.submit, pages.trees, self.job, self.login),
         ]
         posts = {
@@ -167,7 +168,7 @@ class ConsoleApp:
             "here": relative_url(request) if request.method == "GET" else "/",
             "query": request.query_params,
             "snapshot": snapshot,
-            "problems": problems_of(snapshot) if snapshot else [],
+            "problems": problems_with_areas(snapshot) if snapshot else [],
             "zone": formats.local_zone.get(),
             "error": "",
             "form": {},

@@ -93,14 +93,19 @@ def group_bars_of(group: Row, now: float) -> list[Bar]:
     return [Bar("waiting", group["created"], group["started"]), Bar(kind, group["started"], end)]
 
 
+def tick_interval(span_s: float) -> float:
+    """Return a round number of seconds that divides a period into fewer than `MAX_TICKS` parts."""
+    least_s = span_s / (MAX_TICKS - 1)
+    return next((tick_s for tick_s in _TICKS_S if tick_s >= least_s), math.ceil(least_s / 21_600) * 21_600)
+
+
 class Axis:
     """A time axis that spans the given bars, and is labeled with the time since `origin`."""
 
     def __init__(self, origin: float, bars: Iterable[Bar]) -> None:
         times = [time - origin for bar in bars for time in (bar.start, bar.end)] or [0.0, 1.0]
         first, last = max(0.0, min(times)), max(0.0, *times)
-        least_s = (last - first) / (MAX_TICKS - 1)
-        self._tick_s = next((each for each in _TICKS_S if each >= least_s), math.ceil(least_s / 21_600) * 21_600)
+        self._tick_s = tick_interval(last - first)
         # Align both ends with ticks, so that the bars of a running flow do not shift with every update.
         self._first = math.floor(first / self._tick_s)
         self._count = max(1, math.ceil(last / self._tick_s) - self._first)

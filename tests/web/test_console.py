@@ -42,6 +42,8 @@ pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 PAGES = (
     "/",
+    "/timeline",
+    "/node",
     "/tasks",
     "/task",
     "/flow",
@@ -72,6 +74,9 @@ KEYS = (
     "sort",
     "page",
     "window",
+    "node",
+    "span",
+    "end",
     "task",
     "next",
 )
@@ -535,7 +540,7 @@ async def test_hostile_queries_and_forms_cause_no_server_error(operator, value):
         assert_harmless(
             await operator.get(f"{page}?{urlencode(dict.fromkeys(('id', 'task', 'next', 'window'), value))}")
         )
-    for page, key in ((page, key) for page in ("/tasks", "/letters", "/flow") for key in KEYS):
+    for page, key in ((page, key) for page in ("/tasks", "/letters", "/flow", "/timeline", "/node") for key in KEYS):
         flow = {"id": "a.flow"} if page == "/flow" else {}
         assert_harmless(await operator.get(f"{page}?{urlencode(flow | {key: value})}"))
     forms = [(path, everything) for path in POSTS]

@@ -142,7 +142,8 @@ async def see_the_queue_grow(page, submitter):
     await expect(chart.locator("canvas")).to_be_visible()
     await expect(page.locator(".problem", has_text="1 dead letter")).to_be_visible()
     await inspect(page, "overview")
-    await click(page, "Queues")
+    await page.locator(".problem").get_by_role("link", name="work.shop.heavy").click()
+    await expect(page).to_have_url("/queues")
     await inspect(page, "queues")
     await click(page, "Overview")
 

@@ -70,6 +70,13 @@ function morph(old, fresh) {
   olds.slice(freshes.length).forEach((child) => child.remove());
 }
 
+// A restart of the console ends every session. Reloading shows the login form, which then returns to this page.
+async function reloadIfSignedOut() {
+  const options = { method: "HEAD", redirect: "manual", signal: AbortSignal.timeout(RETRY_MS) };
+  const response = await fetch(location.href, options).catch(() => null);
+  if (response?.type === "opaqueredirect") location.reload();
+}
+
 function followUpdates(button, status) {
   let source, retry;
   const say = (text, isError = false) => {
@@ -98,6 +105,7 @@ function followUpdates(button, status) {
       source.close();
       say("Out of date; reconnecting", true);
       retry = setTimeout(connect, RETRY_MS);
+      reloadIfSignedOut();
     };
   };
   button.hidden = false;
