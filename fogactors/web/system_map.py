@@ -240,8 +240,9 @@ def _describe_worker(card: Card, beats: Sequence[Heartbeat], replies: Sequence[I
 
     cores = sum(load.cpu for load in loads)
     if cores > 0:
-        reserved = sum(load.cpu_used for load in loads)
-        card.load = Gauge(reserved / cores, f"{round(reserved, 2):g} of {round(cores, 2):g} cores")
+        # Only the ratio is meaningful, because each service of a process reports the capacity that they share.
+        reserved = sum(load.cpu_used for load in loads) / cores
+        card.load = Gauge(reserved, f"{reserved:.0%} reserved")
         card.backlog = sum(load.waiting for load in loads)
         card.lines.append(f"{sum(load.running for load in loads):,} running, {card.backlog:,} waiting")
 
