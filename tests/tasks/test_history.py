@@ -16,6 +16,7 @@ from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.embedded.registry import embedded_store, local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, WRITE_EVERY_S, HistoryConfig, HistoryWriter, records_of
+from fogactors.timings import Timings
 from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import DLX
 from tests.store.test_contract_history import chunks_in
@@ -69,7 +70,7 @@ async def test_long_task_appears_in_history_while_running():
 
 @pytest.mark.virtual_time
 async def test_every_write_includes_the_running_tasks():
-    async with fog(history=True, drain_s=0.01) as system:
+    async with fog(history=True, drain_s=0.01, timings=Timings(executor_tick_s=10)) as system:
         await system.submit(fog_tasks.hold, "a")
         await anyio.sleep(1.5 * WRITE_EVERY_S)
         assert [record.state for record in await records(system.store)] == ["running"]
