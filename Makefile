@@ -75,10 +75,10 @@ demo-cluster: ## Run the same job on three RabbitMQ nodes, and kill the master (
 	@echo "The first run installs Python packages into .venv and debootstrap with apt," >&2
 	@echo "and downloads RabbitMQ and Redis into $${XDG_CACHE_HOME:-~/.cache}/fogactors." >&2
 	@[ "$$(id -u)" = 0 ] || { echo "Run it as root, or run 'make demo', which needs no privileges." >&2; exit 2; }
-	@$(SUBMAKE) --silent venv >&2
+	@$(SUBMAKE) --silent $(TEST) >&2
 	@$(PY) -m tests.demo.cluster $(ARGS)
 
-recording: $(DEV) ## Regenerate the README's recording of the demo, docs/images/demo.svg
+recording: $(TEST) ## Regenerate the README's recording of the demo, docs/images/demo.svg
 	@$(PY) -m tests.demo.recording docs/images/demo.svg
 
 shop: $(RUNTIME) ## Run the example in examples/shop, on the embedded broker or on RabbitMQ
