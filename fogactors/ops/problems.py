@@ -35,6 +35,8 @@ from fogactors.wire.work import actor_service
 
 Area = Literal["servers", "nodes", "queues", "actors", "schedules", "dead_letters"]
 
+_START_UP: Final = "fogactors up    (on its machine, if it is not running)"
+
 NEAR: Final = 0.8
 """The usage threshold, as a fraction of the limit, at which a queue, a backlog or the store is nearly full."""
 OVERFLOW_WARNING: Final = timedelta(hours=1)
@@ -123,11 +125,12 @@ def problems_with_areas(snapshot: SystemStatus) -> list[tuple[Area, Problem]]:
 
 def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.broker.error:
+        check = "rabbitmq-diagnostics check_running    (on the broker's machine)"
         yield Problem(
             "broker_unavailable",
             snapshot.broker.error,
             "Tasks cannot be submitted. Workers resume when the broker recovers. Confirmed messages are kept.",
-            "rabbitmq-diagnostics check_running    (on the broker's machine)",
+            _START_UP if snapshot.broker.kind == UP else check,
         )
 
     for node in snapshot.broker.nodes:
@@ -163,7 +166,8 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
     store = snapshot.store
     impact = f"Tasks still run, but their results are held in {RESULTS_PENDING} until the store recovers."
     if store.error:
-        yield Problem("store_unavailable", store.error, impact, "redis-cli ping    (on its machine)")
+        fix = _START_UP if store.kind == UP else "redis-cli ping    (on its machine)"
+        yield Problem("store_unavailable", store.error, impact, fix)
     elif "READONLY" in store.write_error or (store.write_error and store.role == "slave"):
         yield Problem(
             "store_is_replica", f"the store at {store.address} is a replica", impact, "point [store] url at the master"

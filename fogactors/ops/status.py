@@ -177,11 +177,12 @@ async def read_status(
             "use, e.g. with FOGACTORS_STORE__URL"
         )
     settings = updated(settings, {"bus.boot_wait_s": min(CONNECT_S, settings.bus.boot_wait_s)})
+    kind = UP if settings.uses_up else ""
     status = SystemStatus(
         at=utc_now(),
         tiers=tuple(tier.name for tier in settings.tiers),
-        broker=BrokerStatus(address=_address(settings.bus.url)),
-        store=StoreStatus(address=_address(settings.store.url)),
+        broker=BrokerStatus(address=_address(settings.bus.url), kind=kind),
+        store=StoreStatus(address=_address(settings.store.url), kind=kind),
         consumer_timeout_s=settings.bus.consumer_timeout_s,
     )
     async with connect(settings, "status", bus, store) as clients, anyio.create_task_group() as readers:
@@ -209,7 +210,6 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
         status.broker.error = str(error)
         return
     if clients.settings.uses_up:
-        status.broker.kind = UP
         return
     with suppress(BusError):
         status.queues = await with_current_reaper(status.queues, bus)
@@ -237,9 +237,7 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
     try:
         store = await clients.open_store(allow_unsafe=True)
         status.at = store.clock.now()
-        if clients.settings.uses_up:
-            status.store.kind = UP
-        else:
+        if not clients.settings.uses_up:
             status.store = _redis_status(status.store.address, await store.transport.describe())
     except StoreUnavailable as error:
         status.store.error = str(error)

@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
+from fogactors.clock import utc_now
 from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import memory_text, problems_of
 from fogactors.ops.queues import Queues, QueueState, state_of_row
-from fogactors.ops.status import BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
+from fogactors.ops.status import UP, BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Member, Replication
 from fogactors.wire.messages import LIVE_KINDS, Heartbeat, StoreMemory
@@ -341,3 +342,10 @@ def test_output_starts_with_overall_status(capsys):
 
 def test_broker_node_without_statistics_is_parsed_as_stopped():
     assert node_of_row({"name": "r2", "type": "disc", "running": False}) == BrokerNode(name="r2", running=False)
+
+
+def test_unavailable_embedded_servers_suggest_starting_them():
+    broker = BrokerStatus(address="a", kind=UP, error="no broker")
+    store = StoreStatus(address="a", kind=UP, error="no store")
+    found = problems_of(SystemStatus(at=utc_now(), tiers=("light",), broker=broker, store=store))
+    assert [problem.command.startswith(UP) for problem in found] == [True, True]
