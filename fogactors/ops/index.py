@@ -142,6 +142,9 @@ FROM attempts AS run WHERE state = 'running' AND started <= :until AND {_IS_RUN}
     AND NOT EXISTS (SELECT 1 FROM attempts WHERE id = run.id AND started = run.started AND state != 'running')
 ORDER BY at DESC LIMIT :limit
 """
+_WRITERS: Final = """
+SELECT worker, writer, min(at) AS first_at, max(at) AS last_at FROM attempts WHERE writer GROUP BY writer
+"""
 _AMONG: Final = "IN (SELECT value FROM json_each(?))"
 
 
@@ -380,6 +383,10 @@ class Index:
             return finished, self._db.execute(_OPEN_RUNS, values).fetchall()
 
         return await self._run(read)
+
+    async def writers(self) -> list[Row]:
+        """Return the `worker` and `writer` of each process in the history, and its `first_at` and `last_at` times."""
+        return await self._rows(_WRITERS)
 
     async def steps(self, wanted: StepFilter, now: float) -> list[Row]:
         """Return one page of a flow's steps."""

@@ -157,6 +157,7 @@ class Monitor:
             known_until=min(self._inspections[-1][0], self._caught_up_at),
             tasks={(reply.worker, id_) for reply in replies for id_ in reply.running},
             crowded=crowded,
+            workers={reply.worker for reply in replies},
         )
 
     @property

@@ -1,8 +1,11 @@
 """The Timeline page, which shows the attempts of each worker like the task stream of Dask's dashboard.
 
 A killed process cannot record its own crash. The evidence is an attempt that has a start in the history but no outcome,
-and that no executor reports as running. All times are Unix times. Horizontal positions are percentages of the picture's
-width, and vertical positions are pixels.
+and that no executor reports as running. Short tasks may leave no such attempt. The evidence is then a process that is
+gone, and whose last record is closely followed by redeliveries from its queues.
+
+All times are Unix times. Horizontal positions are percentages of the picture's width, and vertical positions are
+pixels.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Annotated, Final, Literal, NamedTuple
@@ -41,8 +44,10 @@ ZOOM_COLUMNS: Final = 20
 ZOOM_FACTOR: Final = 5
 REDELIVERY_S: Final = 300.0
 """How long after a crash a redelivery is attributed to it."""
+SILENCE_S: Final = 5.0
+"""How soon after a process's last record a redelivery must start, if it is the only evidence of a crash."""
 BURST_S: Final = 2.0
-"""How long after the first such redelivery the others must start. Later ones may have a different cause."""
+"""How long after a crash's first redelivery the others must start. Later ones may have a different cause."""
 LABEL_PX: Final = 30
 FLAG_PX: Final = 18
 MIN_WIDTH: Final = 0.08
@@ -85,11 +90,13 @@ class RunningTasks:
         known_until: The last time at which both these reports and the history were up to date.
         tasks: The executor and the ID of each task.
         crowded: The executors that list only their oldest tasks, each with the start of its last listed task.
+        workers: The executors that replied.
     """
 
     known_until: float
     tasks: Collection[tuple[str, str]] = ()
     crowded: Mapping[str, float] = field(default_factory=dict[str, float])
+    workers: Collection[str] = ()
 
     def may_include(self, row: Row) -> bool:
         """Return whether an attempt without an outcome may still be running."""
@@ -120,7 +127,7 @@ class Run:
 
 @dataclass(slots=True)
 class Crash:
-    """The last record of a process that stopped writing while it had running tasks, and the queues of those tasks."""
+    """The last record of a process that stopped writing while it held tasks, and the queues of those tasks."""
 
     worker: str
     at: float
@@ -160,12 +167,19 @@ async def read_stream(index: Index, wanted: StreamFilter, running: RunningTasks,
     if is_cut:
         since = finished[-1]["at"]
 
+    redeliveries = [row for row in (*finished, *unfinished) if row["is_redelivered"]]
+    writers = await index.writers() if redeliveries else []
+
     def lay_out() -> TaskStream:
         runs = [_run_of(row, row["state"], row["at"]) for row in finished]
         runs += [_open_run_of(row, running) for row in unfinished]
         runs = sorted((run for run in runs if run.end >= since), key=lambda run: run.start)
         start = max(since, runs[0].start) if is_fitted and runs else since
-        return TaskStream(runs, _crashes_of(unfinished, running), start, until, wanted.page, is_cut=is_cut)
+        crashes = _crashes_of(unfinished, running)
+        for crash in _unrecorded_crashes(_stopped(writers, running), finished, redeliveries):
+            if not any(abs(known.at - crash.at) < SILENCE_S and known.worker == crash.worker for known in crashes):
+                crashes.append(crash)
+        return TaskStream(runs, crashes, start, until, wanted.page, is_cut=is_cut)
 
     return await anyio.to_thread.run_sync(lay_out)  # In `fogactors up`, the broker shares the event loop.
 
@@ -195,6 +209,29 @@ def _crashes_of(unfinished: Sequence[Row], running: RunningTasks) -> list[Crash]
             crash = crashes.setdefault((row["worker"], row["writer"]), Crash(row["worker"], row["writer_at"]))
             crash.queues.add(row["queue"])
     return list(crashes.values())
+
+
+def _stopped(writers: Sequence[Row], running: RunningTasks) -> Iterator[Row]:
+    """Yield the processes that have been replaced, or whose executor no longer replies."""
+    newest_start = {row["worker"]: row["first_at"] for row in sorted(writers, key=lambda row: row["first_at"])}
+    for row in writers:
+        is_gone = row["worker"] not in running.workers or newest_start[row["worker"]] > row["last_at"]
+        if is_gone and row["last_at"] < running.known_until - REPORT_LAG_S:
+            yield row
+
+
+def _unrecorded_crashes(
+    stopped: Iterable[Row], finished: Sequence[Row], redeliveries: Sequence[Row]
+) -> Iterator[Crash]:
+    """Yield the crashes that redeliveries imply. A process that stops gracefully causes no failed deliveries."""
+    queues = defaultdict[int, set[str | None]](set)
+    for row in finished:
+        queues[row["writer"]].add(row["queue"])
+    for process in stopped:
+        crash = Crash(process["worker"], process["last_at"], queues[process["writer"]])
+        starts = (row["started"] for row in redeliveries if row["queue"] in crash.queues)
+        if crash.queues and any(crash.at < start < crash.at + SILENCE_S for start in starts):
+            yield crash
 
 
 class TaskStream:

@@ -45,6 +45,28 @@ async def test_only_plausible_redeliveries_are_attributed_to_a_crash():
     assert [(link.target.id, link.is_certain) for link in stream.links] == [("b", False)]
 
 
+FINISHED = record("a", ago_s=20, writer=1)
+REPLYING = RunningTasks(NOW, workers={"n/light", "other/light"})
+
+
+@pytest.mark.parametrize(
+    ("later", "running"), [([], IDLE), ([record("c", ago_s=10, writer=3)], REPLYING)], ids=["down", "restarted"]
+)
+async def test_redelivery_reveals_a_crash_that_left_no_record(later, running):
+    stream = await stream_of(FINISHED, redelivery("b", 18), *later, running=running)
+    assert [(crash.worker, NOW - crash.at) for crash in stream.crashes] == [("n/light", 20)]
+
+
+@pytest.mark.parametrize(
+    ("later", "running"),
+    [(redelivery("b", 18), REPLYING), (redelivery("b", 5), IDLE), (redelivery("b", 18, queue="other"), IDLE)],
+    ids=["idle", "stopped earlier", "other queue"],
+)
+async def test_unrelated_redelivery_does_not_imply_a_crash(later, running):
+    stream = await stream_of(FINISHED, later, running=running)
+    assert not stream.crashes
+
+
 async def test_missing_record_of_live_process_is_not_a_crash():
     stream = await stream_of(STARTED, record("b", ago_s=5, writer=1))
     assert stream.counts == {"unknown": 1, "succeeded": 1}
