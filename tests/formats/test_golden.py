@@ -35,6 +35,7 @@ PRIVATE = (
     # These modules read the output of other programs, or a subset of the fields of a covered message.
     "fogactors.cluster.",
     "fogactors.config.",
+    "fogactors.demo.",
     "fogactors.ops.",
     "fogactors.wire.codec",
 )
