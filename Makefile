@@ -18,8 +18,8 @@ PY := .venv/bin/python
 # Enable bytecode caching. Without it, each of the hundreds of test processes would recompile its imports.
 export PYTHONDONTWRITEBYTECODE :=
 PIP := $(PY) -m pip --disable-pip-version-check --quiet --quiet
-# Install this package. Argument: an extra. uv is five times faster than pip, but it ignores pip's configuration, so pip
-# takes over if uv fails, for example on a network that only reaches a private index.
+# Install this package. Argument: an extra. uv is five times faster than pip, but it ignores pip's configuration, so
+# fall back to pip if uv fails, for example when only a private index is reachable.
 install = $(PIP) install -c constraints.txt uv \
 	&& $(PY) -m uv pip install --quiet -p $(PY) -c constraints.txt -e '.[swarm,web,$(1)]' \
 	|| $(PIP) install --no-compile -c constraints.txt -e '.[swarm,web,$(1)]'
@@ -291,7 +291,8 @@ $(TEST): $(PY) pyproject.toml constraints.txt
 	@$(call install,test)
 	@touch $(RUNTIME) $@
 
-# Collect the tests once, in two halves, because every worker would otherwise compile them. The test run reports errors.
+# Collect the tests once, in two halves, because every worker would otherwise compile them.
+# Collection errors are ignored here, because the test run reports them.
 $(COMPILED): $(TEST)
 	@echo "Compiling the tests"
 	@for half in a-l m-z; do \

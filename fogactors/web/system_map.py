@@ -74,7 +74,7 @@ class SystemMap:
 def groups_of(snapshot: SystemStatus, known: Mapping[str, Group]) -> Mapping[str, Group]:
     """Return the group of each node, given the previous result.
 
-    A node keeps its place on the map when its heartbeats expire, and while the store is unavailable.
+    A node stays in its group when its heartbeats expire, and while the store is unavailable.
     """
     if snapshot.nodes is None:
         return known
@@ -101,7 +101,7 @@ def map_of(
     """Build the map.
 
     Args:
-        executors: The node, role and reply of each executor, or `None` if the executors could not be asked.
+        executors: The node, role and reply of each executor, or `None` if the executors could not be queried.
         leader: The broker node that holds the master lease.
         known: The latest result of `groups_of`.
     """
@@ -240,7 +240,7 @@ def _describe_worker(card: Card, beats: Sequence[Heartbeat], replies: Sequence[I
 
     cores = sum(load.cpu for load in loads)
     if cores > 0:
-        # Only the ratio is meaningful, because each service of a process reports the capacity that they share.
+        # Only the ratio is meaningful, because every service in a process reports the same shared capacity.
         reserved = sum(load.cpu_used for load in loads) / cores
         card.load = Gauge(reserved, f"{reserved:.0%} reserved")
         card.backlog = sum(load.waiting for load in loads)
