@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
-from fogactors.clock import utc_now
 from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import memory_text, problems_of
@@ -347,5 +346,5 @@ def test_broker_node_without_statistics_is_parsed_as_stopped():
 def test_unavailable_embedded_servers_suggest_starting_them():
     broker = BrokerStatus(address="a", kind=UP, error="no broker")
     store = StoreStatus(address="a", kind=UP, error="no store")
-    found = problems_of(SystemStatus(at=utc_now(), tiers=("light",), broker=broker, store=store))
-    assert [problem.command.startswith(UP) for problem in found] == [True, True]
+    found = told(broker=broker, store=store, queues=None, processes=None, letters=None)
+    assert found == [Mentions("broker_unavailable", UP), Mentions("store_unavailable", UP)]
