@@ -24,7 +24,7 @@ TASKS: Final[dict[str, TaskDef[..., Any]]] = {
     "compression": work.compression,
     "tokens": work.tokens,
 }
-"""The kinds of tasks, which run on the smallest, middle and largest tier."""
+"""The kinds of tasks, which run on the smallest, middle and largest tier, respectively."""
 SMALL_BYTES: Final = 4 * 1024
 LARGE_BYTES: Final = 12 * 1024
 MAX_IN_FLIGHT: Final = 512

@@ -129,7 +129,7 @@ def _counts_table(report: Report) -> Table:
     rows = (
         ("confirmed", report.confirmed, "tasks accepted by the broker"),
         ("completed", report.completed, "returned a result"),
-        ("failed", report.failed or None, "raised an exception"),
+        ("failed", report.failed or None, "finished without a return value"),
         ("redelivered", report.redelivered, "delivered again after a failure"),
         ("repeated", report.repeated, "started more than once"),
         ("lost", report.lost, "confirmed, but have no result"),

@@ -1,8 +1,8 @@
 """The Timeline page, which shows the attempts of each worker like the task stream of Dask's dashboard.
 
 A killed process cannot record its own crash. The evidence is an attempt that has a start in the history but no outcome,
-and that no executor reports as running. Short tasks may leave no such attempt. The evidence is then a process that is
-gone, and whose last record is closely followed by redeliveries from its queues.
+and that no executor reports as running. Short tasks may leave no such attempt. The evidence is then a process that has
+stopped, and whose last record is closely followed by redeliveries from its queues.
 
 All times are Unix times. Horizontal positions are percentages of the picture's width, and vertical positions are
 pixels.
@@ -30,24 +30,24 @@ from fogactors.wire.messages import Text
 REPORT_LAG_S: Final = 4.0
 """Seconds to allow for a task's start to appear in the executors' replies, or for its outcome to reach the index."""
 LATEST_S: Final = 300.0
-"""The longest period that is shown by default."""
+"""The longest period in seconds that is shown by default."""
 MIN_SPAN_S: Final = 0.01
 MAX_SPAN_S: Final = 86_400.0
 MAX_RUNS: Final = 20_000
 """The number of attempts above which the period is shortened."""
 MAX_BARS: Final = 600
-"""The number of attempts that are separate links. The others share one SVG path per lane and kind."""
+"""The maximum number of attempts drawn as clickable bars. The others share one SVG path per lane and kind."""
 MAX_LINKS: Final = 60
 MAX_ROWS: Final = 24
 """The number of concurrent attempts in a lane above which bars overlap."""
 ZOOM_COLUMNS: Final = 20
 ZOOM_FACTOR: Final = 5
 REDELIVERY_S: Final = 300.0
-"""How long after a crash a redelivery is attributed to it."""
+"""The time in seconds after a crash during which a redelivery is attributed to that crash."""
 SILENCE_S: Final = 5.0
-"""How soon after a process's last record a redelivery must start, if it is the only evidence of a crash."""
+"""The maximum time in seconds from a process's last record to a redelivery that is the only evidence of a crash."""
 BURST_S: Final = 2.0
-"""How long after a crash's first redelivery the others must start. Later ones may have a different cause."""
+"""The maximum time in seconds from a crash's first redelivery to its last. Later ones may have a different cause."""
 LABEL_PX: Final = 30
 FLAG_PX: Final = 18
 MIN_WIDTH: Final = 0.08
@@ -136,7 +136,7 @@ class Crash:
 
 @dataclass(slots=True)
 class WorkerLane:
-    """The band of the picture that belongs to one executor."""
+    """The horizontal strip of the timeline that shows one executor's attempts."""
 
     worker: str
     runs: list[Run]
@@ -349,7 +349,7 @@ class TaskStream:
             if run.kind == "interrupted":
                 interrupted[run.id] = run
 
-        # A task that started just before a crash has no record there, so only its queue and its time suggest the cause.
+        # An attempt that started just before a crash is not recorded, so only the queue and timing suggest the cause.
         for crash in self.crashes[:MAX_LINKS]:
             lane = self.lanes[crash.worker]
             deadline = crash.at + REDELIVERY_S
