@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Annotated, NoReturn
+from typing import Annotated, Final, NoReturn
 
 import msgspec
 import typer
@@ -23,6 +23,8 @@ from fogactors.demo.run import Demo
 from fogactors.demo.view import View
 from fogactors.errors import ConfigError
 from fogactors.observe.terminal import create_console
+
+MAX_ROW_BYTES: Final = 1 << 20
 
 InputPath = Annotated[
     Path | None,
@@ -81,7 +83,24 @@ def find_inputs(path: Path | None, limit: int | None, out: Path | None) -> Input
     """Return the files that the options select. Raises `ConfigError`."""
     if path is None:
         return sample_standard_library(limit or SAMPLE_FILES)
-    return scan(path, limit=limit, exclude=() if out is None else (out.resolve(),))
+    if out is None:
+        return scan(path, limit=limit)
+    inputs = scan(path, limit=limit, exclude=(out.resolve(),))
+    if out.resolve().is_relative_to(inputs.root) and _has_other_data(out):
+        raise ConfigError(f"--out {out} would overwrite an input file; specify another file")
+    return inputs
+
+
+def _has_other_data(path: Path) -> bool:
+    """Return whether a file contains anything but the results of an earlier run."""
+    if not path.is_file() or path.stat().st_size == 0:
+        return False
+    try:
+        with path.open("rb") as file:
+            row = msgspec.json.decode(file.readline(MAX_ROW_BYTES), type=dict[str, object])
+    except (OSError, msgspec.DecodeError):
+        return True
+    return not row.keys() >= {"path", "kind", "tier", "check"}
 
 
 def run_demo(

@@ -27,8 +27,9 @@ class Row(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         state: The task's final state, or `rejected` if it could not be submitted.
-        wait_s: Seconds from submission to the last start, or `None` if the task never started.
-        run_s: The duration of the last attempt in seconds, or `None` if the task never started.
+        attempts: The number of attempts, which includes retries but not redeliveries.
+        wait_s: Seconds from submission to the start of the run whose result was kept, or `None` if there was no run.
+        run_s: The duration of that run in seconds.
     """
 
     path: str

@@ -88,7 +88,7 @@ class Demo:
             self.on_report(report)
             self._exit_code = 1 if report.problems else 0
             if self.keep:
-                self.view.print_links(deployment.links | {"Stop": "press Ctrl-C"})
+                self.view.print_links(links | {"Stop": "press Ctrl-C"})
                 await anyio.sleep_forever()
 
     async def _run_job(self, deployment: Deployment, narrator: Narrator) -> Report:

@@ -153,9 +153,16 @@ def test_non_utf8_filename_affects_only_that_file(demo, folder):
 
 @pytest.mark.system
 def test_output_file_is_not_an_input(demo, folder):
-    (folder / "out.jsonl").touch()
-    _, report = demo("--no-faults", "--out", folder / "out.jsonl")
-    assert report["files"] == 3
+    for _ in range(2):
+        _, report = demo("--no-faults", "--out", folder / "out.jsonl")
+        assert report["files"] == 3
+
+
+def test_output_file_cannot_overwrite_an_input(fogactors, folder):
+    code, _, stderr = fogactors("demo", folder, "--out", folder / "b.bin")
+    assert code == 2
+    assert stderr == Mentions("--out", "b.bin", "input")
+    assert (folder / "b.bin").stat().st_size == 6000
 
 
 @pytest.mark.system
