@@ -57,6 +57,7 @@ class View:
         """Display the job's progress. Run this method in the background."""
         if self._is_live:
             with Live(console=self._console, auto_refresh=False, transient=True) as live:
+                self._console.show_cursor()  # Otherwise, the cursor would stay hidden after Ctrl-Z or SIGKILL.
                 while True:
                     live.update(_dashboard(ledger, monitor, narrator), refresh=True)
                     await anyio.sleep(REFRESH_S)
