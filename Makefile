@@ -55,7 +55,7 @@ on-stores = for store in $(1); do echo "== $$store"; FOGACTORS_TEST_STORE=$$stor
 STORES ?= $(shell $(PY) -c 'from tests.services.releases import STORES; print(*STORES)')
 MATRIX_STORES := redis-7.0 valkey-9.1
 STORE_TESTS := $(addprefix tests/store/test_,capabilities.py contract*.py redis_access.py)
-STORE_SYSTEM_TESTS := $(addprefix tests/integration/test_,compatibility.py flows.py steps.py)
+STORE_SYSTEM_TESTS := tests/runtime/test_compatibility.py $(addprefix tests/features/,flows/test_processes.py steps/test_processes.py)
 
 PYTHONS := 3.11 3.12 3.13 3.14
 VERSION ?= $(lastword $(PYTHONS))
@@ -76,10 +76,10 @@ demo-cluster: ## Run the same job on three RabbitMQ nodes, and kill the master (
 	@echo "and downloads RabbitMQ and Redis into $${XDG_CACHE_HOME:-~/.cache}/fogactors." >&2
 	@[ "$$(id -u)" = 0 ] || { echo "Run it as root, or run 'make demo', which needs no privileges." >&2; exit 2; }
 	@$(SUBMAKE) --silent $(TEST) >&2
-	@$(PY) -m tests.demo.cluster $(ARGS)
+	@$(PY) -m tests.cli.demo.cluster $(ARGS)
 
 recording: $(TEST) ## Regenerate the README's recording of the demo, docs/images/demo.svg
-	@$(PY) -m tests.demo.recording docs/images/demo.svg
+	@$(PY) -m tests.cli.demo.recording docs/images/demo.svg
 
 shop: $(RUNTIME) ## Run the example in examples/shop, on the embedded broker or on RabbitMQ
 	@cd examples/shop && ../../$(PY) shop.py
@@ -128,7 +128,7 @@ test-system: $(DEV) ## Run the system tests and the expensive tests, and build t
 	@$(STAGE) "system tests" $(call with-services) --durations=10 \
 		-m "(system or expensive) and not slow and not alone and not swarm" $(ARGS)
 ifeq ($(strip $(ARGS)),)
-	@$(STAGE) "three-node RabbitMQ cluster" $(PY) -m pytest tests/integration -m "alone and not slow"
+	@$(STAGE) "three-node RabbitMQ cluster" $(PY) -m pytest tests/roles -m "alone and not slow"
 	@$(SUBMAKE) --silent $(DOCS)
 	@$(STAGE) "documentation" $(SUBMAKE) docs & docs=$$!; \
 	FOG_SWARM_RATE=100 FOG_SWARM_TLS=on $(STAGE) "five-host Docker Swarm with TLS" \
@@ -153,7 +153,7 @@ test-compatibility: $(DEV) ## Test the servers in docs/reference/servers.md, e.g
 	@$(call on-stores,$(filter $(MATRIX_STORES),$(STORES)),$(PY) -m tests.services run --redis -- $(PY) -m pytest \
 		tests/store/test_equivalence.py -m "not slow")
 	@echo "== brokers"
-	@$(PY) -m tests.services run -- $(PY) -m pytest tests/integration/test_compatibility.py -k TestBroker
+	@$(PY) -m tests.services run -- $(PY) -m pytest tests/runtime/test_compatibility.py -k TestBroker
 
 test-full: check docs ## Run everything, including the slow tests, the version matrix and all Swarm scenarios
 	@$(STAGE) "all tests" $(PY) -m tests.services run -- $(PY) -m pytest -m "not swarm" $(ARGS)
@@ -178,7 +178,7 @@ failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/re
 	$(PY) -m tests.swarm.failover docs/reference/failover.json; exit $$failed
 
 screenshots: $(DEV) ## Regenerate the console screenshots in docs/images/console
-	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/web/test_story.py tests/web/test_pictures.py
+	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/ops/console/test_story.py tests/ops/console/test_pictures.py
 	@for name in overview map timeline tasks task flow queues workers trees actors letter; do cp "build/screenshots/$$name.png" docs/images/console; done
 
 fmt: $(DEV) ## Format the code and apply automatic lint fixes

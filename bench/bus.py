@@ -42,13 +42,13 @@ from fogactors import task
 from fogactors.bus import Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.core import ActorSystem, ChildSpec
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.runtime.boot import GC_AFTER
 from fogactors.store import Store
 from fogactors.store.connect import create_store
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.executor.actor import TierExecutor
 from fogactors.tasks.executor.config import ExecutorConfig

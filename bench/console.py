@@ -13,11 +13,11 @@ from tempfile import TemporaryDirectory
 import anyio
 import psutil
 
-from tests.integration.conftest import VARIABLES
-from tests.integration.fog import Fog, Services, apply_topology, connected, own_vhost
+from tests.ops.console import shop
+from tests.ops.console.support import TOKEN, Visitor, browsing, shopping, start_console, start_worker
+from tests.support.fixtures import VARIABLES
+from tests.support.fog import Fog, Services, apply_topology, connected, own_vhost
 from tests.support.polling import eventually
-from tests.web import shop
-from tests.web.support import TOKEN, Visitor, browsing, shopping, start_console, start_worker
 
 TASKS, BATCH = 100_000, 5000
 PAINT = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime"

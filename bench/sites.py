@@ -22,15 +22,15 @@ import anyio
 import psutil
 
 from fogactors.bus.base import Delivery, Message
-from fogactors.clock import utc_now
-from fogactors.config.settings import load
 from fogactors.edge.site import Site
-from fogactors.journal import Journal
+from fogactors.embedded.journal import Journal
 from fogactors.ops.enrollment import add_site, remove_site
 from fogactors.ops.topology import apply_topology
+from fogactors.runtime.config.settings import load
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.program import Program
 from fogactors.testing import eventually
+from fogactors.util.clock import utc_now
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import TaskIds
 from fogactors.wire.messages import TaskMessage

@@ -27,7 +27,7 @@ import anyio
 
 from fogactors import File, Service
 from fogactors.core.scopes import background
-from fogactors.messaging import Session
+from fogactors.features.messaging import Session
 from fogactors.testing import eventually
 from fogactors.wire.work import work_topology
 

@@ -11,14 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fogactors.util.imports import import_without_gc
 
 if TYPE_CHECKING:
-    from fogactors.actors.context import NamedTimer, TurnContext
-    from fogactors.actors.define import ActorRef, Durable
-    from fogactors.actors.outcomes import TaskFailure
-    from fogactors.actors.queries import query
-    from fogactors.actors.store import KeyPage
-    from fogactors.compat.taskqueue import QueueTask, TaskQueue
-    from fogactors.config.settings import Settings
-    from fogactors.config.settings import load as load_settings
+    from fogactors.contrib.compat.taskqueue import QueueTask, TaskQueue
     from fogactors.core import Actor, ActorSystem, ChildSpec, Ref, Stop, SupervisorSpec
     from fogactors.edge.client import UplinkStatus
     from fogactors.errors import (
@@ -46,24 +39,31 @@ if TYPE_CHECKING:
         TaskFailed,
         WireError,
     )
-    from fogactors.flows.define import Flow, chain, gather
-    from fogactors.flows.handle import FlowHandle
-    from fogactors.flows.results import FlowFailure, Outcome, Results
-    from fogactors.messaging.event import Event
-    from fogactors.messaging.events import EventBus
-    from fogactors.messaging.rpc_client import RPCClient
-    from fogactors.messaging.rpc_server import RPCServer
+    from fogactors.features.actors.context import NamedTimer, TurnContext
+    from fogactors.features.actors.define import ActorRef, Durable
+    from fogactors.features.actors.outcomes import TaskFailure
+    from fogactors.features.actors.queries import query
+    from fogactors.features.actors.store import KeyPage
+    from fogactors.features.flows.define import Flow, chain, gather
+    from fogactors.features.flows.handle import FlowHandle
+    from fogactors.features.flows.results import FlowFailure, Outcome, Results
+    from fogactors.features.messaging.event import Event
+    from fogactors.features.messaging.events import EventBus
+    from fogactors.features.messaging.rpc_client import RPCClient
+    from fogactors.features.messaging.rpc_server import RPCServer
+    from fogactors.features.steps.context import Context
     from fogactors.ops.topology import apply_topology
-    from fogactors.payloads.client import Transfer, track_transfers
-    from fogactors.payloads.file import File
+    from fogactors.runtime.config.settings import Settings
+    from fogactors.runtime.config.settings import load as load_settings
     from fogactors.service import task
     from fogactors.service.default import default_service
     from fogactors.service.service import Service
-    from fogactors.steps.context import Context
     from fogactors.tasks.client.handle import Handle
     from fogactors.tasks.client.submitter import Submitter
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
     from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, add_middleware, remove_middleware
+    from fogactors.tasks.payloads.client import Transfer, track_transfers
+    from fogactors.tasks.payloads.file import File
     from fogactors.tasks.process.setup import preload
     from fogactors.tasks.resources import use
     from fogactors.tasks.retry import PermanentError, Retry, RetryableError, RetryPolicy, Skip
@@ -163,29 +163,29 @@ __all__ = [
 ]
 
 _EXPORTS = {
-    "actors.context": ("NamedTimer", "TurnContext"),
-    "actors.define": ("ActorRef", "Durable"),
-    "actors.outcomes": ("TaskFailure",),
-    "actors.queries": ("query",),
-    "actors.store": ("KeyPage",),
-    "compat.taskqueue": ("QueueTask", "TaskQueue"),
-    "config.settings": ("Settings", "load_settings"),
+    "features.actors.context": ("NamedTimer", "TurnContext"),
+    "features.actors.define": ("ActorRef", "Durable"),
+    "features.actors.outcomes": ("TaskFailure",),
+    "features.actors.queries": ("query",),
+    "features.actors.store": ("KeyPage",),
+    "contrib.compat.taskqueue": ("QueueTask", "TaskQueue"),
+    "runtime.config.settings": ("Settings", "load_settings"),
     "core": ("Actor", "ActorSystem", "ChildSpec", "Ref", "Stop", "SupervisorSpec"),
     "edge.client": ("UplinkStatus",),
-    "flows.define": ("Flow", "chain", "gather"),
-    "flows.handle": ("FlowHandle",),
-    "flows.results": ("FlowFailure", "Outcome", "Results"),
-    "messaging.event": ("Event",),
-    "messaging.events": ("EventBus",),
-    "messaging.rpc_client": ("RPCClient",),
-    "messaging.rpc_server": ("RPCServer",),
+    "features.flows.define": ("Flow", "chain", "gather"),
+    "features.flows.handle": ("FlowHandle",),
+    "features.flows.results": ("FlowFailure", "Outcome", "Results"),
+    "features.messaging.event": ("Event",),
+    "features.messaging.events": ("EventBus",),
+    "features.messaging.rpc_client": ("RPCClient",),
+    "features.messaging.rpc_server": ("RPCServer",),
     "ops.topology": ("apply_topology",),
     "service": ("task",),
     "service.default": ("default_service",),
     "service.service": ("Service",),
-    "steps.context": ("Context",),
-    "payloads.client": ("Transfer", "track_transfers"),
-    "payloads.file": ("File",),
+    "features.steps.context": ("Context",),
+    "tasks.payloads.client": ("Transfer", "track_transfers"),
+    "tasks.payloads.file": ("File",),
     "tasks.client.handle": ("Handle",),
     "tasks.client.submitter": ("Submitter",),
     "tasks.client.tracker": ("Cancellation", "TaskStatus"),

@@ -23,7 +23,7 @@ def main() -> None:
     # and again at exit would take 20 to 30% of a short command's time.
     gc.disable()
     try:
-        from fogactors import cli
+        from fogactors.cli import main as cli
 
         cli.preload(sys.argv[1:])
     except KeyboardInterrupt:

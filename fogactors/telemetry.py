@@ -1,6 +1,6 @@
 """The telemetry events that workers emit, and utilities for the standard `logging` module."""
 
-from fogactors.actors.events import (
+from fogactors.features.actors.events import (
     ActorBlocked,
     ActorMessagesMissing,
     ActorTimersDelayed,
@@ -9,10 +9,8 @@ from fogactors.actors.events import (
     TurnRetried,
     TurnsCommitted,
 )
-from fogactors.flows.events import FlowDelayed, FlowLost
-from fogactors.limits.limiter import PermitLost
-from fogactors.logs.events import Log
-from fogactors.logs.records import JsonFormatter, TextFormatter, add_ids
+from fogactors.features.flows.events import FlowDelayed, FlowLost
+from fogactors.features.limits.limiter import PermitLost
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
     CancellationsUnknown,
@@ -42,6 +40,8 @@ from fogactors.tasks.events import (
     WorkerQuarantined,
     WorkerStuck,
 )
+from fogactors.tasks.logs.events import Log
+from fogactors.tasks.logs.records import JsonFormatter, TextFormatter, add_ids
 
 __all__ = [
     # logging

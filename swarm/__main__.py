@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fogactors.cli import main
+from fogactors.cli.main import main
 from swarm.commands import swarm
 
 if __name__ == "__main__":

@@ -9,11 +9,11 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from fogactors.clock import time_source
 from fogactors.tasks.process.setup import preloaded
+from fogactors.util.clock import time_source
 from tests.support.machine import Machine
 
-pytest_plugins = ["tests.tiers", "tests.virtual_time"]
+pytest_plugins = ["tests.tiers", "tests.virtual_time", "tests.support.fixtures"]
 
 # Hypothesis fails slow examples by default, and any example can be slow on a busy machine.
 settings.register_profile(

@@ -19,7 +19,10 @@ DJANGO = "fogactors.contrib.django"
 CONTRIB = [f"fogactors.contrib.{path.stem}" for path in sorted(ROOT.glob("fogactors/contrib/[!_]*.py"))]
 MODULES = [
     "fogactors",
-    *(f"fogactors.{name}" for name in ["core", "errors", "testing", "compat.blocking", "messaging", "telemetry"]),
+    *(
+        f"fogactors.{name}"
+        for name in ["core", "errors", "testing", "contrib.compat.blocking", "features.messaging", "telemetry"]
+    ),
 ]
 MODULES += [module for module in CONTRIB if module != DJANGO]
 # Dotted names in the docs that are not imports: loggers, span attributes, Sentry tags and the demo's FOG_TASKS_MODULES.
@@ -28,7 +31,7 @@ NOT_IMPORTS |= {f"fogactors.{tag}" for tag in ("flow_id", "id", "kind", "name", 
 NOT_IMPORTS |= {
     "fogactors.attempt",
     "fogactors.middleware",
-    "fogactors.demo.work",
+    "fogactors.cli.demo.work",
     "fogactors.db",
     "fogactors.db.damaged",
 }
@@ -123,11 +126,11 @@ def test_docs_and_examples_use_only_public_modules(path: Path):
 @pytest.mark.parametrize(
     "text",
     [
-        "from fogactors.config.settings import load",
+        "from fogactors.runtime.config.settings import load",
         "from fogactors.tasks import (\n    logs,\n)",
         "from fogactors import Service, wire",
         "import fogactors.tasks",
-        '{"()": "fogactors.logs.records.JsonFormatter"}',
+        '{"()": "fogactors.tasks.logs.records.JsonFormatter"}',
     ],
 )
 def test_use_of_internal_names_in_docs_is_detected(text: str):

@@ -7,9 +7,9 @@ The language of a fenced block determines how it is checked:
 - In `console` blocks, each `$ fogactors` command must print the lines that follow it. `...` matches any text.
 - `toml` blocks must be valid actors.toml files, and `yaml` blocks must be valid YAML.
 - The `make` targets in `sh` blocks must exist.
-- `python-pika` blocks run against a real broker in tests/integration/test_foreign.py.
-- `python-django` blocks are files of the Django project in tests/integration/test_django.py.
-- The `python-mqtt` block runs against Mosquitto in tests/integration/test_mqtt.py.
+- `python-pika` blocks run against a real broker in tests/wire/test_foreign.py.
+- `python-django` blocks are files of the Django project in tests/contrib/django/test_django.py.
+- The `python-mqtt` block runs against Mosquitto in tests/service/test_mqtt.py.
 - `text` blocks are not checked. MyST directives, such as `{toctree}`, are checked by `make docs`.
 """
 
@@ -27,8 +27,10 @@ from typing import Any
 import pytest
 import yaml
 
-from fogactors.config.settings import load
-from tests.integration import test_django, test_foreign, test_mqtt
+from fogactors.runtime.config.settings import load
+from tests.contrib.django import test_django
+from tests.service import test_mqtt
+from tests.wire import test_foreign
 
 ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")]
@@ -101,13 +103,13 @@ def test_documentation_code_block_is_valid(kind, text, files, name, tmp_path):
                 elif words:
                     assert words[0] in {"git", "cd", ".venv/bin/python"}, f"no check exists for the command {line!r}"
         case "python-pika":  # needs a broker
-            assert text in test_foreign.SCRIPT, "tests/integration/test_foreign.py does not run it"
+            assert text in test_foreign.SCRIPT, "tests/wire/test_foreign.py does not run it"
         case "python-django":  # needs a newer Python
             assert text.partition("\n")[2] in (content for _, content in test_django.FILES), (
-                "tests/integration/test_django.py does not use it"
+                "tests/contrib/django/test_django.py does not use it"
             )
         case "python-mqtt":  # needs Mosquitto
-            assert text == test_mqtt.RECIPE, "tests/integration/test_mqtt.py does not run it"
+            assert text == test_mqtt.RECIPE, "tests/service/test_mqtt.py does not run it"
         case _:
             assert kind in {"text", "{toctree}"}, f"no check exists for {kind!r} blocks"
 

@@ -22,7 +22,7 @@ import pytest
 from fastapi import FastAPI
 
 from fogactors import Context, PermanentError, Retry, RPCServer, TaskQueue
-from fogactors.store.embedded.registry import local_store
+from fogactors.embedded.store.registry import local_store
 from fogactors.testing import Fog
 from tests.test_api_reference import DJANGO, MODULES, ROOT, documented, exported
 
@@ -192,7 +192,7 @@ def isolate(monkeypatch, tmp_path):
 
     monkeypatch.chdir(tmp_path)
     Path("letter.txt").write_text("Dear reader,\n")
-    monkeypatch.setattr("fogactors.messaging.rpc_server.stop_signal", stop_signal)
+    monkeypatch.setattr("fogactors.features.messaging.rpc_server.stop_signal", stop_signal)
 
 
 @pytest.mark.system

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple, get_args
 import pytest
 
 from fogactors import Service
-from fogactors.config.settings import Settings
-from fogactors.config.topology import topology_of
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.topology import topology_of
 from fogactors.wire.topology import RPC_PREFIX
 
 PAGE = Path(__file__).parent.parent / "docs/reference/limits.md"
@@ -45,7 +45,7 @@ def read_rows() -> list[Row]:
 
 
 def source(name: str) -> Any:
-    """Return the object with this name in the fogactors package, such as `flows.define:MAX_DEPTH`."""
+    """Return the object with this name in the fogactors package, such as `features.flows.define:MAX_DEPTH`."""
     return pkgutil.resolve_name(f"fogactors.{name}")
 
 
@@ -64,36 +64,36 @@ FAMILIES = {family.prefix: family.policy for family in topology_of(Settings()).f
 CONSTANTS: dict[str, str | float | None] = {
     "Delay, deadline, `result_ttl` or `unique_s`": "tasks.retry:MAX_DELAY_S",
     "[Crashes](sizing.md#reconnects) that a task survives": "tasks.executor.crashes:CRASHES_ALLOWED",
-    "`max_retries` of a `TaskQueue` task": "compat.taskqueue:MAX_RETRIES",
-    "Saved steps of one task, as a share of the store's memory": "steps.store:TASK_SHARE",
+    "`max_retries` of a `TaskQueue` task": "contrib.compat.taskqueue:MAX_RETRIES",
+    "Saved steps of one task, as a share of the store's memory": "features.steps.store:TASK_SHARE",
     "Progress note": "tasks.context:NOTE_LIMIT",
     "Recorded error message": "wire.calls:MESSAGE_LIMIT",
     "Recorded traceback": "wire.calls:TRACEBACK_LIMIT",
     "Recorded output of an attempt": "tasks.output:KEPT_CHARS",
-    "Any message on `fogactors up`": "bus.embedded.server.channel:BODY_MAX",
+    "Any message on `fogactors up`": "embedded.broker.server.channel:BODY_MAX",
     "Header names and values, in total": "tasks.interception:MAX_HEADERS",
     "One transfer to or from a child process": "tasks.process.frames:MAX_FRAME",
     "Tasks in a [tier's queue](queues.md#limits-of-a-services-queues) on RabbitMQ": "wire.topology:TIER_MAX_LENGTH",
-    "Levels of nested `[policies]` prefixes": "config.topology:MAX_NESTED",
+    "Levels of nested `[policies]` prefixes": "runtime.config.topology:MAX_NESTED",
     "Run time of an event handler": default(Service.on, "time_limit"),
-    "Time that a worker may hold an event": "messaging.events:MAX_HOLD_S",
-    "Crashes at which an event fails": "messaging.subscriber:CRASH_LIMIT",
+    "Time that a worker may hold an event": "features.messaging.events:MAX_HOLD_S",
+    "Crashes at which an event fails": "features.messaging.subscriber:CRASH_LIMIT",
     "Wait for the reply to a remote call": "service.rpc:CALL_S",
     "Requests in a call queue": FAMILIES[RPC_PREFIX].max_length,
-    "Message of a flow step": "flows.submit:MAX_STEP_BYTES",
-    "Nesting depth of a flow": "flows.define:MAX_DEPTH",
+    "Message of a flow step": "features.flows.submit:MAX_STEP_BYTES",
+    "Nesting depth of a flow": "features.flows.define:MAX_DEPTH",
     "One flow, as a share of the store's available memory": source("store.budget:LIVE_SHARE") / 2,
     "Arguments of a schedule": "service.schedules:ARGS_LIMIT",
-    "Interval of a schedule": "schedules.timing:LONGEST_S",
-    "`missed_max`": "schedules.timing:MISSED_LIMIT",
-    "State, including timers and delayed messages": "actors.turn:MAX_STATE_BYTES",
-    "Message or reply": "actors.turn:MAX_MESSAGE_BYTES",
-    "Arguments of a delayed message": source("actors.turn:MAX_STATE_BYTES") / 2,
-    "Messages, tasks and events of one turn": "actors.turn:MAX_TURN_BYTES",
-    "Messages in a durable mailbox": "actors.store:MAILBOX_LIMIT",
+    "Interval of a schedule": "features.schedules.timing:LONGEST_S",
+    "`missed_max`": "features.schedules.timing:MISSED_LIMIT",
+    "State, including timers and delayed messages": "features.actors.turn:MAX_STATE_BYTES",
+    "Message or reply": "features.actors.turn:MAX_MESSAGE_BYTES",
+    "Arguments of a delayed message": source("features.actors.turn:MAX_STATE_BYTES") / 2,
+    "Messages, tasks and events of one turn": "features.actors.turn:MAX_TURN_BYTES",
+    "Messages in a durable mailbox": "features.actors.store:MAILBOX_LIMIT",
     "Delay or period of a timer": "tasks.retry:MAX_DELAY_S",
     "Running actors per class and process": default(Service.actor, "concurrency"),
-    "Crashes at which a message fails": "actors.store:MAX_CRASHES",
+    "Crashes at which a message fails": "features.actors.store:MAX_CRASHES",
     "Messages in a local mailbox": default(source("core.spec:ChildSpec"), "mailbox"),
     "Restarts within five seconds": default(source("core.spec:Intensity"), "max_restarts"),
     "Concurrency of a worker, or slots of a tier": "tasks.tiers:MAX_SLOTS",
@@ -102,34 +102,34 @@ CONSTANTS: dict[str, str | float | None] = {
     "Cancellations, as a share of the store's memory": "store.budget:CANCELLATION_SHARE",
     "Arguments or result in a history record": "tasks.history:JSON_BYTES",
     "Cancellations": "store.results:CANCEL_KEEP_S",
-    "IDs of handled events": default(source("messaging.events:EventBusOptions"), "dedup_window_s"),
+    "IDs of handled events": default(source("features.messaging.events:EventBusOptions"), "dedup_window_s"),
     "Outcome that a durable actor has not handled": "service.outcomes:HOLD_S",
     "Values in one message from a site, excluding files": "edge.gateway.peer:MAX_BODY_BYTES",
     "Unfinished offloaded tasks of a site": "edge.offload.offloader:MAX_TASKS",
     "Labels that a site's tasks use": "edge.gateway.submissions:MAX_LABELS",
     "Recent results that are held for an offline site": "edge.gateway.peer:MAX_RECENT",
     "Time that results are held for an offline site": "edge.gateway.session:HOLD_S",
-    "Console session": "web.access:SESSION_S",
-    "Failed console logins per address and minute": "web.access:MAX_FAILURES_PER_MINUTE",
-    "Console pages with live updates": "web.site:MAX_STREAMS",
+    "Console session": "ops.console.access:SESSION_S",
+    "Failed console logins per address and minute": "ops.console.access:MAX_FAILURES_PER_MINUTE",
+    "Console pages with live updates": "ops.console.site:MAX_STREAMS",
     "Processes that report metrics": "roles.metrics.reports:MAX_PROCESSES",
     "Lost nodes that are listed": "store.nodes:MAX_LOST",
     "Service name": longest(source("service.service:Service._name_pattern")),
     "Task name": "tasks.task:_NAME_LIMIT",
     "Task ID": longest(source("wire.ids:_CUSTOM")),
     "Idempotency key of a task": "tasks.client.idempotency:KEY_LIMIT",
-    "Name of a saved step": "steps.step:NAME_LIMIT",
+    "Name of a saved step": "features.steps.step:NAME_LIMIT",
     "Label, node name or site name": longest(source("tasks.placement:LABEL")),
-    "Event type or pattern": "messaging.event:NAME_LIMIT",
-    "Event group": "messaging.event:GROUP_LIMIT",
+    "Event type or pattern": "features.messaging.event:NAME_LIMIT",
+    "Event group": "features.messaging.event:GROUP_LIMIT",
     "Schedule name": longest(source("service.schedules:_NAME")),
-    "Name of a durable actor class": longest(source("actors.define:_NAME")),
-    "An actor's key, timer name or idempotency key": "actors.turn:MAX_KEY_LENGTH",
-    "`TaskQueue` name": longest(source("compat.taskqueue:_NAME")),
-    "`TaskQueue` task type": "compat.taskqueue:TYPE_LIMIT",
-    "`RPCServer` service name": longest(source("messaging.rpc_server:_SERVICE")),
-    "Name of a custom queue, exchange or policy": longest(get_args(source("config.tables:Entity"))[1].pattern),
-    "Name of a `File`": "payloads.references:MAX_NAME_BYTES",
+    "Name of a durable actor class": longest(source("features.actors.define:_NAME")),
+    "An actor's key, timer name or idempotency key": "features.actors.turn:MAX_KEY_LENGTH",
+    "`TaskQueue` name": longest(source("contrib.compat.taskqueue:_NAME")),
+    "`TaskQueue` task type": "contrib.compat.taskqueue:TYPE_LIMIT",
+    "`RPCServer` service name": longest(source("features.messaging.rpc_server:_SERVICE")),
+    "Name of a custom queue, exchange or policy": longest(get_args(source("runtime.config.tables:Entity"))[1].pattern),
+    "Name of a `File`": "tasks.payloads.references:MAX_NAME_BYTES",
     "Most duration settings": "util.ranges:YEAR_S",
 }
 

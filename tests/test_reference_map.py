@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 import yaml
 
-from fogactors.compat import blocking
+from fogactors.contrib.compat import blocking
 from fogactors.errors import ConfigError
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 from fogactors.store.heartbeats import broker_key

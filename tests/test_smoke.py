@@ -7,11 +7,11 @@ from contextlib import ExitStack
 import anyio
 import pytest
 
-from tests.integration.fog import Fog, Services, apply_topology, own_up, own_vhost
 from tests.services import RabbitMQ, RedisServer, ServiceUnavailable, service_url, skip_or_fail
 from tests.services.releases import version_here
 from tests.services.routes import cached_route
 from tests.services.server import Server
+from tests.support.fog import Fog, Services, apply_topology, own_up, own_vhost
 
 pytestmark = [pytest.mark.smoke, pytest.mark.asyncio]
 

@@ -50,7 +50,7 @@ def test_missing_service_fails_in_ci(run):
 
 
 @pytest.mark.parametrize(
-    ("folder", "tier", "seconds"), [("tests/core", "not system", 120), ("tests/integration", "system", 600)]
+    ("folder", "tier", "seconds"), [("tests/core", "not system", 120), ("tests/clients", "system", 600)]
 )
 def test_folder_determines_tier_and_timeout(run, folder, tier, seconds):
     source = f"import signal\ndef test_alarm(): assert {seconds - 60} < signal.alarm(0) <= {seconds}"
@@ -82,7 +82,7 @@ def test_smoke_test_installs_nothing_without_cached_servers(tmp_path, ci, outcom
 
 
 def test_fast_tier_does_not_import_system_folders(run):
-    assert run("tests/integration", "raise ImportError", "-m", "not system and not slow")[-1].startswith("no tests ran")
+    assert run("tests/clients", "raise ImportError", "-m", "not system and not slow")[-1].startswith("no tests ran")
 
 
 def test_fast_test_that_starts_process_fails(run):

@@ -40,7 +40,7 @@ for module in pkgutil.walk_packages(fogactors.__path__, "fogactors."):
         importlib.import_module(module.name)
 
 from fogactors import EventBus, task
-from fogactors.compat import blocking
+from fogactors.contrib.compat import blocking
 from fogactors.testing import fog
 
 

@@ -6,7 +6,7 @@ import sys
 
 from sphinx.application import Sphinx
 
-GENERATE = [sys.executable, "-m", "typer", "fogactors.cli", "utils", "docs", "--name", "fogactors"]
+GENERATE = [sys.executable, "-m", "typer", "fogactors.cli.main", "utils", "docs", "--name", "fogactors"]
 
 
 def link_commands(section: str, reference: str) -> str:

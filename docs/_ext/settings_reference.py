@@ -15,8 +15,8 @@ from msgspec.structs import fields
 from sphinx.application import Sphinx
 from sphinx.util import logging
 
-from fogactors.config.load import env_name, is_table
-from fogactors.config.tables import Tables
+from fogactors.runtime.config.load import env_name, is_table
+from fogactors.runtime.config.tables import Tables
 
 TYPE_NAMES = {bool: "boolean", int: "integer", float: "number", str: "string"}
 INHERITED = {"policies.<name>": "queues.<name>"}  # the sample file describes their shared keys only once

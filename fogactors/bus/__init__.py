@@ -1,4 +1,9 @@
-"""Broker access: the `Bus` protocol, which the `amqp` and `embedded` packages implement."""
+"""The broker client.
+
+Start reading at `base`, which defines the `Bus` protocol. `amqp` implements it for RabbitMQ and `fogactors up`, and
+`connect` selects the client for a URL. `admin` and `management` perform administration, and `link` is the actor that
+owns a connection. The embedded broker is in `fogactors.embedded`.
+"""
 
 from fogactors.bus.base import (
     MAX_BODY,

@@ -22,11 +22,8 @@ from fogactors.bus.amqp.bus import DECLARE_TIMEOUT_S
 from fogactors.bus.amqp.connection import CloseReason, describe
 from fogactors.bus.amqp.connector import CLOSE_S
 from fogactors.bus.amqp.login import CLIENT, connect_any, login_error, login_mechanism, socket_error, tls_context
-from fogactors.bus.base import Message, fits_property
-from fogactors.bus.embedded.channel import WireMessage
+from fogactors.bus.base import Message, WireMessage, fits_property
 from fogactors.bus.hosts import Hosts, parse_hosts
-from fogactors.clock import loop_time
-from fogactors.entropy import new_rng, random_hex
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -36,6 +33,8 @@ from fogactors.errors import (
     QueueMissing,
     Unroutable,
 )
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng, random_hex
 from fogactors.wire.topology import Topology
 
 Forward = Callable[[str, Message], Awaitable[None]]

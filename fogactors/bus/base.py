@@ -1,4 +1,4 @@
-"""The `Bus` protocol, which `embedded/client.py` implements for the embedded broker and `amqp/` for RabbitMQ.
+"""The `Bus` protocol, which `amqp` implements for servers, and `fogactors.embedded.broker.client` in memory.
 
 The protocol is deliberately small and knows nothing about tasks.
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal, Protocol, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
 from msgspec import Struct
 
@@ -63,6 +63,19 @@ class Message(Struct, frozen=True):
     expiration: float | None = None
     persistent: bool = True
     user_id: str | None = None
+
+
+class WireMessage(Message, frozen=True):
+    """A message from an AMQP client. `header` is the raw content header, which preserves all message properties."""
+
+    header: bytes = b""
+
+    @property
+    def properties(self) -> dict[str, Any]:
+        # Import lazily, because programs without external clients do not need the AMQP code.
+        from fogactors.bus.amqp.frames import read_properties
+
+        return read_properties(self.header) if self.header else {}
 
 
 @dataclass(slots=True, frozen=True)

@@ -24,10 +24,10 @@ from msgspec import Raw, Struct, field
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S, ConsumerActor
 from fogactors.bus.replies import ReplyQueue
-from fogactors.clock import utc_now
 from fogactors.core import ChildSpec, Exit
-from fogactors.entropy import random_hex
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, QueueFull, WireError
+from fogactors.util.clock import utc_now
+from fogactors.util.entropy import random_hex
 from fogactors.wire.access import control_queue
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import decode, encode

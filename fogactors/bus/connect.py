@@ -11,7 +11,7 @@ from anyio.lowlevel import RunVar
 
 from fogactors.bus.base import Bus
 from fogactors.errors import ConfigError
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import MEMORY
 
 if TYPE_CHECKING:
@@ -64,8 +64,8 @@ def create_bus(url: str, name: str, max_payload: int, timings: Timings = DEFAULT
     """
     max_body = 2 * max_payload + ENVELOPE_BYTES
     if url.startswith(MEMORY):  # Each client is imported on demand, so that processes start faster.
-        from fogactors.bus.embedded.client import MemoryBus
-        from fogactors.bus.embedded.registry import embedded_broker
+        from fogactors.embedded.broker.client import MemoryBus
+        from fogactors.embedded.broker.registry import embedded_broker
 
         return MemoryBus(embedded_broker(url), name=name, max_body=max_body, max_payload=max_payload)
     if not url.startswith(_AMQP):

@@ -11,9 +11,9 @@ import anyio
 from msgspec import Struct
 
 from fogactors.bus.base import Bus, Consumer, Delivery
-from fogactors.clock import loop_time
 from fogactors.core import Actor, Exit
 from fogactors.errors import ActorError, BusError, BusUnavailable
+from fogactors.util.clock import loop_time
 
 CLOSE_S: Final = 3.0
 """The timeout for closing the channels, in seconds."""

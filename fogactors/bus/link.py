@@ -14,10 +14,10 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus
 from fogactors.bus.connect import close_bus
-from fogactors.clock import utc_now
 from fogactors.core import Actor, Backoff, ChildSpec, Exit, StopRequested
 from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
+from fogactors.util.clock import utc_now
 
 RECONNECT: Final = Backoff(first_s=0.1, max_s=5.0, factor=1.05)
 """The backoff between reconnection attempts.

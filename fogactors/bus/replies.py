@@ -9,7 +9,7 @@ from typing import Final, Generic, Protocol, TypeVar
 import anyio
 
 from fogactors.bus.base import Bus, Consumer, Delivery
-from fogactors.entropy import random_hex
+from fogactors.util.entropy import random_hex
 from fogactors.wire.access import control_queue, reply_key
 from fogactors.wire.topology import REPLIES
 

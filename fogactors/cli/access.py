@@ -10,9 +10,9 @@ from typing import Any
 import typer
 
 from fogactors.cli.common import Json, load_settings, print_json
-from fogactors.config.settings import users_of
 from fogactors.errors import ConfigError
 from fogactors.features.access import redis_acl, redis_rules
+from fogactors.runtime.config.settings import users_of
 from fogactors.wire.access import User, is_on_broker, permissions, tags
 
 access = typer.Typer(help="Print user permissions and the Redis ACL file.", no_args_is_help=True)

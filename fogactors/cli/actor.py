@@ -9,8 +9,6 @@ from typing import Annotated
 import typer
 from msgspec import Raw
 
-from fogactors.actors.inspection import ActorInspection
-from fogactors.actors.turn import ActorProblem, check_key
 from fogactors.cli.common import (
     Arguments,
     ArgumentsJson,
@@ -25,13 +23,15 @@ from fogactors.cli.common import (
     run_main,
     task_arguments,
 )
-from fogactors.entropy import random_hex
 from fogactors.errors import ActorError, ConfigError, RemoteError
-from fogactors.observe.terminal import PlainTable, create_console
+from fogactors.features.actors.inspection import ActorInspection
+from fogactors.features.actors.turn import ActorProblem, check_key
 from fogactors.ops import actors
 from fogactors.ops.formats import clock, span
 from fogactors.ops.problems import count_of
 from fogactors.runtime.boot import run_loop
+from fogactors.runtime.observe.terminal import PlainTable, create_console
+from fogactors.util.entropy import random_hex
 from fogactors.util.text import printable
 from fogactors.wire.calls import to_json
 from fogactors.wire.messages import ActorMessage

@@ -12,15 +12,15 @@ from fogactors.cli.application import find_service
 from fogactors.cli.celery import CeleryApp, check_celery
 from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line
 from fogactors.cli.control import NodeOption, WaitOption, ask_roles, print_replies
-from fogactors.config.check import check as find
-from fogactors.config.load import SECRET_KEYS, masked
 from fogactors.core import ChildSpec, SupervisorSpec
 from fogactors.errors import ConfigError
-from fogactors.observe.terminal import PlainTable, create_console
-from fogactors.observe.trees import class_name, tree_live, tree_spec
 from fogactors.ops.trees import trees_by_process
-from fogactors.roles import ROLES, UP, up_tree
+from fogactors.roles.registry import ROLES, UP, up_tree
+from fogactors.runtime.config.check import check as find
+from fogactors.runtime.config.load import SECRET_KEYS, masked
 from fogactors.runtime.connect import connect, tiers_of
+from fogactors.runtime.observe.terminal import PlainTable, create_console
+from fogactors.runtime.observe.trees import class_name, tree_live, tree_spec
 from fogactors.runtime.program import role_context
 from fogactors.service.loading import unrunnable
 from fogactors.util.text import printable

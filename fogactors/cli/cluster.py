@@ -14,15 +14,15 @@ import typer
 from msgspec.structs import replace
 
 from fogactors.cli.common import in_loop, load_settings, print_stderr
-from fogactors.cluster.config import ClusterConfig, node_name
-from fogactors.cluster.ctl import Ctl, CtlFailed
-from fogactors.cluster.data import DataDir
-from fogactors.cluster.peers import inspect_peers
-from fogactors.cluster.plan import View, recovery_blocker
-from fogactors.cluster.server import environment
-from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError, StoreError
+from fogactors.roles.cluster.config import ClusterConfig, node_name
+from fogactors.roles.cluster.ctl import Ctl, CtlFailed
+from fogactors.roles.cluster.data import DataDir
+from fogactors.roles.cluster.peers import inspect_peers
+from fogactors.roles.cluster.plan import View, recovery_blocker
+from fogactors.roles.cluster.server import environment
 from fogactors.roles.sentinel.actor import blank_lease
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 
 EXIT_REJECTED: Final = 1

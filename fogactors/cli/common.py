@@ -15,11 +15,11 @@ import anyio
 import msgspec
 import typer
 
-from fogactors.config.check import check
-from fogactors.config.load import override
-from fogactors.config.settings import URL_VARIABLE, Settings, load, updated
 from fogactors.errors import ConfigError, TaskArgumentError
 from fogactors.runtime import boot
+from fogactors.runtime.config.check import check
+from fogactors.runtime.config.load import override
+from fogactors.runtime.config.settings import URL_VARIABLE, Settings, load, updated
 from fogactors.runtime.discovery import attach, find_for_command, remember, use, with_instance
 from fogactors.store import Store
 from fogactors.util.text import printable, printable_json

@@ -17,8 +17,8 @@ from fogactors.cli.common import Json, in_loop, print_json, print_result, print_
 from fogactors.edge.client import SiteTracker
 from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.runtime.connect import connect
+from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import Command, ControlReply

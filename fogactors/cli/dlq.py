@@ -35,15 +35,15 @@ from fogactors.cli.common import (
     task_arguments,
 )
 from fogactors.cli.dlq_output import as_json, print_dead_letter, print_json_array, print_table
-from fogactors.config.settings import Settings
 from fogactors.core.scopes import background
-from fogactors.deadletters.store import DeadLetterEntry
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError, UnknownTask
+from fogactors.features.deadletters.store import DeadLetterEntry
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
-from fogactors.payloads.references import has_references
 from fogactors.runtime.boot import Stopping, run_loop
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 from fogactors.store import Store
+from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.task import Registry, TaskDef, default_registry
 from fogactors.util.text import printable, printable_json
 from fogactors.wire.binary import split_json
@@ -415,7 +415,7 @@ def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Ta
         return
     from rich.progress import Progress  # Import rich only on a terminal, because the import takes a third of a second.
 
-    from fogactors.observe.terminal import create_console
+    from fogactors.runtime.observe.terminal import create_console
 
     with Progress(console=create_console(stderr=True), transient=True) as bar:
         row = bar.add_task("dead letters", total=total)
@@ -501,8 +501,8 @@ async def _store(
 
 async def _upload(settings: Settings, store: Store, entry: DeadLetterEntry, added: bytes) -> None:
     """Store the files that an edit has added to a dead letter."""
-    from fogactors.payloads.client import Payloads
-    from fogactors.payloads.index import Holder
+    from fogactors.tasks.payloads.client import Payloads
+    from fogactors.tasks.payloads.index import Holder
 
     holder = Holder(entry.id, generation=entry.generation, ttl_s=0, kind="dead")
     await Payloads(store, settings.payloads).store_references(added, holder)

@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict
 
-from fogactors.deadletters.store import DeadLetterEntry
+from fogactors.features.deadletters.store import DeadLetterEntry
 from fogactors.ops.dlq import HistoryEntry
-from fogactors.payloads.references import describe
+from fogactors.tasks.payloads.references import describe
 from fogactors.util.text import printable, printable_json
 from fogactors.wire.calls import brief
 from fogactors.wire.messages import DeadLetter

@@ -6,8 +6,8 @@ from typing import Final
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings
 from fogactors.cli.status import problem_lines
-from fogactors.observe.terminal import create_console
 from fogactors.ops.doctor import findings_of, read_installation
+from fogactors.runtime.observe.terminal import create_console
 
 EXIT_FOUND: Final = 1
 

@@ -12,10 +12,10 @@ from typing import Any
 from msgspec import Raw, json
 
 from fogactors.errors import ConfigError
-from fogactors.payloads.client import Transfer, track_transfers
-from fogactors.payloads.file import File
-from fogactors.payloads.references import Reference, find_references, substitute
-from fogactors.payloads.values import binary_type
+from fogactors.tasks.payloads.client import Transfer, track_transfers
+from fogactors.tasks.payloads.file import File
+from fogactors.tasks.payloads.references import Reference, find_references, substitute
+from fogactors.tasks.payloads.values import binary_type
 from fogactors.tasks.task import TaskDef
 from fogactors.wire.calls import from_json, is_json, to_json
 
@@ -73,7 +73,7 @@ def progress_bars() -> Generator[None]:
     from rich.markup import escape
     from rich.progress import DownloadColumn, Progress, TaskID, TransferSpeedColumn  # rich is slow to import.
 
-    from fogactors.observe.terminal import create_console
+    from fogactors.runtime.observe.terminal import create_console
 
     columns = (*Progress.get_default_columns(), DownloadColumn(binary_units=True), TransferSpeedColumn())
     bars, rows = Progress(*columns, console=create_console(stderr=True), transient=True), dict[str, TaskID]()

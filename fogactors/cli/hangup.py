@@ -11,7 +11,7 @@ import anyio
 from fogactors.cli.common import print_stderr
 from fogactors.core.scopes import background
 from fogactors.runtime.boot import Stopping
-from fogactors.workers.parent import WorkerExited, Workers
+from fogactors.runtime.workers.parent import WorkerExited, Workers
 
 
 def ignore_hangups() -> None:

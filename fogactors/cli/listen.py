@@ -16,15 +16,15 @@ from urllib.parse import quote, urlsplit
 
 import typer
 
-from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, print_result, print_stderr
-from fogactors.config.token import PEM_CERTIFICATE, UP_SERVER_NAME
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.errors import ConfigError, StoreError
 from fogactors.runtime import discovery
+from fogactors.runtime.config.token import PEM_CERTIFICATE, UP_SERVER_NAME
 from fogactors.runtime.instance import Instance, is_under_pytest, publishing, read_instance
 from fogactors.service.service import Service
-from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.sites import CERTIFICATE
 from fogactors.wire.url import join_address
 
@@ -107,7 +107,7 @@ async def _bind(
 
     The values from the previous run are reused where possible, so that existing clients can reconnect.
     """
-    from fogactors.store.embedded.server import serve  # Imported late because other commands do not need it.
+    from fogactors.embedded.store.server import serve  # Imported late because other commands do not need it.
 
     last = read_instance(endpoint.path)
     previous = parse_hosts(last.url) if last else None

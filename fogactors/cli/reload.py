@@ -17,8 +17,8 @@ import anyio
 import typer
 
 from fogactors.cli.common import print_stderr, state
-from fogactors.config.settings import DEFAULT_FILE
 from fogactors.errors import ConfigError
+from fogactors.runtime.config.settings import DEFAULT_FILE
 
 DRAIN_S: Final = 1.0
 """The drain timeout with `--reload`, in seconds. It replaces `[executor] drain_s`."""

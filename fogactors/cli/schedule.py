@@ -10,12 +10,12 @@ from typing import Annotated
 import typer
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
-from fogactors.config.settings import Settings
-from fogactors.observe.terminal import PlainTable, create_console
+from fogactors.features.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
+from fogactors.features.schedules.rules import ON_TIME_S
+from fogactors.features.schedules.store import service_of
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
-from fogactors.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
-from fogactors.schedules.rules import ON_TIME_S
-from fogactors.schedules.store import service_of
+from fogactors.runtime.observe.terminal import PlainTable, create_console
 
 schedule = typer.Typer(help="List, run, pause, resume and remove schedules.", no_args_is_help=True)
 

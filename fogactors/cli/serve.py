@@ -20,7 +20,6 @@ import typer
 from msgspec.structs import replace
 
 from fogactors.bus.connect import sharing_connections
-from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.celery import CeleryApp, NoBeat, Pool, Queues, with_celery
 from fogactors.cli.common import (
@@ -36,31 +35,32 @@ from fogactors.cli.listen import CERTIFICATE_FILE, Endpoint, listening, parse_ad
 from fogactors.cli.reload import Reload
 from fogactors.cli.unit import OPTION, unit_file
 from fogactors.cli.workers import Application, Options, WorkerCommand, check_store, start_logging
-from fogactors.config.load import masked
-from fogactors.config.settings import Settings, updated
-from fogactors.config.tables import UplinkSettings
-from fogactors.config.token import PREFIX as TOKEN_PREFIX
-from fogactors.config.token import decode_token
 from fogactors.core.scopes import background, move_on_when
 from fogactors.edge.gateway import start_gateway
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.embedded.journal import NAME as JOURNAL_FILE
+from fogactors.embedded.journal import Journal, copy
+from fogactors.embedded.store.registry import embedded_store
 from fogactors.errors import ConfigError
-from fogactors.journal import NAME as JOURNAL_FILE
-from fogactors.journal import Journal, copy
-from fogactors.messaging.session import Session
-from fogactors.observe.probe import probing
-from fogactors.payloads.served import FOLDER, backing_up
-from fogactors.roles import CONSOLE, ROLES, UP
+from fogactors.features.messaging.session import Session
+from fogactors.features.schedules.store import service_of
 from fogactors.roles.health import OK
+from fogactors.roles.registry import CONSOLE, ROLES, UP
 from fogactors.runtime.boot import RESTART, Stopping, notify_ready, retry_start, with_exit_deadline
+from fogactors.runtime.config.load import masked
+from fogactors.runtime.config.settings import Settings, updated
+from fogactors.runtime.config.tables import UplinkSettings
+from fogactors.runtime.config.token import PREFIX as TOKEN_PREFIX
+from fogactors.runtime.config.token import decode_token
 from fogactors.runtime.discovery import data_directory, memory_directory, with_instance
 from fogactors.runtime.instance import INSTANCE_FILE, running_instance
+from fogactors.runtime.observe.probe import probing
 from fogactors.runtime.program import Program
 from fogactors.runtime.recovery import describe
-from fogactors.schedules.store import service_of
-from fogactors.store.embedded.registry import embedded_store
+from fogactors.runtime.workers.report import report_problems
+from fogactors.tasks.payloads.served import FOLDER, backing_up
 from fogactors.tasks.tiers import MAX_PROCESSES, MAX_SLOTS
 from fogactors.wire.url import join_address
-from fogactors.workers.report import report_problems
 
 if TYPE_CHECKING:
     from fogactors.edge.site import Site
@@ -495,7 +495,7 @@ async def _console(program: Program, settings: Settings, name: str) -> AsyncGene
         print_stderr(problem)
         yield
         return
-    from fogactors.web.server import serving_console
+    from fogactors.ops.console.server import serving_console
 
     async with serving_console(program, settings, is_guest=name != CONSOLE) as url:
         if not settings.console.url and urlsplit(url).port != settings.console.port:

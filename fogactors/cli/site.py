@@ -23,14 +23,14 @@ from fogactors.cli.common import (
     remote_settings,
     remote_store,
 )
-from fogactors.config.token import decode_token
 from fogactors.errors import StoreUnavailable
-from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops import enrollment
 from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of, read_nodes, shared_names
 from fogactors.ops.problems import backlog_text, offloaded_text
+from fogactors.runtime.config.token import decode_token
 from fogactors.runtime.connect import Clients, connect
+from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.store.sites import Enrollment
 from fogactors.wire.messages import NodeState, SiteReport
 from fogactors.wire.url import join_address

@@ -17,10 +17,10 @@ from fogactors.cli.common import Json, in_loop, print_json, remote_settings
 from fogactors.cli.dlq_output import age
 from fogactors.cli.nodes import heartbeat_table, node_table
 from fogactors.cli.queues import consumer_lines, limit_table, queue_table
-from fogactors.observe.terminal import create_console
 from fogactors.ops.problems import Problem, count_of, memory_text, problems_of, size_text
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
+from fogactors.runtime.observe.terminal import create_console
 from fogactors.store.replication import Member
 from fogactors.util.text import printable
 

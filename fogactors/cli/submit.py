@@ -33,15 +33,13 @@ from fogactors.cli.common import (
     with_discovered,
 )
 from fogactors.cli.files import file_arguments, progress_bars, save_result
-from fogactors.config.settings import Settings
 from fogactors.core import Events
 from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import ConfigError
-from fogactors.observe.log import Log, log_to_stderr
-from fogactors.payloads.references import describe, find_references, has_references
-from fogactors.payloads.values import inflate
-from fogactors.roles import WORK
+from fogactors.roles.registry import WORK
 from fogactors.runtime.boot import Stopping
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.observe.log import Log, log_to_stderr
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.link import discover
@@ -49,6 +47,8 @@ from fogactors.service.loading import services_in
 from fogactors.service.service import Service
 from fogactors.tasks.client.handle import TaskClient
 from fogactors.tasks.client.submitter import Handle, Submitter
+from fogactors.tasks.payloads.references import describe, find_references, has_references
+from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.task import Registry, TaskCall, default_registry
 from fogactors.wire.messages import Priority
 

@@ -17,12 +17,12 @@ from msgspec import Struct
 from fogactors.bus.commands import CommandClient
 from fogactors.cli.common import Json, in_loop, print_json, print_line, print_stderr, remote_settings
 from fogactors.errors import ConfigError, StoreError, WireError
-from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.activity import activity_of
 from fogactors.ops.formats import described, span
 from fogactors.ops.index import CUT, ROWS, STATES, Index, TaskFilter
 from fogactors.ops.redaction import Redactor
 from fogactors.runtime.connect import Clients, connect
+from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.tasks.executor.inspection import Inspection
 from fogactors.tasks.history import WRITE_EVERY_S, records_of_task
 from fogactors.tasks.output import KEPT_CHARS

@@ -18,11 +18,11 @@ from fogactors.cli.common import (
     print_stderr,
     remote_settings,
 )
-from fogactors.config.cluster import boot_definitions, topology_definitions
-from fogactors.config.topology import topology_of
-from fogactors.observe.terminal import PlainTable, create_console
 from fogactors.ops.problems import count_of
 from fogactors.ops.topology import apply_topology, require_management
+from fogactors.runtime.config.cluster import boot_definitions, topology_definitions
+from fogactors.runtime.config.topology import topology_of
+from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.wire import Topology
 from fogactors.wire.definitions import definitions, policy_definition
 

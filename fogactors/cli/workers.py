@@ -24,18 +24,24 @@ from fogactors.cli.celery import TARGET, load_worker, module_of
 from fogactors.cli.common import checked, load_settings, print_stderr, run_main, state
 from fogactors.cli.hangup import ignore_hangups
 from fogactors.cli.reload import DRAIN_S, SourceWatcher
-from fogactors.config.container import available_cores, capacity_of, low_memory_warning, memory_limit_mb
-from fogactors.config.settings import Settings, updated
 from fogactors.core import Events
 from fogactors.core.scopes import background
 from fogactors.errors import ConfigError, StoppedAtBoot, StoreError, StoreRejected, exit_code
-from fogactors.observe.log import Log, log_to_stderr
-from fogactors.roles import CONSOLE, ROLES, Health, tier_executor
+from fogactors.roles import tier_executor
+from fogactors.roles.health import Health
+from fogactors.roles.registry import CONSOLE, ROLES
 from fogactors.runtime.boot import RESTART, Stopping, restart_command, retry_start, with_exit_deadline
+from fogactors.runtime.config.container import available_cores, capacity_of, low_memory_warning, memory_limit_mb
+from fogactors.runtime.config.settings import Settings, updated
 from fogactors.runtime.connect import wait_for_store
 from fogactors.runtime.discovery import with_instance
+from fogactors.runtime.observe.log import Log, log_to_stderr
 from fogactors.runtime.process import hide_memory
 from fogactors.runtime.program import Program, runs_scripts
+from fogactors.runtime.workers.child import ParentLink
+from fogactors.runtime.workers.messages import Manifest
+from fogactors.runtime.workers.parent import EXIT_MARGIN_S, ForkServer, Workers, load
+from fogactors.runtime.workers.shares import count_processes, divide, largest_local
 from fogactors.service.connection import hosting
 from fogactors.service.service import Service
 from fogactors.service.worker import serve
@@ -47,12 +53,8 @@ from fogactors.tasks.resources import opened
 from fogactors.tasks.slot import output_sink
 from fogactors.tasks.task import default_registry
 from fogactors.tasks.tiers import Amount, Tiers
-from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.wire.url import is_redis_url
-from fogactors.workers.child import ParentLink
-from fogactors.workers.messages import Manifest
-from fogactors.workers.parent import EXIT_MARGIN_S, ForkServer, Workers, load
-from fogactors.workers.shares import count_processes, divide, largest_local
 
 if TYPE_CHECKING:
     import io

@@ -1,4 +1,8 @@
-"""Actors, mailboxes and supervisors. This package depends only on anyio, msgspec and the standard library."""
+"""Actors, mailboxes and supervisors, modeled on Erlang/OTP.
+
+Start reading at `actor`, then `spec` for the restart policies and `supervisor` for their implementation. `system` runs
+the trees of one process. This package knows nothing about tasks, the broker or the store.
+"""
 
 from fogactors.core.actor import Actor, ActorContext, Stop, StopRequested
 from fogactors.core.events import (

@@ -20,8 +20,8 @@ from fogactors.core.signals import stop_signal
 from fogactors.core.spec import ChildSpec, SupervisorSpec, validate
 from fogactors.core.supervisor import ChildInfo, Supervisor, next_incarnation
 from fogactors.core.timers import Timers
-from fogactors.entropy import new_rng
 from fogactors.errors import ActorDead, StartFailed
+from fogactors.util.entropy import new_rng
 
 if TYPE_CHECKING:
     from fogactors.core.incarnation import Incarnation

@@ -3,6 +3,8 @@
 A site is untrusted. It has one connection to the central broker, over which it sends the requests in `protocol` to a
 `gateway`. The gateway checks each request, and uses the central queues and store on the site's behalf.
 
+Start reading at `protocol`, then `site`.
+
 | Module | Part of a site |
 |---|---|
 | `site` | The supervision tree |

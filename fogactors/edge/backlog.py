@@ -19,16 +19,16 @@ import anyio
 import msgspec
 
 from fogactors.bus.base import Message
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.channel import StoredMessage
-from fogactors.bus.embedded.log import QueueLog
-from fogactors.bus.embedded.queue import MemoryQueue
-from fogactors.bus.embedded.shovel import Batch, Shovel
-from fogactors.config.tables import UplinkSettings
 from fogactors.core.timers import resolve
 from fogactors.edge.protocol import EVENT_QUEUE, rank_of
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.channel import StoredMessage
+from fogactors.embedded.broker.log import QueueLog
+from fogactors.embedded.broker.queue import MemoryQueue
+from fogactors.embedded.broker.shovel import Batch, Shovel
+from fogactors.embedded.journal import Journal
 from fogactors.errors import WireError
-from fogactors.journal import Journal
+from fogactors.runtime.config.tables import UplinkSettings
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage, UplinkReport
 from fogactors.wire.topology import ACTORS_PREFIX, EVENTS, WORK_PREFIX, Binding, Queue, Topology

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S
 from fogactors.edge.protocol import Cancel, Operation, Where, error_of
-from fogactors.entropy import random_hex
+from fogactors.embedded.store.protocol import UPLINK
 from fogactors.errors import (
     BusUnavailable,
     FogError,
@@ -28,7 +28,6 @@ from fogactors.errors import (
     StoreUnreachable,
 )
 from fogactors.store import Store
-from fogactors.store.embedded.protocol import UPLINK
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import check_key
 from fogactors.tasks.client.submitter import Submitter
@@ -37,6 +36,7 @@ from fogactors.tasks.client.waiters import Waiter
 from fogactors.tasks.requests import CENTER
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
+from fogactors.util.entropy import random_hex
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskMessage, TaskResult
 

@@ -8,13 +8,13 @@ from typing import Any, cast
 
 from msgspec import Raw, json
 
-from fogactors.actors.sender import Sender
 from fogactors.bus.base import Delivery
 from fogactors.edge.client import ask_relay
 from fogactors.edge.protocol import Call, FlowRequest
 from fogactors.errors import TaskResultError
-from fogactors.flows.relayed import RelayedFlows
-from fogactors.messaging.rpc_client import RPCClient
+from fogactors.features.actors.sender import Sender
+from fogactors.features.flows.relayed import RelayedFlows
+from fogactors.features.messaging.rpc_client import RPCClient
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.interception import relayed

@@ -10,17 +10,17 @@ from typing import Final
 
 import anyio
 
-from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, move
-from fogactors.clock import loop_time
 from fogactors.core import Backoff
 from fogactors.core.scopes import background
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.protocol import rank_of
 from fogactors.edge.sender import Outbound, UplinkSender
 from fogactors.edge.uplink import Uplink
-from fogactors.entropy import new_rng
+from fogactors.embedded.broker.shovel import Batch, Errors, Shovel, move
 from fogactors.errors import FogError
-from fogactors.payloads.references import total_size
+from fogactors.tasks.payloads.references import total_size
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng
 
 BATCH_SIZE: Final = 250
 MAX_BATCHES: Final = 16

@@ -21,7 +21,6 @@ from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Message
-from fogactors.clock import loop_time
 from fogactors.edge.protocol import (
     MAX_COMMANDS,
     MAX_WATCHED,
@@ -36,6 +35,7 @@ from fogactors.edge.protocol import (
 )
 from fogactors.edge.results import final_result, store_value, undeliverable
 from fogactors.edge.uplink import Uplink
+from fogactors.embedded.journal import Journal
 from fogactors.errors import (
     FogError,
     MessageTooLarge,
@@ -47,12 +47,12 @@ from fogactors.errors import (
     WorkerLost,
 )
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.journal import Journal
 from fogactors.runtime.connect import Clients, create_submitter, routes_of
 from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.executor.crashes import start_of
 from fogactors.tasks.placement import Placement
+from fogactors.util.clock import loop_time
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import DeadLetter, TaskMessage, TaskResult

@@ -16,7 +16,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from fogactors import errors
-from fogactors.timeline import Epochs
+from fogactors.util.timeline import Epochs
 from fogactors.wire.messages import Count, Number, Seconds
 
 VERSION: Final = "site/1"

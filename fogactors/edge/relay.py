@@ -11,17 +11,17 @@ import anyio
 from msgspec import json, msgpack
 from msgspec.structs import replace
 
-from fogactors.clock import loop_time
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.client import Await, GetUplink, IsForwarded, Relayed, RelayReply, RelayRequest, UplinkStatus
 from fogactors.edge.inbox import Inbox
 from fogactors.edge.protocol import Call, Cancel, FlowRequest, Operation, Parcel, Where
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
-from fogactors.entropy import random_hex
 from fogactors.errors import AskTimeout, BusUnavailable, CallTimeout
-from fogactors.payloads.index import Holder
 from fogactors.tasks.client.tracker import Cancellation
+from fogactors.tasks.payloads.index import Holder
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import random_hex
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import ActorMessage
 from fogactors.wire.work import actor_queue

@@ -9,14 +9,14 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.errors import ResultExpired, TaskResultError
-from fogactors.flows.model import START
-from fogactors.flows.results import read_value
-from fogactors.flows.store import FlowStore
-from fogactors.payloads.client import Payloads
-from fogactors.payloads.index import Holder
+from fogactors.features.flows.model import START
+from fogactors.features.flows.results import read_value
+from fogactors.features.flows.store import FlowStore
 from fogactors.store import Store
 from fogactors.store.results import result_key
 from fogactors.tasks.client.tracker import Tracker
+from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.index import Holder
 from fogactors.wire.calls import error_info
 from fogactors.wire.ids import FLOW, flow_key, node_of
 from fogactors.wire.messages import TaskResult

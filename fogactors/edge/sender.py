@@ -9,9 +9,6 @@ from typing import Final
 import anyio
 from msgspec.structs import replace
 
-from fogactors.bus.embedded.channel import MemoryDelivery, StoredMessage
-from fogactors.bus.embedded.shovel import Batch, Errors, attempt_all
-from fogactors.clock import utc_now
 from fogactors.core import Events
 from fogactors.edge.backlog import Backlog, Expired
 from fogactors.edge.protocol import (
@@ -26,14 +23,17 @@ from fogactors.edge.protocol import (
     rank_of,
 )
 from fogactors.edge.uplink import Uplink
+from fogactors.embedded.broker.channel import MemoryDelivery, StoredMessage
+from fogactors.embedded.broker.shovel import Batch, Errors, attempt_all
 from fogactors.errors import FogError, StoreFull, StoreUnavailable
-from fogactors.payloads.references import has_references
-from fogactors.payloads.retries import PERMANENT
 from fogactors.runtime.connect import Clients
 from fogactors.store.budget import Backpressure
 from fogactors.tasks.deadletter import publish_dead_letter, result_of, try_decode_task, unhandled
 from fogactors.tasks.executor.settle import dead_lettered
-from fogactors.timeline import STEP_S
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.retries import PERMANENT
+from fogactors.util.clock import utc_now
+from fogactors.util.timeline import STEP_S
 from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
 from fogactors.wire.topology import DLX
 

@@ -18,10 +18,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from fogactors.bus.base import Bus
-from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.bus.embedded.shovel import move
-from fogactors.clock import loop_time
-from fogactors.config.settings import center_settings
 from fogactors.core import Actor, Backoff, ChildSpec, RemoveChild, StartChild, StopRequested, SupervisorSpec
 from fogactors.core.scopes import background, move_on_when
 from fogactors.edge.backlog import Backlog, Expired
@@ -33,18 +29,22 @@ from fogactors.edge.protocol import Beat, Welcome
 from fogactors.edge.relay import Relay
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
-from fogactors.entropy import new_rng
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.embedded.broker.shovel import move
+from fogactors.embedded.journal import Journal
+from fogactors.embedded.store.protocol import UPLINK
+from fogactors.embedded.store.registry import embedded_store
 from fogactors.errors import AccessRefused, ActorError, FogError, QueueFull, StoreError, Unroutable
-from fogactors.journal import Journal
-from fogactors.payloads.client import Payloads
-from fogactors.roles import ROOT
 from fogactors.roles.background import CoroutineActor
 from fogactors.roles.heartbeat import ClockSkewed
+from fogactors.roles.registry import ROOT
+from fogactors.runtime.config.settings import center_settings
 from fogactors.runtime.program import START_S, Program
 from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
-from fogactors.store.embedded.protocol import UPLINK
-from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.heartbeats import merge_heartbeats
+from fogactors.tasks.payloads.client import Payloads
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import Heartbeat, UplinkReport
 

@@ -21,8 +21,6 @@ from fogactors.bus.amqp.connector import Connector
 from fogactors.bus.base import Delivery, Message
 from fogactors.bus.connect import close_bus
 from fogactors.bus.link import OPEN_TIMEOUT_S
-from fogactors.clock import loop_time
-from fogactors.config.settings import Settings
 from fogactors.core.scopes import background
 from fogactors.core.timers import resolve
 from fogactors.edge import blobs
@@ -37,13 +35,15 @@ from fogactors.edge.protocol import (
     error_of,
     timeout_of,
 )
-from fogactors.entropy import new_rng, random_hex
+from fogactors.embedded.journal import Journal
 from fogactors.errors import BusUnavailable, FogError, PayloadLost, QueueFull
-from fogactors.journal import Journal
-from fogactors.payloads.cache import content_id, local_cache
-from fogactors.payloads.client import Payloads
-from fogactors.payloads.references import find_references, has_references
+from fogactors.runtime.config.settings import Settings
 from fogactors.store.clock import Clock
+from fogactors.tasks.payloads.cache import content_id, local_cache
+from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.references import find_references, has_references
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng, random_hex
 from fogactors.wire.sites import ingress, reply_queue
 
 MIN_WINDOW: Final = 4 * 1024

@@ -1,7 +1,16 @@
-"""The composition root, which attaches the feature packages to the task kernel.
+"""The features that build on the task kernel, and the lists that attach them to it.
 
-`worker` lists the components that features add to workers and reapers, and `client` lists those that every process
-needs. `access` lists the features' Redis permissions, and `lua/_hooks.lua` includes their hooks in the scripts that
-store results. To add or remove a feature, change these lists and the public names in `fogactors/__init__.py` and
-`fogactors/telemetry.py`.
+| Package | Feature |
+|---|---|
+| `messaging` | Events and remote calls |
+| `steps` | `Context.step`, which stores a task's intermediate results |
+| `deadletters` | The index of dead letters, and their replay |
+| `flows` | `chain`, `gather` and `on_error` |
+| `limits` | Concurrency limits, rate limits and unique tasks |
+| `schedules` | Cron expressions and intervals |
+| `actors` | Durable actors |
+
+Start reading at `worker`, which lists the components that features add to workers and reapers, and then at `steps`, the
+smallest feature. `client` lists the components that every process needs. `access` lists the features' Redis
+permissions, and `lua/_hooks.lua` includes their hooks in the scripts that store results.
 """

@@ -6,15 +6,15 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Final
 
-from fogactors.actors.inspection import INSPECTION_GRANTS
-from fogactors.actors.store import ACTOR_GRANTS
-from fogactors.deadletters.store import DEAD_LETTER_GRANTS
-from fogactors.flows.store import FLOW_GRANTS
-from fogactors.limits.store import LIMIT_GRANTS
-from fogactors.limits.unique_store import UNIQUE_GRANTS
-from fogactors.payloads.index import PAYLOAD_GRANTS
-from fogactors.schedules.store import SCHEDULE_GRANTS
-from fogactors.steps.store import STEP_GRANTS
+from fogactors.features.actors.inspection import INSPECTION_GRANTS
+from fogactors.features.actors.store import ACTOR_GRANTS
+from fogactors.features.deadletters.store import DEAD_LETTER_GRANTS
+from fogactors.features.flows.store import FLOW_GRANTS
+from fogactors.features.limits.store import LIMIT_GRANTS
+from fogactors.features.limits.unique_store import UNIQUE_GRANTS
+from fogactors.features.schedules.store import SCHEDULE_GRANTS
+from fogactors.features.steps.store import STEP_GRANTS
+from fogactors.tasks.payloads.index import PAYLOAD_GRANTS
 from fogactors.wire.access import GRANTS, AccessRole, User
 
 REDIS_GRANTS: Final = (

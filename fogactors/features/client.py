@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from fogactors.deadletters.replay import Replays
-from fogactors.flows.loss import repair_flows
-from fogactors.flows.tracking import FlowTracking
-from fogactors.limits.store import limit_backlogs
-from fogactors.limits.unique import UniqueKeys
+from fogactors.features.deadletters.replay import Replays
+from fogactors.features.flows.loss import repair_flows
+from fogactors.features.flows.tracking import FlowTracking
+from fogactors.features.limits.store import limit_backlogs
+from fogactors.features.limits.unique import UniqueKeys
 from fogactors.store import Store
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.wire.messages import LimitBacklog

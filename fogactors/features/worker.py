@@ -2,13 +2,13 @@
 
 from typing import Final
 
-from fogactors.deadletters.indexer import DLQIndexer
-from fogactors.flows.hooks import FlowHooks
-from fogactors.flows.repairer import FlowRepairer
-from fogactors.limits.limiter import Limiter
-from fogactors.limits.unique import UniqueHooks
-from fogactors.schedules.hooks import StuckRuns
-from fogactors.steps.hooks import StepHooks
+from fogactors.features.deadletters.indexer import DLQIndexer
+from fogactors.features.flows.hooks import FlowHooks
+from fogactors.features.flows.repairer import FlowRepairer
+from fogactors.features.limits.limiter import Limiter
+from fogactors.features.limits.unique import UniqueHooks
+from fogactors.features.schedules.hooks import StuckRuns
+from fogactors.features.steps.hooks import StepHooks
 from fogactors.tasks.executor.submissions import Submissions
 from fogactors.tasks.executor.transfers import Downloads
 

@@ -9,15 +9,15 @@ import anyio
 from msgspec import Struct, json
 from msgspec.structs import replace
 
-from fogactors.actors.inspection import ActorInspection
-from fogactors.actors.sender import Sender
-from fogactors.actors.store import HOLDER, OUTBOX, ActorStore, is_outbox, timer_name
-from fogactors.actors.timers import INTERNAL
-from fogactors.actors.turn import ActorProblem, ActorRecord, check_key
-from fogactors.clock import loop_time
 from fogactors.errors import ActorError, ConfigError
+from fogactors.features.actors.inspection import ActorInspection
+from fogactors.features.actors.sender import Sender
+from fogactors.features.actors.store import HOLDER, OUTBOX, ActorStore, is_outbox, timer_name
+from fogactors.features.actors.timers import INTERNAL
+from fogactors.features.actors.turn import ActorProblem, ActorRecord, check_key
 from fogactors.store import Store
 from fogactors.store.results import RESULT_TTL_S
+from fogactors.util.clock import loop_time
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ActorCounts, ActorMessage, ActorReply
 

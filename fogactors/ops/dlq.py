@@ -27,12 +27,7 @@ import msgspec
 from msgspec.structs import replace
 
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Bus, Consumer, Delivery, Message
-from fogactors.clock import loop_time
 from fogactors.core import Backoff
-from fogactors.deadletters.replay import Replay, replay_of
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
-from fogactors.deadletters.stream import UPDATE_TYPE, mark_purged, publish_update, stream_offset
-from fogactors.entropy import new_rng
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -46,13 +41,18 @@ from fogactors.errors import (
     Unroutable,
     WireError,
 )
-from fogactors.logs.events import log_event
-from fogactors.payloads.references import has_references
+from fogactors.features.deadletters.replay import Replay, replay_of
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.deadletters.stream import UPDATE_TYPE, mark_purged, publish_update, stream_offset
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.tasks.deadletter import DEAD_LETTER_KEY, DEAD_LETTER_TYPE, try_decode_task
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.logs.events import log_event
+from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.task import TaskDef
-from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng
+from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.wire.binary import keep_unset
 from fogactors.wire.calls import BAD_VALUE, brief, from_json, is_json, reason
 from fogactors.wire.codec import MSGPACK, amend, decode, encode
@@ -62,7 +62,7 @@ from fogactors.wire.topology import DLQ, DLQ_STREAM, TASKS
 from fogactors.wire.work import actor_service
 
 if TYPE_CHECKING:
-    from fogactors.flows.advance import Advancer
+    from fogactors.features.flows.advance import Advancer
 
 # -- Selecting from the index
 
@@ -446,7 +446,7 @@ class Operator:
 
     @property
     def _flows(self) -> Advancer:
-        from fogactors.flows.advance import Advancer  # Only the dead letters of flow steps need this.
+        from fogactors.features.flows.advance import Advancer  # Only the dead letters of flow steps need this.
 
         store, ttl_s = self.store, self.result_ttl_s
         return Advancer(self.bus, store, store.clock.now, ttl_s, self.by, log_event, self.history, DEFAULT_TIMINGS)

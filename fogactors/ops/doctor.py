@@ -14,13 +14,13 @@ from msgspec import Struct, field
 from fogactors.bus.amqp.login import OLDEST
 from fogactors.bus.hosts import parse_hosts
 from fogactors.bus.management import Difference
-from fogactors.config.container import OWN_MB, low_memory_warning, memory_limit_mb
-from fogactors.config.settings import Settings, users_of
-from fogactors.config.topology import topology_of
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
 from fogactors.ops.problems import Problem, count_of, problems_of
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.ops.topology import open_management
+from fogactors.runtime.config.container import OWN_MB, low_memory_warning, memory_limit_mb
+from fogactors.runtime.config.settings import Settings, users_of
+from fogactors.runtime.config.topology import topology_of
 from fogactors.wire.access import TAG, control_queue, is_on_broker, permissions
 
 NEWEST: Final = (4, 3)

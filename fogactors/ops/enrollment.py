@@ -17,12 +17,12 @@ from urllib.parse import quote, urlencode
 from msgspec.structs import replace
 
 from fogactors.bus.hosts import parse_hosts
-from fogactors.config.token import PEM_CERTIFICATE, UP_SERVER_NAME, encode_token
-from fogactors.config.topology import topology_of
 from fogactors.edge.client import IsForwarded, ask_relay
 from fogactors.errors import ConfigError, StoreRejected
-from fogactors.messaging.event import check_pattern
+from fogactors.features.messaging.event import check_pattern
 from fogactors.ops.topology import require_management
+from fogactors.runtime.config.token import PEM_CERTIFICATE, UP_SERVER_NAME, encode_token
+from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import Clients
 from fogactors.store import Store
 from fogactors.store.sites import CERTIFICATE, Enrollment

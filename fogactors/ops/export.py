@@ -13,11 +13,11 @@ from typing import Final
 from msgspec import json
 from msgspec.structs import replace
 
-from fogactors.actors.export import ActorSource
-from fogactors.actors.store import PREFIX, ActorStore, Batch
-from fogactors.schedules.store import Schedule, ScheduleStore
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.features.actors.export import ActorSource
+from fogactors.features.actors.store import PREFIX, ActorStore, Batch
+from fogactors.features.schedules.store import Schedule, ScheduleStore
 from fogactors.store.client import Store
-from fogactors.store.embedded.keyspace import Keyspace
 from fogactors.store.groups import PLACEMENTS
 from fogactors.store.holds import holder_key
 from fogactors.store.results import CANCELLED

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from fogactors.errors import ConfigError
-from fogactors.payloads.references import describe
+from fogactors.tasks.payloads.references import describe
 from fogactors.util.text import printable_json
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import LimitBacklog

@@ -15,18 +15,18 @@ import anyio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.shovel import Batch, Errors, Shovel, attempt_all, message_of, move
-from fogactors.clock import loop_time
-from fogactors.config.settings import Settings
-from fogactors.config.topology import topology_of
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.shovel import Batch, Errors, Shovel, attempt_all, message_of, move
+from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.errors import FogError, QueueFull, TopologyMismatch
-from fogactors.messaging.rpc_server import RPCServer
-from fogactors.messaging.session import Session
+from fogactors.features.messaging.rpc_server import RPCServer
+from fogactors.features.messaging.session import Session
 from fogactors.ops.export import copy_plan
-from fogactors.payloads.index import STATE
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.topology import topology_of
 from fogactors.store.connect import close_store, create_store
-from fogactors.store.embedded.keyspace import Keyspace
+from fogactors.tasks.payloads.index import STATE
+from fogactors.util.clock import loop_time
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, RPC_PREFIX, Topology, delayed_s, is_delay_queue
 
 if TYPE_CHECKING:

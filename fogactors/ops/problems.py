@@ -14,7 +14,7 @@ from typing import Final, Literal
 
 from msgspec import Struct, field
 
-from fogactors.actors.store import is_outbox
+from fogactors.features.actors.store import is_outbox
 from fogactors.ops.actors import ActorSummary
 from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.formats import span

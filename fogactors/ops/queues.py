@@ -19,20 +19,20 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus, Message
 from fogactors.bus.commands import CommandClient
-from fogactors.bus.embedded import MemoryBroker, QueueDepth
 from fogactors.bus.management import Management
-from fogactors.clock import loop_time, utc_now
-from fogactors.config.settings import Settings
-from fogactors.config.topology import topology_of
+from fogactors.embedded.broker import MemoryBroker, QueueDepth
 from fogactors.errors import AccessRefused, BusUnavailable, NoSuchService, QueueMissing, StoreError
 from fogactors.features.client import read_backlogs
-from fogactors.messaging.rpc_client import RPCClient
-from fogactors.messaging.rpc_server import RPCServer
-from fogactors.messaging.session import Session
+from fogactors.features.messaging.rpc_client import RPCClient
+from fogactors.features.messaging.rpc_server import RPCServer
+from fogactors.features.messaging.session import Session
 from fogactors.ops.fleet import WORKER, Fleet
 from fogactors.ops.topology import open_management
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.store import PAUSED_QUEUES, Store, placements_key
+from fogactors.util.clock import loop_time, utc_now
 from fogactors.wire.access import control_queue
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import PRIORITIES, UTC, Heartbeat, LimitBacklog

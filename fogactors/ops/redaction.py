@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from fogactors.ops.formats import MAX_DEPTH
-from fogactors.payloads.references import has_references
+from fogactors.tasks.payloads.references import has_references
 from fogactors.wire.binary import join_json, split_json
 from fogactors.wire.calls import BAD_VALUE
 

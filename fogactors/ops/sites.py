@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Final
 import anyio
 
 from fogactors.bus import Bus
-from fogactors.clock import loop_time
-from fogactors.config.settings import Settings
 from fogactors.edge.protocol import Health
 from fogactors.errors import FogError
 from fogactors.ops.dlq import StreamReader
 from fogactors.ops.problems import problems_of
 from fogactors.ops.status import SystemStatus, read_status
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
+from fogactors.util.clock import loop_time
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import SiteFailure, SiteProblem, SiteReport
 

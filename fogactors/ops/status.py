@@ -15,9 +15,6 @@ import anyio
 from msgspec import Struct, field
 
 from fogactors.bus import Bus
-from fogactors.clock import utc_now
-from fogactors.config.settings import Settings, updated
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -27,18 +24,21 @@ from fogactors.errors import (
     StoreError,
     StoreUnavailable,
 )
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.schedules.manage import ScheduleClient
 from fogactors.ops.actors import ActorSummary, summarize
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.nodes import read_nodes
 from fogactors.ops.queues import Queues, read_queues, with_current_reaper
 from fogactors.ops.topology import open_management
-from fogactors.payloads.index import PayloadIndex, PayloadUsage
+from fogactors.runtime.config.settings import Settings, updated
 from fogactors.runtime.connect import Clients, connect
-from fogactors.schedules.manage import ScheduleClient
 from fogactors.store import Store
 from fogactors.store.damage import Damage
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Replication
+from fogactors.tasks.payloads.index import PayloadIndex, PayloadUsage
+from fogactors.util.clock import utc_now
 from fogactors.wire.messages import Heartbeat, NodeState, SiteReport, StoreMemory
 
 CONNECT_S: Final = 3.0

@@ -13,12 +13,12 @@ from typing import Final
 import anyio
 
 from fogactors.bus.amqp.login import require_supported
-from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.hosts import default_management_urls, parse_hosts
 from fogactors.bus.management import Difference, Management
-from fogactors.config.settings import Settings
-from fogactors.config.topology import topology_of
+from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.errors import AccessRefused, BrokerUnsupported, BusError, BusUnavailable, ConfigError
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import connect
 from fogactors.wire.topology import Topology
 

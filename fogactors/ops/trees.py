@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import msgspec
 
 from fogactors.core import ActorNode
-from fogactors.roles import ROOT
+from fogactors.roles.registry import ROOT
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import ControlReply
 

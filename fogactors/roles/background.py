@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import anyio
 
-from fogactors.clock import monotonic
 from fogactors.core import (
     Actor,
     ActorSystem,
@@ -27,6 +26,7 @@ from fogactors.core import (
 )
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import ActorDead
+from fogactors.util.clock import monotonic
 
 _PREFIX: Final = "background-"
 _ALWAYS_PAUSE: Final = Intensity(max_restarts=0, period_s=30.0)

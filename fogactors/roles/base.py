@@ -15,11 +15,10 @@ import anyio
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import ControlActor, control_child
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
-from fogactors.clock import utc_now
-from fogactors.cluster.config import ClusterConfig
 from fogactors.core import Backoff, ChildSpec, Intensity, StopRequested, SupervisorSpec
-from fogactors.deadletters.policy import DlqConfig
 from fogactors.errors import AccessRefused, QueueMissing, TopologyMismatch
+from fogactors.features.deadletters.policy import DlqConfig
+from fogactors.roles.cluster.config import ClusterConfig
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store import Store
@@ -30,8 +29,9 @@ from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.requests import PauseState
 from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import Tiers
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.clock import utc_now
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.messages import Control, UplinkReport
 
 

@@ -1,7 +1,8 @@
 """Liveness and readiness checks for a process.
 
 A check is a small function that reads cached state and returns immediately. Checks run on the event loop. Their results
-are served by a separate thread (see `fogactors.observe.probe`), which can respond even if the event loop is blocked.
+are served by a separate thread (see `fogactors.runtime.observe.probe`), which can respond even if the event loop is
+blocked.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ import anyio
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.errors import FogError
 from fogactors.store import Store
-from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.role_config import HeartbeatConfig
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 
 Check = Callable[[], str | None]
 """A function that returns a short description of a problem, or `None` if there is no problem."""

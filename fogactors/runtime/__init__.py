@@ -1,1 +1,6 @@
-"""Process startup: discovery, connections and the event loop."""
+"""Everything that turns roles into a running process.
+
+Start reading at `program`, which starts and stops the roles. `config` loads the settings, `discovery` and `connect`
+find the servers, and `boot` handles the event loop, signals and exit codes. `workers` supervises the processes of a
+worker, and `observe` provides logs, metrics and probes.
+"""

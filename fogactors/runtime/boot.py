@@ -31,11 +31,11 @@ from typing import Any, Final, NoReturn, TypeVar, cast
 
 import anyio
 
-from fogactors.clock import loop_time
 from fogactors.core import ChildStuck, Events
 from fogactors.core.signals import REPEAT_S, receiving_signals
 from fogactors.errors import FogError, exit_code, leaves
 from fogactors.runtime.process import hide_memory
+from fogactors.util.clock import loop_time
 from fogactors.util.text import printable
 
 T = TypeVar("T")

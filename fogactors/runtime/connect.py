@@ -22,11 +22,8 @@ from msgspec.structs import replace
 from fogactors.bus import Bus
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.bus.connect import close_bus, create_bus
-from fogactors.clock import loop_time
-from fogactors.config.settings import Settings
 from fogactors.core import Backoff
 from fogactors.core.scopes import move_on_when
-from fogactors.entropy import new_rng
 from fogactors.errors import (
     AccessRefused,
     BrokerUnsupported,
@@ -38,18 +35,21 @@ from fogactors.errors import (
     TopologyMismatch,
 )
 from fogactors.features.client import CLIENT_HOOKS
+from fogactors.runtime.config.settings import Settings
 from fogactors.store import Store
 from fogactors.store.connect import close_store, create_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.tiers import Tiers
-from fogactors.timings import Timings
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng
 from fogactors.util.latency import TIMEOUT_ROUND_TRIPS
+from fogactors.util.timings import Timings
 from fogactors.wire.topology import Topology
 from fogactors.wire.url import is_redis_url, parse_redis_url
 
 if TYPE_CHECKING:
-    from fogactors.messaging.session import Session
+    from fogactors.features.messaging.session import Session
 
 _BOOT_BACKOFF: Final = Backoff(first_s=0.2, max_s=2.0, jitter=0.2)
 
@@ -272,7 +272,7 @@ async def _check_topology(bus: Bus, required: Topology) -> None:
 
 def open_session(settings: Settings, name: str) -> AbstractAsyncContextManager[Session]:
     """Open a broker connection that reconnects automatically. See `Session.open`."""
-    from fogactors.messaging.session import Session  # Most commands do not need this package.
+    from fogactors.features.messaging.session import Session  # Most commands do not need this package.
 
     bus, name = settings.bus, f"{settings.node.name}-{name}"
     return Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes, timings=settings.timings)

@@ -30,9 +30,8 @@ from typing import Final
 import anyio
 from msgspec.structs import replace
 
-from fogactors.clock import loop_time
-from fogactors.config.settings import Settings
 from fogactors.errors import BusUnavailable, ConfigError
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.instance import (
     INSTANCE_FILE,
     Instance,
@@ -41,6 +40,7 @@ from fogactors.runtime.instance import (
     replace_durably,
     running_instance,
 )
+from fogactors.util.clock import loop_time
 
 PROJECT_LINKS: Final = ".fogactors"
 CELERY: Final = "celery"
@@ -330,7 +330,7 @@ def _project_of(link: Path) -> str:
 
 
 def _is_durable(link: Path) -> bool:
-    from fogactors.journal import NAME  # Most clients do not need this package.
+    from fogactors.embedded.journal import NAME  # Most clients do not need this package.
 
     return _exists(_target(link).with_name(NAME))
 

@@ -10,17 +10,17 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import replace
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.clock import is_simulated
-from fogactors.config.settings import Settings
-from fogactors.config.topology import topology_of
-from fogactors.journal import Journal
-from fogactors.payloads.served import FOLDER, serve_folder
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.embedded.journal import Journal
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import embedded_store
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.timekeeping import following_clock
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import embedded_store
-from fogactors.timeline import Timeline
+from fogactors.tasks.payloads.served import FOLDER, serve_folder
+from fogactors.util.clock import is_simulated
+from fogactors.util.timeline import Timeline
 from fogactors.wire.topology import TIER_MAX_LENGTH, WORK_MAX_LENGTH
 
 

@@ -12,25 +12,26 @@ import anyio
 from msgspec import structs
 
 from fogactors.bus.connect import close_bus
-from fogactors.config.check import overlong
-from fogactors.config.cluster import broker_definitions
-from fogactors.config.container import capacity_of
-from fogactors.config.settings import Settings
-from fogactors.config.topology import topology_of
 from fogactors.core import CANCEL_GRACE_S, ActorSystem, ChildSpec, Events, Ref, RemoveChild, StartChild
 from fogactors.core.scopes import move_on_when
+from fogactors.embedded.journal import Journal
 from fogactors.errors import ActorError, BusError, ConfigError
-from fogactors.journal import Journal
-from fogactors.roles import CONSOLE, ROLES, ROOT, Health, RoleContext, background, up_tree
-from fogactors.roles.base import WorkerPart, with_link
-from fogactors.roles.health import OK, store_watch
+from fogactors.features.schedules.manage import ScheduleClient
+from fogactors.features.schedules.scheduler import Scheduler, SchedulerActor
+from fogactors.features.schedules.store import Definition
+from fogactors.roles import background
+from fogactors.roles.base import RoleContext, WorkerPart, with_link
+from fogactors.roles.health import OK, Health, store_watch
 from fogactors.roles.metrics.reports import MetricsServer, Reports
+from fogactors.roles.registry import CONSOLE, ROLES, ROOT, up_tree
 from fogactors.roles.tier_executor import tree as executor_tree
+from fogactors.runtime.config.check import overlong
+from fogactors.runtime.config.cluster import broker_definitions
+from fogactors.runtime.config.container import capacity_of
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import Clients, connect, create_submitter, routes_of, tiers_of, wait_for_servers
 from fogactors.runtime.embedded import embedded_servers
-from fogactors.schedules.manage import ScheduleClient
-from fogactors.schedules.scheduler import Scheduler, SchedulerActor
-from fogactors.schedules.store import Definition
 from fogactors.store import Store
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.client.submitter import Submitter
@@ -245,7 +246,7 @@ def role_context(
         return ProcessPool(size, idle_limit, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)
 
     def serve(reports: Reports) -> MetricsServer:
-        from fogactors.observe.metrics import serve_metrics  # Only one role needs the Prometheus library.
+        from fogactors.runtime.observe.metrics import serve_metrics  # Only one role needs the Prometheus library.
 
         return serve_metrics(settings.metrics.host, settings.metrics.port, reports)
 

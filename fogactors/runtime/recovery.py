@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from fogactors.actors.recovery import damaged_classes, release_actors
-from fogactors.clock import utc_now
+from fogactors.embedded.journal import Journal, Loss
+from fogactors.embedded.journal.salvage import FIRST_KEY, LAST_KEY, Key
+from fogactors.embedded.store.data import Collection, Database
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
+from fogactors.features.actors.recovery import damaged_classes, release_actors
 from fogactors.features.client import REPAIRS
-from fogactors.journal import Journal, Loss
-from fogactors.journal.salvage import FIRST_KEY, LAST_KEY, Key
 from fogactors.store.damage import DamageReport
-from fogactors.store.embedded.data import Collection, Database
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
+from fogactors.util.clock import utc_now
 
 _CONTENTS: Final = {
     "messages": "queued messages",

@@ -8,11 +8,11 @@ from typing import Final, cast
 
 import anyio
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.clock import loop_time
 from fogactors.core.scopes import background
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.timeline import STEP_S, Timeline
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.util.clock import loop_time
+from fogactors.util.timeline import STEP_S, Timeline
 
 CHECK_S: Final = 1.0
 _TIMERS: Final = b"fog:actor:timers:"

@@ -12,11 +12,14 @@ import anyio
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from fogactors.actors.context import required_turn
-from fogactors.actors.fallback import FallbackConsumer, FallbackQueue
-from fogactors.actors.host import RELEASE_S, Host, HostConfig
-from fogactors.actors.store import ActorStore
-from fogactors.actors.turn import (
+from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
+from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
+from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable
+from fogactors.features.actors.context import required_turn
+from fogactors.features.actors.fallback import FallbackConsumer, FallbackQueue
+from fogactors.features.actors.host import RELEASE_S, Host, HostConfig
+from fogactors.features.actors.store import ActorStore
+from fogactors.features.actors.turn import (
     FLOW_KIND,
     MAX_MESSAGE_BYTES,
     OUTGOING,
@@ -26,16 +29,13 @@ from fogactors.actors.turn import (
     check_size,
     current_turn,
 )
-from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
-from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
-from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable
-from fogactors.messaging.events import create_event, event_of
-from fogactors.payloads.index import Holder
+from fogactors.features.messaging.events import create_event, event_of
 from fogactors.roles.background import CoroutineActor
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.interception import sending
+from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.process.target import services
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tiers import Amount
@@ -45,11 +45,11 @@ from fogactors.wire.messages import ActorMessage, ActorReply, DeadLetter, EventM
 from fogactors.wire.topology import DLX, EVENTS
 
 if TYPE_CHECKING:
-    from fogactors.actors.define import Method
-    from fogactors.actors.outcomes import TaskFailure
-    from fogactors.flows.define import Flow
-    from fogactors.messaging import Session
-    from fogactors.messaging.event import Event
+    from fogactors.features.actors.define import Method
+    from fogactors.features.actors.outcomes import TaskFailure
+    from fogactors.features.flows.define import Flow
+    from fogactors.features.messaging import Session
+    from fogactors.features.messaging.event import Event
     from fogactors.service.link import Link
     from fogactors.service.service import Service
     from fogactors.store import Store

@@ -16,16 +16,16 @@ import anyio
 from anyio.lowlevel import RunVar
 from msgspec import Struct, field
 
-from fogactors.actors.turn import current_turn, outside_turn
 from fogactors.errors import BusUnavailable, ConfigError, StartFailed, StoreUnavailable
+from fogactors.features.actors.turn import current_turn, outside_turn
 from fogactors.tasks.process import is_child_process
-from fogactors.timings import DEFAULT_TIMINGS
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import Process, current_process
+from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.util.tracing import correlation_id, traced
 
 if TYPE_CHECKING:
-    from fogactors.config.settings import Settings
+    from fogactors.runtime.config.settings import Settings
     from fogactors.service.link import Link
 
 T = TypeVar("T")

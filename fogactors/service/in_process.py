@@ -8,15 +8,15 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from fogactors.actors.store import PREFIX as ACTORS
-from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.clock import monotonic
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.embedded.store.registry import embedded_store
 from fogactors.errors import ConfigError
-from fogactors.messaging.event import group_queue
+from fogactors.features.actors.store import PREFIX as ACTORS
+from fogactors.features.messaging.event import group_queue
 from fogactors.runtime.connect import Clients, routes_of
 from fogactors.runtime.discovery import find
 from fogactors.store import placements_key
-from fogactors.store.embedded.registry import embedded_store
+from fogactors.util.clock import monotonic
 from fogactors.util.tracing import causation_id
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import TaskMessage

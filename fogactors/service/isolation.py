@@ -8,9 +8,9 @@ import warnings
 from pathlib import Path
 from typing import Final
 
-from fogactors.config.load import masked
-from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError
+from fogactors.runtime.config.load import masked
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.instance import is_under_pytest, read_instance
 
 LIVE: Final = "FOGACTORS_TEST_LIVE"

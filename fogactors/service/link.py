@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import anyio
 
-from fogactors import messaging
 from fogactors.bus.base import CONNECT_TIMEOUT_S
-from fogactors.config.settings import Settings, load, with_urls
 from fogactors.core import Events
 from fogactors.edge.client import OffloadTracker, SiteSubmitter, UplinkStatus, is_forwarded, read_uplink
 from fogactors.errors import (
@@ -26,8 +24,9 @@ from fogactors.errors import (
     StoreUnavailable,
     TopologyMismatch,
 )
-from fogactors.logs.events import Log
-from fogactors.messaging.session import Connected, Session
+from fogactors.features import messaging
+from fogactors.features.messaging.session import Connected, Session
+from fogactors.runtime.config.settings import Settings, load, with_urls
 from fogactors.runtime.connect import connect, create_submitter, open_session, routes_of
 from fogactors.runtime.discovery import attach, find, remember, with_instance
 from fogactors.service.connection import current_host, remote_hosts
@@ -35,15 +34,16 @@ from fogactors.service.isolation import check_instance, check_isolation, is_isol
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.logs.events import Log
 from fogactors.tasks.resources import opened
 from fogactors.tasks.routes import TaskRoutes
 
 if TYPE_CHECKING:
-    from fogactors.actors.sender import Sender
-    from fogactors.actors.turn import ActorSnapshot
-    from fogactors.flows.submit import FlowSubmitter
-    from fogactors.messaging.event import Event
-    from fogactors.schedules.manage import ScheduleClient
+    from fogactors.features.actors.sender import Sender
+    from fogactors.features.actors.turn import ActorSnapshot
+    from fogactors.features.flows.submit import FlowSubmitter
+    from fogactors.features.messaging.event import Event
+    from fogactors.features.schedules.manage import ScheduleClient
     from fogactors.service.service import Service
     from fogactors.testing import Fog
     from fogactors.wire.messages import ActorMessage, ActorReply
@@ -83,7 +83,7 @@ class Link:
     @cached_property
     def flows(self) -> FlowSubmitter:
         """The client for flows."""
-        from fogactors.flows.submit import FlowSubmitter
+        from fogactors.features.flows.submit import FlowSubmitter
 
         if self.central is None:
             return FlowSubmitter(self.submitter)
@@ -94,7 +94,7 @@ class Link:
     @cached_property
     def schedules(self) -> ScheduleClient:
         """The client for schedules."""
-        from fogactors.schedules.manage import ScheduleClient
+        from fogactors.features.schedules.manage import ScheduleClient
 
         if self.central is not None:
             raise ConfigError(f"an edge site cannot use the central schedules of {self.central}; {_AT_CENTER}")
@@ -137,8 +137,8 @@ class Link:
 
     async def read_actor(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
         """Return a durable actor's record. See `Sender.read`."""
-        from fogactors.actors.store import MAYBE_LOST
-        from fogactors.actors.turn import ActorSnapshot
+        from fogactors.features.actors.store import MAYBE_LOST
+        from fogactors.features.actors.turn import ActorSnapshot
 
         if self.central is None:
             return await self._sender(address).read(address, known, timeout_s)
@@ -211,7 +211,7 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
 async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> AsyncGenerator[Link]:
     """Connect a service to a test system, and run its event handlers, remote functions and actors there."""
     # A client does not need these modules.
-    from fogactors.actors.sender import Sender
+    from fogactors.features.actors.sender import Sender
     from fogactors.service.actors import serve_actors
     from fogactors.service.worker import serve_messages
     from fogactors.testing.kit import NODE
@@ -268,7 +268,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
         nodes = partial(_reject_nodes, name) if is_central else partial(live_nodes, store, name)
         link = Link(submitter, session, store, stack, nodes, central=name if is_central else None)
         if service.actor_types:
-            from fogactors.actors.sender import Sender
+            from fogactors.features.actors.sender import Sender
 
             if is_central:
                 from fogactors.edge.features import SiteSender as Sender
@@ -299,7 +299,7 @@ async def _ensure_queues(session: Session, store: Store, routes: TaskRoutes) -> 
 @asynccontextmanager
 async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerator[Link]:
     # A client does not need these modules.
-    from fogactors.roles import WORK
+    from fogactors.roles.registry import WORK
     from fogactors.runtime.program import Program
     from fogactors.service.in_process import Fallback, report_unfinished
     from fogactors.service.worker import serve

@@ -11,9 +11,9 @@ from pathlib import Path
 from traceback import walk_tb
 from typing import Any, Final
 
-from fogactors.config.check import Finding, overlong
-from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError, FogError
+from fogactors.runtime.config.check import Finding, overlong
+from fogactors.runtime.config.settings import Settings
 from fogactors.service.service import Service
 from fogactors.tasks.placement import place
 from fogactors.tasks.task import Registry, TaskDef, default_registry

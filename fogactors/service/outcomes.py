@@ -1,4 +1,4 @@
-"""Submit the tasks and flows of a turn, and read their outcomes. See `fogactors.actors.outcomes`.
+"""Submit the tasks and flows of a turn, and read their outcomes. See `fogactors.features.actors.outcomes`.
 
 This module connects durable actors and flows, so that neither package has to import the other.
 """
@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import anyio
 from msgspec import Raw, json
 
-from fogactors.actors.outcomes import TaskFailure
-from fogactors.actors.turn import MAX_MESSAGE_BYTES, check_size
 from fogactors.bus.base import Message
 from fogactors.errors import (
     MessageTooLarge,
@@ -25,15 +23,17 @@ from fogactors.errors import (
     TaskError,
     WireError,
 )
-from fogactors.flows.define import Flow, Outlined, Plan
-from fogactors.flows.model import FlowNode
-from fogactors.flows.returned import outline_nodes
-from fogactors.flows.typecheck import fits, type_name
-from fogactors.payloads.index import Holder
-from fogactors.payloads.references import find_references, has_references
-from fogactors.payloads.values import inflate
+from fogactors.features.actors.outcomes import TaskFailure
+from fogactors.features.actors.turn import MAX_MESSAGE_BYTES, check_size
+from fogactors.features.flows.define import Flow, Outlined, Plan
+from fogactors.features.flows.model import FlowNode
+from fogactors.features.flows.returned import outline_nodes
+from fogactors.features.flows.typecheck import fits, type_name
 from fogactors.tasks.client.handle import encoded_value
 from fogactors.tasks.interception import relayed, submit_in_worker
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.references import find_references, has_references
+from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.retry import Skip
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.util.tracing import correlation_id
@@ -43,7 +43,7 @@ from fogactors.wire.ids import EMPTY_FLOW, FLOW
 from fogactors.wire.messages import ActorMessage, TaskMessage, TaskResult
 
 if TYPE_CHECKING:
-    from fogactors.actors.define import Method
+    from fogactors.features.actors.define import Method
     from fogactors.service.link import Link
     from fogactors.service.service import Service
 

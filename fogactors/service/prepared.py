@@ -6,14 +6,14 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
-from fogactors.blocking.facade import Facade
-from fogactors.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.errors import ConfigError, PartiallySubmitted, TaskDefinitionError
+from fogactors.service.blocking.facade import Facade
+from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.service.service import Service
 from fogactors.tasks.task import TaskCall, Work
 
 if TYPE_CHECKING:
-    from fogactors.flows.define import Flow
+    from fogactors.features.flows.define import Flow
 
 R = TypeVar("R")
 
@@ -77,7 +77,7 @@ def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
 
 
 def _prepare_flow(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
-    from fogactors.flows.define import chain, empty_handle
+    from fogactors.features.flows.define import chain, empty_handle
 
     flow = chain(work) if isinstance(work, TaskCall) else work
     if flow.first is None:

@@ -14,15 +14,13 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec import Raw
 
-from fogactors.actors.turn import ActorSnapshot
-from fogactors.clock import loop_time, utc_now
-from fogactors.entropy import random_hex
 from fogactors.errors import ConfigError, PartiallySubmitted, ResultExpired, ResultTimeout, WireError
-from fogactors.payloads.references import find_references
-from fogactors.payloads.values import LARGE_BYTES, shrink
+from fogactors.features.actors.turn import ActorSnapshot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.interception import Sending, relayed, sending
 from fogactors.tasks.middleware import Outgoing, installed
+from fogactors.tasks.payloads.references import find_references
+from fogactors.tasks.payloads.values import LARGE_BYTES, shrink
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
     CancelTask,
@@ -39,14 +37,16 @@ from fogactors.tasks.process.frames import (
     WaitForTask,
 )
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
+from fogactors.util.clock import loop_time, utc_now
 from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.entropy import random_hex
 from fogactors.util.tracing import correlation_id, traceparent
 from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
 from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
 
 if TYPE_CHECKING:
-    from fogactors.flows.relayed import RelayedFlows
-    from fogactors.messaging.event import Event
+    from fogactors.features.flows.relayed import RelayedFlows
+    from fogactors.features.messaging.event import Event
     from fogactors.service.link import Link
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 
@@ -73,7 +73,7 @@ class ProcessLink:
 
     @cached_property
     def flows(self) -> RelayedFlows:
-        from fogactors.flows.relayed import RelayedFlows
+        from fogactors.features.flows.relayed import RelayedFlows
 
         return RelayedFlows(self._service, _request)
 
@@ -142,7 +142,7 @@ class ProcessLink:
         await _request(FetchPayloads(self._service, references), None)
 
     async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
-        from fogactors.messaging.event import Event
+        from fogactors.features.messaging.event import Event
         from fogactors.wire.topology import EVENTS
 
         try:
@@ -271,6 +271,6 @@ async def perform(operation: ServiceOperation, link: Link) -> object:
         case WaitForTask():
             return await link.submitter.wait(operation.task_id, operation.timeout_s)
         case _:
-            from fogactors.flows import relayed as flows
+            from fogactors.features.flows import relayed as flows
 
             return await flows.perform(operation, link.flows)

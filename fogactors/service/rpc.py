@@ -10,10 +10,10 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 import anyio
 from msgspec import Raw
 
-from fogactors.clock import loop_time
 from fogactors.errors import RemoteError, WireError
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.resources import Use
+from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Arguments, Decoder, Function
 

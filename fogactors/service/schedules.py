@@ -8,17 +8,17 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fogactors.errors import ScheduleError, TaskError, WireError
-from fogactors.payloads.references import has_references
-from fogactors.schedules.store import Definition, Template, Timing, service_of
-from fogactors.schedules.timing import TimingOptions, create_timing
+from fogactors.features.schedules.store import Definition, Template, Timing, service_of
+from fogactors.features.schedules.timing import TimingOptions, create_timing
+from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.task import TaskCall, TaskDef
 from fogactors.util.durations import to_seconds
 from fogactors.wire.calls import to_json
 from fogactors.wire.codec import decode, encode
 
 if TYPE_CHECKING:
-    from fogactors.config.tables import ScheduleSettings
-    from fogactors.schedules.manage import ScheduleStatus
+    from fogactors.features.schedules.manage import ScheduleStatus
+    from fogactors.runtime.config.tables import ScheduleSettings
     from fogactors.service.link import Link
     from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle

@@ -37,8 +37,8 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpac
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from fogactors.actors.turn import current_turn
 from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError
+from fogactors.features.actors.turn import current_turn
 from fogactors.service.connection import AsyncOnly, ServiceConnection
 from fogactors.tasks.client import collect
 from fogactors.tasks.client.handle import Handle
@@ -53,20 +53,20 @@ from fogactors.util.imports import import_without_gc
 from fogactors.wire.calls import Function, from_json
 
 if TYPE_CHECKING:
-    from fogactors.actors.define import ActorClient, ActorType, Durable
-    from fogactors.actors.store import KeyPage
-    from fogactors.config.settings import Settings
     from fogactors.core import ChildSpec, SupervisorSpec
     from fogactors.edge.client import UplinkStatus
-    from fogactors.flows.define import Flow
-    from fogactors.flows.handle import FlowHandle
-    from fogactors.flows.store import FlowStore
-    from fogactors.flows.submit import Submission
-    from fogactors.messaging.event import Event
-    from fogactors.schedules.timing import TimingOptions
+    from fogactors.features.actors.define import ActorClient, ActorType, Durable
+    from fogactors.features.actors.store import KeyPage
+    from fogactors.features.flows.define import Flow
+    from fogactors.features.flows.handle import FlowHandle
+    from fogactors.features.flows.store import FlowStore
+    from fogactors.features.flows.submit import Submission
+    from fogactors.features.messaging.event import Event
+    from fogactors.features.schedules.timing import TimingOptions
+    from fogactors.runtime.config.settings import Settings
     from fogactors.service.actors import TurnLink
     from fogactors.service.background import BackgroundJob
-    from fogactors.service.blocking import BlockingService
+    from fogactors.service.blocking.service import BlockingService
     from fogactors.service.link import Link
     from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
@@ -98,8 +98,8 @@ class ServiceSubscription(Struct, frozen=True):
 
     def ready(self) -> None:
         """Check the handler's options and annotations without opening its resources. Raises `ConfigError`."""
-        from fogactors.messaging.event import Event
-        from fogactors.messaging.events import checked_prefetch
+        from fogactors.features.messaging.event import Event
+        from fogactors.features.messaging.events import checked_prefetch
 
         checked_prefetch(self.options["concurrency"], None, to_seconds(self.options["time_limit"]))
         function = Function(self.handler)
@@ -360,7 +360,7 @@ class Service:
         Raises:
             ConfigError: The pattern or group is invalid, or the group already has a handler for the pattern.
         """
-        from fogactors.messaging.event import check_group, check_pattern
+        from fogactors.features.messaging.event import check_group, check_pattern
 
         check_pattern(pattern)
         check_group(group := group or self.name)
@@ -522,7 +522,7 @@ class Service:
         Raises:
             ConfigError: The class or an option is invalid, or the name is already in use.
         """
-        from fogactors.actors.define import ActorType, Durable
+        from fogactors.features.actors.define import ActorType, Durable
 
         def define(given: Any) -> Any:
             if not (isinstance(given, type) and issubclass(given, Durable)):
@@ -567,8 +567,8 @@ class Service:
             StoreUnavailable: The store is unavailable.
             ConfigError: The class is not registered, the cursor is invalid, or the service is not connected.
         """
-        from fogactors.actors.define import type_of
-        from fogactors.actors.store import ActorStore
+        from fogactors.features.actors.define import type_of
+        from fogactors.features.actors.store import ActorStore
 
         if (kind := type_of(cls)).service != self.name:
             raise ConfigError(f"actor {kind.name} belongs to service {kind.service}; use that service instead")
@@ -639,8 +639,8 @@ class Service:
 
         Its methods raise `ConfigError` if they would block a running event loop.
         """
-        import_without_gc("fogactors.service.blocking")
-        from fogactors.service.blocking import BlockingService
+        import_without_gc("fogactors.service.blocking.service")
+        from fogactors.service.blocking.service import BlockingService
 
         return BlockingService(self)
 
@@ -774,7 +774,7 @@ class Service:
             return submission.handle(self)
         call = call_of(task, args, kwargs)
         if call.task.returns_flow:  # Only a step can be replaced by a flow.
-            from fogactors.flows.define import chain
+            from fogactors.features.flows.define import chain
 
             return await self.submit(chain(call))
         self._check(call.task)
@@ -984,19 +984,19 @@ class Service:
         Returns:
             A handle for retrieving the flow's result, inspecting its steps or cancelling it.
         """
-        from fogactors.flows.handle import FlowHandle
+        from fogactors.features.flows.handle import FlowHandle
 
         return FlowHandle(flow_id, self)
 
     def restore_flow(self, task: TaskDef[..., R], flow_id: str) -> FlowHandle[R]:
         """Rebuild the handle of a submitted task that returns a flow. `TaskDef` uses this method internally."""
-        from fogactors.flows.handle import FlowHandle
+        from fogactors.features.flows.handle import FlowHandle
 
         return FlowHandle(flow_id, self, name=task.name, returns=task.returns)
 
     def outline(self, task: TaskDef[..., Any], returned: Work[Any]) -> object:
         """Convert the flow or call that a task has returned. `TaskDef` uses this method internally."""
-        from fogactors.flows.returned import outline
+        from fogactors.features.flows.returned import outline
 
         return outline(task, returned)
 
@@ -1091,12 +1091,12 @@ def _caller_directory() -> Path:
 
 
 def _retry_policy(retry: RetryPolicy | int) -> RetryPolicy:
-    from fogactors.messaging.events import EVENT_RETRY
+    from fogactors.features.messaging.events import EVENT_RETRY
 
     return replace(EVENT_RETRY, attempts=1 + retry) if isinstance(retry, int) else retry
 
 
 def _decode_event(stored: bytes) -> Event[Any]:
-    from fogactors.messaging.event import Event
+    from fogactors.features.messaging.event import Event
 
     return from_json(stored, Event)

@@ -11,14 +11,14 @@ import anyio
 
 from fogactors.core import ActorSystem, Backoff, ChildSpec
 from fogactors.errors import StoreError
-from fogactors.messaging import EventBus, RPCServer, Session
-from fogactors.messaging.event import group_queue
-from fogactors.payloads.client import Payloads
+from fogactors.features.messaging import EventBus, RPCServer, Session
+from fogactors.features.messaging.event import group_queue
 from fogactors.roles import background
 from fogactors.runtime.connect import open_session
 from fogactors.service.actors import serve_actors
 from fogactors.service.connection import current_host
 from fogactors.store.sites import SUBSCRIPTIONS
+from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.resources import injected
 
 if TYPE_CHECKING:

@@ -1,4 +1,6 @@
-"""The store: the state that processes share, in Redis or in an embedded keyspace.
+"""The store client, for the state that processes share in Redis or in the embedded store.
+
+Start reading at `client`, then `results`.
 
 Each kind of data has one module that contains its keys, types and methods, and a directory under `lua` for its scripts.
 To add an operation, add a script (see `scripts`) and a method that runs it. The operation then works on every

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
-from fogactors.clock import loop_time
 from fogactors.errors import StoreError, StoreUnavailable, WireError
 from fogactors.store.budget import Backpressure
 from fogactors.store.timeouts import RequestTimeout
+from fogactors.util.clock import loop_time
 from fogactors.util.latency import RoundTrip
 
 T = TypeVar("T")

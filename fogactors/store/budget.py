@@ -15,9 +15,9 @@ so the server's overhead and other applications' data reduce it.
   kind uses twice the spare memory, so no kind can starve the others. This is the dynamic threshold of Choudhury and
   Hahne, "Dynamic queue length thresholds for shared-memory packet switches" (1998).
 - **Running flows** grow as their steps finish. They may use `FLOW_SHARE` of the *flow memory*, which is the part of the
-  live share that the other kinds do not use. Only the lead flow may exceed this (see `fogactors.flows.store`). The
-  excess reduces the memory for results, but not the spare memory.
-- **Waiting tasks and rate limits** need bookkeeping that expires on its own (see `fogactors.limits.store` and
+  live share that the other kinds do not use. Only the lead flow may exceed this (see `fogactors.features.flows.store`).
+  The excess reduces the memory for results, but not the spare memory.
+- **Waiting tasks and rate limits** need bookkeeping that expires on its own (see `fogactors.features.limits.store` and
   `fogactors.store.statuses`). It counts as overhead, is limited to fixed shares of the memory limit, and never uses the
   last `RESERVE` of that limit.
 

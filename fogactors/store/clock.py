@@ -4,7 +4,7 @@ The clock of an edge node may be wrong by minutes or even years. A deadline that
 another must not depend on either machine's clock.
 
 The clock of `fogactors up` can itself be stepped. A stored time therefore comes with the clock's `offset` at that
-moment, and is compared with `now_for` that offset. See `fogactors.timeline`.
+moment, and is compared with `now_for` that offset. See `fogactors.util.timeline`.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Final
 
-from fogactors.clock import boot_time, unix_time, utc_now
-from fogactors.timeline import Epochs, Timeline
+from fogactors.util.clock import boot_time, unix_time, utc_now
+from fogactors.util.timeline import Epochs, Timeline
 
 SKEW_WARNING_S: Final = 5.0
 """The clock skew in seconds at which a warning is shown.

@@ -8,8 +8,8 @@ import anyio
 
 from fogactors.errors import ConfigError
 from fogactors.store.client import Store
-from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.imports import import_without_gc
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import MEMORY, is_redis_url, with_quoted_login
 
 CLOSE_S: Final = 3.0
@@ -24,11 +24,11 @@ def create_store(url: str | None, name: str, timings: Timings = DEFAULT_TIMINGS)
     if url is None:
         return None
     if url.startswith(MEMORY):  # Each transport is imported on demand, so that clients start faster.
-        from fogactors.store.embedded.registry import embedded_store, local_store
+        from fogactors.embedded.store.registry import embedded_store, local_store
 
         return local_store(embedded_store(url))
     if url.startswith("amqp://"):  # `fogactors up` serves its broker and its store on one port.
-        from fogactors.store.embedded.remote import RemoteTransport
+        from fogactors.embedded.store.remote import RemoteTransport
 
         return Store(RemoteTransport(url))
     if not is_redis_url(url):

@@ -22,12 +22,12 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import MasterDownError, ReadOnlyError, ResponseError
 from redis.utils import HIREDIS_AVAILABLE
 
-from fogactors.clock import loop_time
 from fogactors.store.dns import CONNECT
 from fogactors.store.outage import SILENCE_S
 from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
-from fogactors.timings import METERED_IDLE_S, Timings
+from fogactors.util.clock import loop_time
 from fogactors.util.latency import RoundTrip
+from fogactors.util.timings import METERED_IDLE_S, Timings
 
 NO_CLIENT_INFO: Final[dict[str, Any]] = dict.fromkeys(
     ["driver_info"] if hasattr(redis, "DriverInfo") else ["lib_name", "lib_version"]

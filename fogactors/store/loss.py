@@ -34,10 +34,10 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from fogactors.entropy import random_hex
 from fogactors.errors import StoreRejected
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations, Transport
+from fogactors.util.entropy import random_hex
 from fogactors.wire.ids import FLOW
 
 MAX_MARKS: Final = 5000

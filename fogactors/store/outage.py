@@ -16,8 +16,8 @@ from typing import ClassVar, Final
 
 from msgspec import Struct
 
-from fogactors.clock import monotonic
 from fogactors.errors import StoreError, StoreUnreachable
+from fogactors.util.clock import monotonic
 
 SILENCE_S: Final = 0.9
 """The minimum number of seconds that a cancelled request must have waited to count as a timeout.

@@ -26,7 +26,6 @@ from redis.exceptions import (
 )
 from redis.retry import Retry
 
-from fogactors.clock import loop_time
 from fogactors.errors import ConfigError, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable, StoreUnsupported
 from fogactors.store.capabilities import (
     DESCRIBE,
@@ -51,7 +50,8 @@ from fogactors.store.scripts import LuaScript
 from fogactors.store.sentinel import Discovery
 from fogactors.store.timeouts import RequestTimeout
 from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.clock import loop_time
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import RedisUrl, parse_redis_url
 
 T = TypeVar("T")

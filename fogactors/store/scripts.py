@@ -1,12 +1,13 @@
 """Load the Lua scripts in the `lua` directory of each package, and run them with named arguments.
 
-The script in `flows/lua/take.lua` is named `flows/take`. The names of the scripts in `store/lua` omit the package.
+The script in `features/flows/lua/take.lua` is named `flows/take`. The names of the scripts in `store/lua` omit the
+package.
 
 Redis has no `require`, so each script is assembled from several files, as in BullMQ. The names of include-only files
 start with an underscore. A file declares its dependencies and parameters in comments that start with `--- @`:
 
     --- @include budget/_core
-    --- @import fogactors.steps.store: TASK_SHARE
+    --- @import fogactors.features.steps.store: TASK_SHARE
     --- @keys steps
     --- @args name, value, ttl_ms:number
 
@@ -165,9 +166,16 @@ def find_script(sha: str) -> LuaScript | None:
 @cache
 def read_files() -> dict[str, str]:
     """Read all files at once, so that a running process is unaffected if the package is later upgraded or removed."""
-    packages = [each for each in files("fogactors").iterdir() if (each / "lua").is_dir()]
-    found = (each for package in packages for each in _read(package / "lua", package.name))
-    return {name.removeprefix("store/"): text for name, text in found}
+    return {name.removeprefix("store/"): text for name, text in _find(files("fogactors"))}
+
+
+def _find(package: Traversable) -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each script in a package and its subpackages."""
+    for path in package.iterdir():
+        if path.name == "lua":
+            yield from _read(path, package.name)
+        elif path.is_dir() and path.name != "__pycache__":
+            yield from _find(path)
 
 
 def _read(path: Traversable, name: str) -> Iterator[tuple[str, str]]:

@@ -31,7 +31,7 @@ from fogactors.errors import StoreError, StoreRejected, StoreUnreachable, StoreU
 from fogactors.store.login import NO_CLIENT_INFO, blocking_login, keepalive_options
 from fogactors.store.mismatch import tls_mismatch
 from fogactors.store.replication import Member, Replication
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire.url import RedisUrl, join_address
 
 TIMEOUT_S: Final = 1.0

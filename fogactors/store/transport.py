@@ -13,8 +13,8 @@ from fogactors.errors import StoreUnavailable
 from fogactors.store.clock import Clock
 from fogactors.store.replication import Replication
 from fogactors.store.scripts import LuaScript
-from fogactors.timeline import Epochs
 from fogactors.util.latency import RoundTrip
+from fogactors.util.timeline import Epochs
 
 Argument = bytes | str | int | float
 

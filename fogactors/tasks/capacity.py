@@ -73,7 +73,7 @@ class Budget:
     A process normally has one executor. `fogactors up` has one per service, and they share a budget. Executors with
     waiting tasks then take turns, so that a service with many small tasks cannot starve a service with a large task.
 
-    `fogactors.workers.shares` extends this class for a process that shares its machine with others.
+    `fogactors.runtime.workers.shares` extends this class for a process that shares its machine with others.
 
     Attributes:
         size: The capacity that the process normally has.

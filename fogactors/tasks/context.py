@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
-from fogactors.payloads.private import DirectoryFinder
+from fogactors.tasks.payloads.private import DirectoryFinder
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -9,12 +9,12 @@ from typing import Final
 
 import anyio
 
-from fogactors.clock import loop_time
 from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.loss import WARN_FOR, DataLoss
 from fogactors.tasks.events import StoreDataLost
-from fogactors.timings import Timings
+from fogactors.util.clock import loop_time
+from fogactors.util.timings import Timings
 
 IDLE_MARK_S: Final = 60.0
 """The interval in seconds between the marks of an idle process.

@@ -1,4 +1,4 @@
-"""Create and publish dead letters. `fogactors.deadletters` indexes, replays and purges them."""
+"""Create and publish dead letters. `fogactors.features.deadletters` indexes, replays and purges them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Log events emitted for tasks. In every event, `at` is the time in UTC.
 
-See `fogactors.logs.events` for the meaning of the `level` and `logger` attributes.
+See `fogactors.tasks.logs.events` for the meaning of the `level` and `logger` attributes.
 """
 
 from __future__ import annotations

@@ -16,11 +16,11 @@ import anyio
 import msgspec
 from msgspec import Raw, Struct
 
-from fogactors.clock import unix_time
 from fogactors.errors import StoreError
 from fogactors.store import Store
 from fogactors.store.history import CHUNK_BYTES, KEEP_S, MAX_MB
 from fogactors.tasks.output import Tail
+from fogactors.util.clock import unix_time
 from fogactors.util.ranges import Count as Positive
 from fogactors.util.ranges import Delay
 from fogactors.wire.binary import with_sizes

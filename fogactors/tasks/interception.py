@@ -18,9 +18,9 @@ from types import FrameType, TracebackType
 from typing import Any, Final, Literal, TypeVar
 
 from fogactors import errors
-from fogactors.clock import is_simulated, utc_now
 from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, installed
 from fogactors.tasks.retry import RetryPolicy, Skip, unwrap_step_outage
+from fogactors.util.clock import is_simulated, utc_now
 from fogactors.util.tracing import correlated, traced, traceparent
 from fogactors.wire.messages import ActorMessage, DeadLetter, ErrorInfo, EventMessage, Reason, RpcRequest, TaskMessage
 

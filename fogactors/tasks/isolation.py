@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from fogactors.clock import monotonic
+from fogactors.util.clock import monotonic
 
 PAUSE_S: Final = 10.0
 """The maximum time in seconds that a suspect waits for running work, and that new turns wait after it has started."""

@@ -16,8 +16,8 @@ from weakref import ref
 import anyio
 
 from fogactors.errors import TaskError
-from fogactors.payloads.private import AttemptDirectory
 from fogactors.tasks.output import Sink, Tail, renew_capture
+from fogactors.tasks.payloads.private import AttemptDirectory
 from fogactors.tasks.process import is_child_process
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import at_fork

@@ -52,9 +52,9 @@ from fogactors.errors import (
     UnknownTask,
     WireError,
 )
-from fogactors.payloads import values
-from fogactors.payloads.references import has_references
 from fogactors.tasks.context import AttemptContext, AttemptInfo, step_decoder
+from fogactors.tasks.payloads import values
+from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.placement import Placement, check_label
 from fogactors.tasks.process.target import RelayTarget
 from fogactors.tasks.resources import Resource, Use, with_resources
@@ -733,7 +733,7 @@ class Work(Generic[R_co]):
 
 
 class Outline(Struct, frozen=True):
-    """The `Work` that a task has returned, as the JSON of each `FlowNode`. See `fogactors.flows.returned`."""
+    """The `Work` that a task has returned, as the JSON of each `FlowNode`. See `fogactors.features.flows.returned`."""
 
     nodes: list[bytes]
 

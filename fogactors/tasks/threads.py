@@ -16,8 +16,8 @@ from weakref import WeakValueDictionary
 import anyio
 import anyio.to_thread
 
-from fogactors.clock import expect_thread
 from fogactors.tasks.invoke import TimeLimits
+from fogactors.util.clock import expect_thread
 from fogactors.util.stacks import thread_stack
 from fogactors.wire.calls import release_locals
 

@@ -1,6 +1,9 @@
-"""Test utilities: a complete in-memory system, fault injection, event recording and controllable clocks."""
+"""Test utilities: a complete in-memory system, fault injection, event recording and controllable clocks.
 
-from fogactors.bus.embedded import Faults
+Start reading at `kit`, which provides the in-memory system. `plugin` is the pytest plugin.
+"""
+
+from fogactors.embedded.broker import Faults
 from fogactors.testing.clock import FakeClock, SkewedClock, VirtualClock, VirtualLoop, run_virtual
 from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.kit import Fog, eventually, fog

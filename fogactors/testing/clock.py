@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 import anyio
 import anyio.to_thread
 
-from fogactors.clock import monotonic, time_source, unix_time, utc_now
+from fogactors.util.clock import monotonic, time_source, unix_time, utc_now
 
 T = TypeVar("T")
 _Events = list[tuple[selectors.SelectorKey, int]]

@@ -7,8 +7,8 @@ from typing import Any, overload
 
 import anyio
 
-from fogactors.actors.define import dead_letter_names
-from fogactors.bus.embedded import MemoryBroker
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.features.actors.define import dead_letter_names
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.task import TaskDef
 from fogactors.util.durations import Duration, to_seconds

@@ -10,7 +10,7 @@ from typing import Any
 
 from fogactors.tasks.process.pool import IdleLimit, Outcome, ProcessPool
 from fogactors.tasks.task import Registry, TaskDef
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 
 
 class Failures:

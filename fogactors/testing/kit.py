@@ -12,7 +12,7 @@ To inject failures, use `system.fail_next(thumbnail, OSError("no space"))`, `sys
 `system.store`, or `system.kill("tier-executor-light")`. Permanent failures appear in `system.dead_letters`.
 
 Tests do not have to wait for delays. The system has its own `SkewedClock`, which controls broker delays, timestamps and
-deadlines. When the broker is idle (see `fogactors.bus.embedded.idle`), the clock jumps to the end of the next delay.
+deadlines. When the broker is idle (see `fogactors.embedded.broker.idle`), the clock jumps to the end of the next delay.
 A task scheduled for tomorrow therefore runs immediately, with the clock showing tomorrow's date.
 
 While any message is ready, in transit or being processed, time passes normally. Sleeps in tasks, time limits,
@@ -39,33 +39,35 @@ import anyio
 import anyio.lowlevel
 from msgspec import structs
 
-from fogactors.actors.define import dead_letter_names
-from fogactors.actors.queries import QUERY
 from fogactors.bus import Bus, Delivery
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
-from fogactors.bus.embedded.idle import stays_idle
-from fogactors.bus.embedded.registry import register_broker
-from fogactors.config.settings import Settings, load
-from fogactors.config.topology import queue_limit, topology_of
 from fogactors.core import ActorSystem, Backoff, Events, Intensity, Ref
 from fogactors.core.owner import OwnedTaskGroup
-from fogactors.deadletters.policy import DlqConfig
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.broker.idle import stays_idle
+from fogactors.embedded.broker.registry import register_broker
+from fogactors.embedded.store.registry import register_keyspace
 from fogactors.errors import ActorDead, ActorError, ConfigError
-from fogactors.logs.events import Log
-from fogactors.roles import ROLES, RoleContext, background, up_tree
+from fogactors.features.actors.define import dead_letter_names
+from fogactors.features.actors.queries import QUERY
+from fogactors.features.deadletters.policy import DlqConfig
+from fogactors.features.schedules.manage import ScheduleClient
+from fogactors.features.schedules.rules import RunSubmitted
+from fogactors.features.schedules.scheduler import Scheduler
+from fogactors.features.schedules.store import Definition, ScheduleStore
+from fogactors.roles import background
+from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.reports import MetricsServer, Reports
+from fogactors.roles.registry import ROLES, up_tree
+from fogactors.runtime.config.settings import Settings, load
+from fogactors.runtime.config.topology import queue_limit, topology_of
 from fogactors.runtime.connect import connect, create_submitter
 from fogactors.runtime.program import executor_settings
-from fogactors.schedules.manage import ScheduleClient
-from fogactors.schedules.rules import RunSubmitted
-from fogactors.schedules.scheduler import Scheduler
-from fogactors.schedules.store import Definition, ScheduleStore
 from fogactors.store import Store
-from fogactors.store.embedded.registry import register_keyspace
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryConfig
+from fogactors.tasks.logs.events import Log
 from fogactors.tasks.requests import GetLoad
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import Registry, TaskDef, default_registry
@@ -75,9 +77,9 @@ from fogactors.testing.dlq import DeadLetters
 from fogactors.testing.failing import FailingPool, FailingRegistry, Failures
 from fogactors.testing.recorder import EventRecorder
 from fogactors.testing.store import KitKeyspace
-from fogactors.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.messages import Load, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, TIER_MAX_LENGTH
 
@@ -598,7 +600,9 @@ async def fog(
 
 
 def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
-    from fogactors.observe.metrics import serve_metrics  # Only tests that use metrics need the Prometheus client.
+    from fogactors.runtime.observe.metrics import (
+        serve_metrics,  # Only tests that use metrics need the Prometheus client.
+    )
 
     return serve_metrics(config.host, config.port, reports)
 

@@ -22,7 +22,7 @@ from typing import Final, cast
 
 import anyio
 
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 
 MAX_PENDING: Final = 128
 FLOOD_GRACE_S: Final = 0.1

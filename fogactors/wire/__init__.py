@@ -1,4 +1,8 @@
-"""The message codec, and a declarative description of the broker's exchanges and queues."""
+"""Everything that processes must agree on: messages, their encoding, and the broker's exchanges and queues.
+
+Start reading at `messages`, then `topology`. `codec` encodes messages, `calls` encodes the arguments and results of
+functions, and `access` lists the permissions of each role.
+"""
 
 from fogactors.wire.codec import JSON, MSGPACK, decode, encode
 from fogactors.wire.topology import (

@@ -23,8 +23,8 @@ from itertools import count
 from typing import Final
 from zlib import crc32
 
-from fogactors.entropy import random_hex
 from fogactors.errors import TaskDefinitionError
+from fogactors.util.entropy import random_hex
 from fogactors.wire.messages import TaskMessage
 
 CUSTOM_CHANNEL: Final = "custom"

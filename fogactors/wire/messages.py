@@ -142,7 +142,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
             the store's clock.
         deadline: The latest start time, according to the store's clock.
         clock_offset: The offset that the clock of `fogactors up` had when `not_before` and `deadline` were set. It lets
-            a delay or a deadline keep its length if that clock is stepped. See `fogactors.timeline`.
+            a delay or a deadline keep its length if that clock is stepped. See `fogactors.util.timeline`.
         due: The due time, if a schedule submitted the task.
         time_limit: The time limit for one attempt, in seconds.
         long_time_limit: A time limit that overrides `time_limit`. Celery clients use it for the limits that workers of

@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from fogactors import Context, Handle, QueueTask, RetryPolicy, Service, TaskQueue, task
 from fogactors.bus.base import QueueInfo
-from fogactors.config.settings import load
 from fogactors.core import Events
-from fogactors.deadletters.replay import replay_of
-from fogactors.messaging.session import Session
+from fogactors.embedded.store.registry import embedded_store
+from fogactors.features.deadletters.replay import replay_of
+from fogactors.features.messaging.session import Session
+from fogactors.runtime.config.settings import load
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
-from fogactors.store.embedded.registry import embedded_store
 from fogactors.tasks.deadletter import from_delivery
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.task import Registry
@@ -252,7 +252,7 @@ COMBINATIONS = [
     pytest.param(SubmitterApi, "memory", id="submitter-memory"),
     pytest.param(ServiceApi, "memory", id="service-memory"),
     pytest.param(TaskQueueApi, "memory", id="taskqueue-memory"),
-    # CI skips this combination, because tests/integration already covers it.
+    # CI skips this combination, because the system tests of each feature cover it.
     pytest.param(SubmitterApi, "rabbitmq", id="submitter-rabbitmq", marks=[pytest.mark.services, pytest.mark.slow]),
     pytest.param(ServiceApi, "rabbitmq", id="service-rabbitmq", marks=pytest.mark.services),
     pytest.param(TaskQueueApi, "rabbitmq", id="taskqueue-rabbitmq", marks=pytest.mark.services),

@@ -3,11 +3,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import anyio
 import pytest
 
-from tests.integration.conftest import services, shared_services
 from tests.support.backend import open_backend
 from tests.support.polling import TIMEOUT_S
 
-__all__ = ["open_backend", "services", "shared_services"]  # fixtures
+__all__ = ["open_backend"]  # fixtures
 
 
 @pytest.fixture

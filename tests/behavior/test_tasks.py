@@ -9,7 +9,6 @@ import anyio
 import pytest
 
 from fogactors import PermanentError, RetryableError, RetryPolicy, Skip
-from fogactors.clock import utc_now
 from fogactors.errors import (
     BusUnavailable,
     ResultTimeout,
@@ -19,10 +18,11 @@ from fogactors.errors import (
     TaskFailed,
     WireError,
 )
-from fogactors.messaging import correlated
+from fogactors.features.messaging import correlated
 from fogactors.tasks.client.tracker import THREAD
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried
 from fogactors.tasks.executor import sources
+from fogactors.util.clock import utc_now
 from tests.behavior.apis import COMBINATIONS, NODE
 from tests.support.polling import TIMEOUT_S, eventually
 

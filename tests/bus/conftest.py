@@ -13,10 +13,10 @@ import pytest
 
 from fogactors.bus import MAX_BODY, Bus
 from fogactors.bus.amqp import AmqpBus
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
-from fogactors.bus.embedded.server import serve
 from fogactors.bus.management import Management
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.broker.server import serve
 from fogactors.wire import Topology
 from tests.services import RabbitMQ, ServiceUnavailable, service_url, skip_or_fail
 from tests.support.proxy import TcpProxy

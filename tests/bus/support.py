@@ -9,8 +9,8 @@ from uuid import uuid4
 import anyio
 
 from fogactors.bus import Bus, Delivery, Message
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
 from fogactors.wire import Binding, Exchange, Policy, Queue, Topology
 
 DEADLINE_S = 10.0

@@ -17,9 +17,9 @@ from pamqp import commands
 
 from fogactors.bus import Message
 from fogactors.bus.admin import BrokerAdmin
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.server import serve
-from fogactors.bus.embedded.server.messages import read_message
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.server import serve
+from fogactors.embedded.broker.server.messages import read_message
 from fogactors.errors import AccessRefused, BusUnavailable, MessageTooLarge, QueueMissing, TopologyMismatch
 from fogactors.wire import Exchange, Topology
 from tests.bus.amqp.support import quiet, through

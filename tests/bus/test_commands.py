@@ -7,8 +7,8 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.bus.commands import CommandClient
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
 from fogactors.errors import BusUnavailable, QueueFull
 from fogactors.testing import eventually
 from fogactors.wire import decode, encode, fog_topology

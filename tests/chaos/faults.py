@@ -29,7 +29,7 @@ import anyio
 from anyio.abc import TaskStatus
 
 from tests.chaos.ledger import Exited, Fault, FaultKind, Target, Timeout, Unexpected, record
-from tests.integration.fog import Command, Fog, Services
+from tests.support.fog import Command, Fog, Services
 from tests.support.proxy import TcpProxy
 
 WORKERS = ("worker-1", "worker-2", "worker-3")

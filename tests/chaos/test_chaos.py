@@ -12,7 +12,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from fogactors.deadletters.store import DeadLetterIndex
+from fogactors.features.deadletters.store import DeadLetterIndex
 from tests.chaos import app, checks, ledger
 from tests.chaos.faults import SETTINGS, Cluster, PlannedFault, plan_faults
 from tests.chaos.ledger import (
@@ -30,10 +30,10 @@ from tests.chaos.ledger import (
     record,
 )
 from tests.chaos.workload import read_result, submit_workload
-from tests.integration.conftest import VARIABLES
-from tests.integration.fog import DEADLINE_S, Fog, Services, apply_topology, open_store, own_vhost
 from tests.services import service_url
 from tests.support.cache import ROOT
+from tests.support.fixtures import VARIABLES
+from tests.support.fog import DEADLINE_S, Fog, Services, apply_topology, open_store, own_vhost
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 

@@ -13,10 +13,10 @@ import pytest
 from tests.chaos.faults import NODES, Cluster, PlannedFault
 from tests.chaos.ledger import Fault, record
 from tests.chaos.test_chaos import RECOVERY_S, Experiment
-from tests.integration.conftest import VARIABLES
-from tests.integration.fog import Services, apply_topology, own_vhost
 from tests.services import service_url
 from tests.services.replicated import ReplicatedRedis, replicated_redis
+from tests.support.fixtures import VARIABLES
+from tests.support.fog import Services, apply_topology, own_vhost
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 

@@ -31,7 +31,7 @@ from tests.chaos.ledger import (
     record,
     repair_marker,
 )
-from tests.integration.fog import Services, connected, open_store
+from tests.support.fog import Services, connected, open_store
 
 OPERATIONS_PER_S = 6
 RATE_BACKLOG = 40

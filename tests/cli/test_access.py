@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from fogactors import cli
 from fogactors.cli.common import state
+from fogactors.cli.main import main
 from tests.support.errors import Mentions
 
 PASSWORD = "open sesame"  # noqa: S105
@@ -27,7 +27,7 @@ def fog(tmp_path, monkeypatch, capsys):
                 patch.setenv(f"FOGACTORS_USERS__{user}__PASSWORD_FILE", str(secret))
             patch.setattr(sys, "argv", ["fogactors", *words])
             with pytest.raises(SystemExit) as left:
-                cli.main()
+                main()
         captured = capsys.readouterr()
         return int(left.value.code or 0), captured.out, captured.err
 

@@ -15,14 +15,15 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from fogactors import cli, task
+from fogactors import task
 from fogactors.cli import serve, workers
 from fogactors.cli.common import state
-from fogactors.config import container
+from fogactors.cli.main import main
 from fogactors.errors import ConfigError
+from fogactors.runtime.config import container
+from fogactors.runtime.workers.messages import Manifest
 from fogactors.tasks.task import Registry, default_registry
 from fogactors.tasks.tiers import Amount
-from fogactors.workers.messages import Manifest
 from tests.support.commands import forks, run_in_subprocess
 from tests.support.errors import Mentions
 from tests.support.polling import eventually_sync
@@ -81,7 +82,7 @@ def fog(here, capsys, monkeypatch, request):
             return run_in_subprocess(words)
         monkeypatch.setattr(sys, "argv", ["fogactors", *words])
         with pytest.raises(SystemExit) as left:
-            cli.main()
+            main()
         captured = capsys.readouterr()
         return int(left.value.code or 0), captured.out, captured.err
 

@@ -7,7 +7,7 @@ import re
 import typer.main
 from typer.testing import CliRunner
 
-from fogactors.cli import app
+from fogactors.cli.main import app
 
 NO_DATA = {"run", "worker", "up", "demo", "cluster recover"}
 """Long-running commands that print progress instead of data. `demo` writes its results to a JSON Lines file."""

@@ -8,8 +8,8 @@ import pytest
 
 from fogactors import task
 from fogactors.cli.control import _cancelled, _found
-from fogactors.config.settings import Settings
 from fogactors.errors import ConfigError
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
 from fogactors.tasks.task import Registry

@@ -15,8 +15,8 @@ from fogactors.cli import dlq_output as letters
 from fogactors.cli.common import task_arguments
 from fogactors.cli.dlq import select
 from fogactors.cli.dlq_output import print_dead_letter, print_json_array, print_table
-from fogactors.deadletters.stream import entry_of
 from fogactors.errors import ConfigError, UnknownTask
+from fogactors.features.deadletters.stream import entry_of
 from fogactors.ops.dlq import HistoryEntry, task_of
 from fogactors.wire import encode
 from fogactors.wire.messages import ErrorInfo

@@ -10,13 +10,13 @@ import pytest_asyncio
 from fogactors import chain, gather
 from fogactors.cli import common
 from fogactors.cli import flow as commands
-from fogactors.config.settings import Settings
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import TaskResultError
-from fogactors.flows.model import PAGE
+from fogactors.features.flows.model import PAGE
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
-from fogactors.store.embedded.registry import local_store
-from tests.flows.shop import guarded, note, seen, shop, times
-from tests.flows.test_resume import failed
+from tests.features.flows.shop import guarded, note, seen, shop, times
+from tests.features.flows.test_resume import failed
 from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio

@@ -1,4 +1,4 @@
-"""Test the output of `fogactors nodes`. Executor heartbeats are tested in tests/integration/test_access.py."""
+"""Test the output of `fogactors nodes`. Executor heartbeats are tested in tests/wire/test_access_servers.py."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from datetime import UTC, datetime, timedelta
 
 from typer.testing import CliRunner
 
-from fogactors.cli import app
+from fogactors.cli.main import app
 from fogactors.cli.nodes import node_table, print_heartbeats
-from fogactors.observe.terminal import create_console
+from fogactors.runtime.observe.terminal import create_console
 from fogactors.wire.messages import Heartbeat, NodeState, UplinkReport
 from tests.support.errors import Mentions
 

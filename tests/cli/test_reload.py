@@ -11,7 +11,7 @@ import pytest
 
 from fogactors import Service
 from fogactors.cli.reload import is_source
-from tests.integration.fog import Command, Fog, Services
+from tests.support.fog import Command, Fog, Services
 from tests.support.polling import eventually, have_exited
 
 SHOP = """

@@ -9,10 +9,10 @@ from unittest.mock import AsyncMock
 import pytest
 
 from fogactors.cli import serve
-from fogactors.config.settings import Settings
 from fogactors.core import ChildStuck
 from fogactors.runtime import boot
 from fogactors.runtime.boot import EXIT_STUCK
+from fogactors.runtime.config.settings import Settings
 
 pytestmark = pytest.mark.asyncio
 

@@ -11,14 +11,14 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.registry import register_broker
-from fogactors.cluster.config import ClusterConfig
-from fogactors.config.settings import Settings
-from fogactors.config.tables import BusSettings, StoreSettings
 from fogactors.core import Events
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.registry import register_broker
 from fogactors.errors import StoppedAtBoot, StoreRejected
+from fogactors.roles.cluster.config import ClusterConfig
 from fogactors.roles.sentinel.state import BrokerStarted, ClusterSettled, ShutdownStep
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.tables import BusSettings, StoreSettings
 from fogactors.runtime.connect import connect, wait_for_servers
 from fogactors.runtime.program import Program
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted

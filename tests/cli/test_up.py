@@ -17,9 +17,9 @@ from urllib.request import urlopen
 import psutil
 import pytest
 
-from fogactors.config.token import encode_token
+from fogactors.embedded.journal import NAME, VERSION
 from fogactors.errors import ConfigError
-from fogactors.journal import NAME, VERSION
+from fogactors.runtime.config.token import encode_token
 from fogactors.runtime.discovery import data_directory
 from tests.cli.test_cli import start, wait_line
 from tests.support.errors import Mentions, raises

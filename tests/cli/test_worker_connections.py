@@ -7,9 +7,9 @@ from pathlib import Path
 import anyio.to_thread
 import pytest
 
-from fogactors.config.settings import Settings
+from fogactors.embedded.store.server import serve
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.embedded import embedded_servers
-from fogactors.store.embedded.server import serve
 from tests.cli.test_cli import start, wait_line
 from tests.support.polling import eventually
 

@@ -15,10 +15,10 @@ from xml.etree import ElementTree
 import anyio
 import pytest
 
-from tests.integration.conftest import VARIABLES
-from tests.integration.fog import Services, apply_topology, own_vhost
 from tests.services import service_url
 from tests.support.cache import CONSTRAINTS, ROOT, cached
+from tests.support.fixtures import VARIABLES
+from tests.support.fog import Services, apply_topology, own_vhost
 
 pytestmark = [
     pytest.mark.services,

@@ -10,7 +10,6 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Service
-from fogactors.clock import utc_now
 from fogactors.core import ActorExited, ActorStarted, Events, SubscriberFailed
 from fogactors.testing import (
     Crash,
@@ -22,6 +21,7 @@ from fogactors.testing import (
     VirtualLoop,
     run_virtual,
 )
+from fogactors.util.clock import utc_now
 from tests.panics import PanicException
 from tests.support.errors import raises
 

@@ -1,4 +1,4 @@
-"""Tests for interrupting blocking calls with signals. `tests/messaging/test_signals.py` tests whole programs."""
+"""Interrupt blocking calls with signals. `tests/features/messaging/test_signals.py` tests whole programs."""
 
 import os
 import signal

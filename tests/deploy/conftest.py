@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from fogactors import cli
 from fogactors.cli.common import state
+from fogactors.cli.main import main
 from swarm.commands import swarm
 from swarm.docker import Docker
 from tests.deploy.client import PREFIXES, ScriptedClient, ScriptedProcess
@@ -40,7 +40,7 @@ def fog(client, tmp_path, monkeypatch, capsys, request):
         with monkeypatch.context() as patch:
             patch.setattr(sys, "argv", ["swarm", *words])
             with pytest.raises(SystemExit) as left:
-                cli.main(swarm)
+                main(swarm)
         captured = capsys.readouterr()
         request.node.add_report_section("call", f"stderr of {words[0]}", captured.err)  # Shown if the test fails.
         return int(left.value.code or 0), captured.out, captured.err

@@ -12,8 +12,8 @@ import pytest
 from aiormq import AMQPError
 from msgspec import msgpack
 
-from fogactors.config.token import decode_token
 from fogactors.edge.protocol import VERSION, Request, error_of
+from fogactors.runtime.config.token import decode_token
 from fogactors.wire.sites import ingress, reply_queue, site_login
 from fogactors.wire.topology import fog_topology
 from tests.support.polling import eventually

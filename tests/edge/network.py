@@ -13,22 +13,22 @@ from uuid import uuid4
 from msgspec.structs import replace
 
 from fogactors import Service
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.config.settings import Settings
-from fogactors.config.tables import BusSettings, NodeSettings, StoreSettings, UplinkSettings
 from fogactors.core import Events
 from fogactors.core.scopes import background
 from fogactors.edge.gateway import start_gateway
 from fogactors.edge.site import Site
-from fogactors.journal import Journal
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.embedded.journal import Journal
+from fogactors.embedded.store.registry import embedded_store
+from fogactors.embedded.store.server import serve as listen
 from fogactors.ops import enrollment
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.tables import BusSettings, NodeSettings, StoreSettings, UplinkSettings
 from fogactors.runtime.connect import Clients, connect, routes_of
 from fogactors.runtime.discovery import with_instance
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
-from fogactors.store.embedded.registry import embedded_store
-from fogactors.store.embedded.server import serve as listen
 from fogactors.testing import EventRecorder
 from fogactors.util.role_config import HeartbeatConfig
 from fogactors.wire.codec import decode

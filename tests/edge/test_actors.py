@@ -3,7 +3,7 @@
 import pytest
 
 from fogactors import Durable, Service, TaskFailure, chain, query
-from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.errors import BusUnavailable, ConfigError, RemoteError
 from fogactors.service.worker import serve
 from fogactors.wire.work import actor_queue

@@ -19,9 +19,9 @@ from fogactors.errors import (
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.wire.topology import TASK_QUEUES
 from tests.edge.network import Network
-from tests.payloads.support import data
 from tests.support.errors import Mentions, raises
 from tests.support.polling import TIMEOUT_S, eventually
+from tests.tasks.payloads.support import data
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 

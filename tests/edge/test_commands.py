@@ -8,15 +8,15 @@ import anyio
 import pytest
 
 from fogactors import Context, File, chain, gather
-from fogactors.config.tables import ExecutorSettings
 from fogactors.errors import TaskExpired
 from fogactors.ops import enrollment
+from fogactors.runtime.config.tables import ExecutorSettings
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.wire.topology import DLQ_STREAM
 from tests.edge.network import Network
-from tests.payloads.support import clear_cache, data
 from tests.support.errors import Mentions
 from tests.support.polling import TIMEOUT_S, eventually
+from tests.tasks.payloads.support import clear_cache, data
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 

@@ -14,30 +14,30 @@ from msgspec.structs import replace
 
 from fogactors import Event, File, Service
 from fogactors.bus.base import Message
-from fogactors.bus.embedded.queue import IN_MEMORY
-from fogactors.config.tables import EventsSettings
-from fogactors.deadletters.replay import replay_of
-from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.edge.backlog import count_stranded
 from fogactors.edge.gateway.peer import Peer
 from fogactors.edge.protocol import Upload
 from fogactors.edge.site import UplinkProblem
 from fogactors.edge.uplink import MIN_WINDOW, TARGET_DELAY_S, Window
+from fogactors.embedded.broker.queue import IN_MEMORY
+from fogactors.embedded.journal import Journal
+from fogactors.embedded.store.registry import embedded_store
 from fogactors.errors import QueueFull, TaskExpired, TaskFailed
-from fogactors.journal import Journal
+from fogactors.features.deadletters.replay import replay_of
+from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.ops import enrollment
+from fogactors.runtime.config.tables import EventsSettings
 from fogactors.runtime.connect import create_submitter, routes_of
-from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.results import result_key
 from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import DeadLetter
 from fogactors.wire.topology import DLQ_STREAM, EVENTS, TASK_QUEUES, Binding, Queue, Topology, work_policy
 from tests.edge.network import Network
-from tests.payloads.support import clear_cache, data
 from tests.support.errors import Mentions, raises
 from tests.support.machine import Machine
 from tests.support.polling import TIMEOUT_S, eventually
+from tests.tasks.payloads.support import clear_cache, data
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 

@@ -13,12 +13,12 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors import Context, File, RetryPolicy, Service, TaskCancelled, TaskExpired, TaskFailed, chain
-from fogactors.config.tables import ExecutorSettings, NodeSettings
 from fogactors.edge.gateway.submissions import Submissions
 from fogactors.edge.offload import offloader
 from fogactors.edge.offload.policy import MAX_QUEUED, Decision
 from fogactors.edge.protocol import Item, Offer, Quote
 from fogactors.ops import enrollment
+from fogactors.runtime.config.tables import ExecutorSettings, NodeSettings
 from fogactors.service.worker import serve
 from fogactors.tasks.history import records_of_task
 from fogactors.wire.codec import decode, encode

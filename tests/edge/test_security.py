@@ -16,17 +16,17 @@ from fogactors.core.scopes import background
 from fogactors.edge import protocol
 from fogactors.edge.gateway import session, submissions
 from fogactors.edge.protocol import EVENT_QUEUE, Beat, Blob, Forward, Forwarded, Item, Mail, Outcome, Poll, Upload
+from fogactors.embedded.store.registry import embedded_store
 from fogactors.errors import AccessRefused, MessageTooLarge, PayloadLost, StoreRejected
-from fogactors.flows.define import Plan
-from fogactors.flows.model import FlowNode
-from fogactors.flows.returned import outline_nodes
+from fogactors.features.flows.define import Plan
+from fogactors.features.flows.model import FlowNode
+from fogactors.features.flows.returned import outline_nodes
 from fogactors.ops import enrollment
-from fogactors.payloads.cache import content_id
-from fogactors.payloads.references import Reference, find_references
 from fogactors.runtime.connect import create_submitter
 from fogactors.store.connect import close_store, create_store
-from fogactors.store.embedded.registry import embedded_store
 from fogactors.store.sites import SITES
+from fogactors.tasks.payloads.cache import content_id
+from fogactors.tasks.payloads.references import Reference, find_references
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.messages import (
     ActorBatch,

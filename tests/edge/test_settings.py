@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from fogactors.config.settings import center_settings, load
-from fogactors.config.token import encode_token
 from fogactors.errors import ConfigError
+from fogactors.runtime.config.settings import center_settings, load
+from fogactors.runtime.config.token import encode_token
 
 TOKEN = encode_token("amqps://site.north:secret@a,b/%2Ffog")
 

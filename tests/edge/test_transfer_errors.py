@@ -6,15 +6,15 @@ from unittest.mock import Mock, patch
 import pytest
 
 from fogactors import File, TaskFailed
-from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.edge.protocol import Blob, Upload
 from fogactors.errors import StoreRejected
-from fogactors.payloads.cache import CACHE_DIR, local_cache
-from fogactors.payloads.config import PayloadConfig
-from fogactors.payloads.served import ServedFolder
+from fogactors.features.deadletters.store import DeadLetterIndex
+from fogactors.tasks.payloads.cache import CACHE_DIR, local_cache
+from fogactors.tasks.payloads.config import PayloadConfig
+from fogactors.tasks.payloads.served import ServedFolder
 from tests.edge.network import Network
-from tests.payloads.support import MIB, clear_cache, data, limit_disk, used_bytes
 from tests.support.polling import eventually
+from tests.tasks.payloads.support import MIB, clear_cache, data, limit_disk, used_bytes
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 

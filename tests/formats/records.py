@@ -13,8 +13,8 @@ from unittest.mock import patch
 from msgspec.structs import asdict
 
 from fogactors.bus.base import Message
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.store.embedded.data import Database
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.store.data import Database
 from tests.formats.scenario import START, write_data
 
 _TIMES = {"<unix s>": 1, "<unix ms>": 1e3, "<unix us>": 1e6}

@@ -16,21 +16,21 @@ from unittest.mock import patch
 
 import anyio
 
-from fogactors.bus.embedded.client import MemoryBus
-from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.config.settings import load
-from fogactors.config.token import encode_token
 from fogactors.core.scopes import background
 from fogactors.edge.gateway import start_gateway
 from fogactors.edge.site import Site
-from fogactors.entropy import random_source
-from fogactors.journal import NAME, Journal
-from fogactors.journal.files import open_database
-from fogactors.payloads.cache import CACHE_DIR
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.embedded.journal import NAME, Journal
+from fogactors.embedded.journal.files import open_database
+from fogactors.runtime.config.settings import load
+from fogactors.runtime.config.token import encode_token
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
+from fogactors.tasks.payloads.cache import CACHE_DIR
 from fogactors.testing.clock import VirtualClock, VirtualLoop
+from fogactors.util.entropy import random_source
 from fogactors.wire.sites import site_login
 from tests.formats.app import SITE
 

@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 from fogactors import File, TaskCancelled, TaskFailed
-from fogactors.journal import Journal
+from fogactors.embedded.journal import Journal
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.service.worker import serve
 from fogactors.tasks.history import records_of_task

@@ -10,8 +10,8 @@ import pytest
 from msgspec import Struct
 
 import fogactors
-from fogactors.config.token import decode_token
 from fogactors.features.access import redis_selectors
+from fogactors.runtime.config.token import decode_token
 from fogactors.wire.access import ACCESS_ROLES
 from tests.formats.golden import RELEASES, read_lines
 from tests.formats.records import record_shapes
@@ -26,16 +26,16 @@ RETIRED: set[str] = set()
 PRIVATE = (
     # The processes of one worker always run the same version.
     "fogactors.tasks.process.",
-    "fogactors.workers.",
-    "fogactors.logs.records.LogStyle",
+    "fogactors.runtime.workers.",
+    "fogactors.tasks.logs.records.LogStyle",
     "fogactors.tasks.context.AttemptInfo",
     "fogactors.tasks.timeshare.QueueUsage",
     # Only the process that runs a script reads its reply.
-    "fogactors.limits.store.PermitWait",
+    "fogactors.features.limits.store.PermitWait",
     # These modules read the output of other programs, or a subset of the fields of a covered message.
-    "fogactors.cluster.",
-    "fogactors.config.",
-    "fogactors.demo.",
+    "fogactors.roles.cluster.",
+    "fogactors.runtime.config.",
+    "fogactors.cli.demo.",
     "fogactors.ops.",
     "fogactors.wire.codec",
 )

@@ -11,9 +11,9 @@ from msgspec import Raw
 
 from fogactors import Service
 from fogactors.bus.base import Message
+from fogactors.embedded.journal import NAME, VERSION, Journal, files
+from fogactors.embedded.journal.records import TABLES
 from fogactors.errors import ConfigError
-from fogactors.journal import NAME, VERSION, Journal, files
-from fogactors.journal.records import TABLES
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import TASKS

@@ -7,8 +7,8 @@ import shutil
 import anyio
 import pytest
 
-from fogactors.observe.probe import ProbeServer
 from fogactors.roles.health import Health
+from fogactors.runtime.observe.probe import ProbeServer
 from tests.images.conf import IMAGES
 
 pytestmark = [

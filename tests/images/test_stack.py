@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fogactors.config.check import check
-from fogactors.config.container import OWN_MB
-from fogactors.config.settings import load, users_of
-from fogactors.config.tables import DEFAULT_USERS
 from fogactors.features.access import redis_acl
+from fogactors.runtime.config.check import check
+from fogactors.runtime.config.container import OWN_MB
+from fogactors.runtime.config.settings import load, users_of
+from fogactors.runtime.config.tables import DEFAULT_USERS
 from tests.images.conf import IMAGES, rabbitmq_conf
 
 SWARM = Path(__file__).parents[2] / "swarm"

@@ -14,9 +14,9 @@ import redis.asyncio
 from tests.images.conf import IMAGES, PLACE, rabbitmq_conf
 from tests.images.servers import running
 from tests.images.test_stack import TLS
-from tests.integration.tls import TlsRabbitMQ, TlsRedis, make_authority
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.routes import HOME
+from tests.support.tls import TlsRabbitMQ, TlsRedis, make_authority
 from tests.versions import EACH_VERSION
 
 SECRETS = {"tls_ca": "ca.pem", "tls_cert": "cert.pem", "tls_key": "key.pem"}

@@ -10,13 +10,13 @@ from typing import Any
 from msgspec import Raw
 
 from fogactors.bus import Delivery, Message
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
-from fogactors.deadletters.stream import entry_of
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.registry import local_store
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.deadletters.stream import entry_of
 from fogactors.ops.dlq import Operator, Selection
 from fogactors.store.clock import Clock
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE, publish_dead_letter
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire import decode, encode, fog_topology

@@ -10,17 +10,17 @@ import pytest_asyncio
 import redis
 from msgspec.structs import replace
 
-from fogactors.actors.inspection import ActorInspection
-from fogactors.actors.store import ActorStore, Batch, HostStep, TurnReport, record_bytes
-from fogactors.actors.turn import ActorProblem
 from fogactors.cli import actor as commands
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ActorError, ConfigError, LeaseLost
 from fogactors.features.access import redis_rules
+from fogactors.features.actors.inspection import ActorInspection
+from fogactors.features.actors.store import ActorStore, Batch, HostStep, TurnReport, record_bytes
+from fogactors.features.actors.turn import ActorProblem
 from fogactors.ops import actors
 from fogactors.ops.queues import QueueState, merged
 from fogactors.store.connect import create_store
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.wire.access import User
 from fogactors.wire.messages import ActorCounts
 from tests.ops import test_doctor, test_problems

@@ -9,8 +9,8 @@ from msgspec import Raw
 from fogactors import task
 from fogactors.bus import Message
 from fogactors.errors import BusUnavailable, DeadLetterMissing, FogError, StoreUnavailable, TaskArgumentError, WireError
+from fogactors.features.steps.store import StepStore
 from fogactors.ops.dlq import Selection, edited, find, task_of
-from fogactors.steps.store import StepStore
 from fogactors.tasks.task import Registry
 from fogactors.wire import decode, encode
 from fogactors.wire.messages import TaskMessage, TaskResult

@@ -7,8 +7,8 @@ import anyio.lowlevel
 import pytest
 
 from fogactors.bus import Message
-from fogactors.deadletters.stream import entry_of
 from fogactors.errors import BusUnavailable, DeadLetterMissing
+from fogactors.features.deadletters.stream import entry_of
 from fogactors.ops.dlq import StreamReader
 from fogactors.wire.topology import DLQ_STREAM
 from tests.ops.dlq_support import desk, letter_of

@@ -1,4 +1,4 @@
-"""Test the rules of `fogactors doctor`. tests/integration/test_doctor.py covers faults on real servers."""
+"""Test the rules of `fogactors doctor`. tests/ops/test_doctor_servers.py covers faults on real servers."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.bus.management import Difference
-from fogactors.config.settings import load
 from fogactors.ops.doctor import Installation, findings_of
+from fogactors.runtime.config.settings import load
 from tests.ops.test_problems import WELL
 from tests.support.errors import Mentions
 

@@ -10,19 +10,19 @@ import pytest
 import pytest_asyncio
 import redis
 
-from fogactors.actors.store import ActorStore, Batch, HostStep, TurnReport, wake_channel
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import FogError
 from fogactors.features.access import redis_rules
+from fogactors.features.actors.store import ActorStore, Batch, HostStep, TurnReport, wake_channel
+from fogactors.features.schedules.store import ScheduleStore
+from fogactors.features.steps.store import StepStore
 from fogactors.ops.export import copy_plan
-from fogactors.schedules.store import ScheduleStore
-from fogactors.steps.store import StepStore
 from fogactors.store import Claim, Store
 from fogactors.store.connect import create_store
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.wire.access import User
 from fogactors.wire.messages import TaskResult
-from tests.schedules.test_store import stored
+from tests.features.schedules.test_store import stored
 from tests.support.errors import raises
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]

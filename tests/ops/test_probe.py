@@ -9,11 +9,11 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from fogactors.config.settings import load
 from fogactors.errors import ConfigError
-from fogactors.observe.probe import ProbeServer
 from fogactors.ops.probe import lines, plain_address
 from fogactors.roles.health import Health
+from fogactors.runtime.config.settings import load
+from fogactors.runtime.observe.probe import ProbeServer
 from tests.support.errors import Mentions
 
 HOST, PORT = "FOGACTORS_PROBE__HOST", "FOGACTORS_PROBE__PORT"

@@ -1,4 +1,4 @@
-"""Test the rules of `fogactors status`. tests/integration/test_status.py covers problems on real servers."""
+"""Test the rules of `fogactors status`. tests/ops/test_status.py covers problems on real servers."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors.cli.status import view
-from fogactors.deadletters.store import DeadLetterEntry
-from fogactors.observe.terminal import create_console
+from fogactors.features.deadletters.store import DeadLetterEntry
 from fogactors.ops.problems import memory_text, problems_of
 from fogactors.ops.queues import Queues, QueueState, state_of_row
 from fogactors.ops.status import UP, BrokerNode, BrokerStatus, DeadLetterSummary, StoreStatus, SystemStatus, node_of_row
+from fogactors.runtime.observe.terminal import create_console
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Member, Replication
 from fogactors.wire.messages import LIVE_KINDS, Heartbeat, StoreMemory

@@ -1,14 +1,14 @@
-"""Test how `fogactors queues` interprets broker responses. tests/integration covers real responses."""
+"""Test how `fogactors queues` interprets broker responses. test_queues_servers.py uses real ones."""
 
 from __future__ import annotations
 
 import pytest
 
 from fogactors.cli.queues import consumer_lines, limit_table, queue_table
-from fogactors.clock import utc_now
-from fogactors.observe.terminal import create_console
 from fogactors.ops.fleet import Fleet
 from fogactors.ops.queues import QueueState, merged, oldest_s_of, state_of_row, unfolded, with_full_workers
+from fogactors.runtime.observe.terminal import create_console
+from fogactors.util.clock import utc_now
 from fogactors.wire.messages import Heartbeat, LimitBacklog
 from tests.support.errors import Mentions
 

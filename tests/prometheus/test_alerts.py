@@ -18,14 +18,14 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from fogactors.cli import app
-from fogactors.observe.metrics import ReportsCollector
+from fogactors.cli.main import app
 from fogactors.roles.metrics.reports import Reports
+from fogactors.runtime.observe.metrics import ReportsCollector
 from tests.images.servers import running
-from tests.integration.page import free_port
-from tests.observe.test_metrics import FULL, SENTINEL
+from tests.runtime.observe.test_metrics import FULL, SENTINEL
 from tests.services import RabbitMQ, ServiceUnavailable, skip_or_fail
 from tests.services.archive import unpacked_program
+from tests.support.page import free_port
 from tests.support.polling import eventually
 from tests.versions import EACH_VERSION
 

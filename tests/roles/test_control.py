@@ -13,12 +13,12 @@ import pytest
 from fogactors import task
 from fogactors.bus import Message
 from fogactors.bus.commands import CommandClient
-from fogactors.bus.embedded.client import MemoryBus
-from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.errors import TaskCancelled
 from fogactors.features.client import CLIENT_HOOKS
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.program import Program
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskStarted

@@ -6,15 +6,15 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.bus.link import RECONNECT
-from fogactors.config.settings import Settings
-from fogactors.config.tables import ProbeSettings
 from fogactors.core import ActorStarted, Events, RestartFailed, SupervisorPaused
+from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.errors import AccessRefused, StoreUnavailable
-from fogactors.observe.probe import probing
 from fogactors.ops.probe import ask
 from fogactors.roles.health import Health, StoreWatch, store_watch
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.tables import ProbeSettings
+from fogactors.runtime.observe.probe import probing
 from fogactors.runtime.program import Program
 from fogactors.tasks.task import Registry
 from fogactors.testing import EventRecorder
@@ -33,7 +33,7 @@ def facts(health):
 async def test_readiness_check_fails_while_the_store_is_unavailable_or_full():
     health = Health()
     async with any_fog(roles=()) as system:
-        from fogactors.store.embedded.registry import local_store
+        from fogactors.embedded.store.registry import local_store
 
         await system.actors.start(store_watch(local_store(system.store), health, interval_s=0.01))
         await eventually(lambda: facts(health)["redis"] == "ok", "the store is there")

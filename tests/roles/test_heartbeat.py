@@ -19,8 +19,8 @@ from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually
 from fogactors.testing.kit import fog as any_fog
-from fogactors.timings import Timings
 from fogactors.util.role_config import HeartbeatConfig
+from fogactors.util.timings import Timings
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import Heartbeat, UplinkReport
 from tests.support.errors import Mentions

@@ -17,12 +17,12 @@ from fogactors.bus import Bus, Delivery, Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.commands import CommandClient
 from fogactors.core import ActorExited
-from fogactors.deadletters.store import DeadLetterIndex
-from fogactors.deadletters.stream import UPDATE_TYPE
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import QueueFull, WireError
+from fogactors.features.deadletters.store import DeadLetterIndex
+from fogactors.features.deadletters.stream import UPDATE_TYPE
 from fogactors.store import Store
 from fogactors.store.connect import create_store
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.testing.kit import Fog, fog
@@ -31,13 +31,10 @@ from fogactors.wire.codec import decode
 from fogactors.wire.messages import Control, DeadLetter, DeadLetterUpdate, NodeMetrics, TaskMessage, TaskResult
 from fogactors.wire.topology import CONTROL, DLQ_STREAM, DLX, METRICS, RESULTS, RESULTS_PENDING, TASKS
 from tests import hostile
-from tests.integration.conftest import services, shared_services
-from tests.integration.fog import Services
-from tests.integration.page import free_port
+from tests.support.fog import Services
+from tests.support.page import free_port
 from tests.support.polling import eventually
 from tests.tasks import fog_tasks
-
-__all__ = ["services", "shared_services"]  # fixtures
 
 pytestmark = pytest.mark.asyncio
 

@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 import pytest_asyncio
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.link import link_spec
-from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, ActorSystem, Backoff
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
 from fogactors.errors import BusUnavailable, NoTierFits, StartFailed
-from fogactors.roles import ROLES, up_tree
+from fogactors.roles.registry import ROLES, up_tree
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
 from fogactors.tasks.executor.config import DRAIN_MARGIN_S

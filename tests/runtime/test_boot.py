@@ -12,7 +12,6 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from fogactors.config.settings import Settings
 from fogactors.errors import (
     AccessRefused,
     BusUnavailable,
@@ -24,6 +23,7 @@ from fogactors.errors import (
     TaskArgumentError,
 )
 from fogactors.runtime.boot import START_RETRY_S, exit_code, report, retry_start, run
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect, wait_for_servers
 from fogactors.testing import run_virtual
 from fogactors.wire import Topology

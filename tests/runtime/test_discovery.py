@@ -14,8 +14,8 @@ import anyio
 import pytest
 
 from fogactors import Service
+from fogactors.embedded.journal import NAME
 from fogactors.errors import BusUnavailable, ConfigError
-from fogactors.journal import NAME
 from fogactors.runtime import discovery
 from fogactors.runtime.instance import Instance, publishing
 from tests.support.errors import Mentions, raises

@@ -2,8 +2,8 @@
 
 import pytest
 
-from fogactors.config.load import env_name
-from fogactors.config.settings import load
+from fogactors.runtime.config.load import env_name
+from fogactors.runtime.config.settings import load
 from fogactors.runtime.program import Program
 from fogactors.tasks.task import Registry
 

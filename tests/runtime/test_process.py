@@ -14,7 +14,7 @@ CONTAINER = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child"]
 
 PROGRAM = """
 import os, signal, subprocess, sys, time, types
-import fogactors.__main__
+import fogactors.__main__, fogactors.cli
 
 def command():
     orphan = int(subprocess.check_output("sleep 0.1 & echo $!", shell=True))
@@ -28,7 +28,7 @@ def command():
         while True:  # Python does not wake up for a signal that arrives just before a sleep starts.
             time.sleep(0.01)
 
-fogactors.cli = types.SimpleNamespace(main=command, preload=lambda arguments: None)
+fogactors.cli.main = types.SimpleNamespace(main=command, preload=lambda arguments: None)
 fogactors.__main__.main()
 """
 

@@ -6,10 +6,10 @@ import anyio
 import pytest
 
 from fogactors import task
-from fogactors.bus.embedded.registry import embedded_broker
-from fogactors.config.settings import Settings
 from fogactors.core import ActorExited, ActorStarted, Events
-from fogactors.roles import Health
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.roles.health import Health
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.program import Program
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.task import Registry

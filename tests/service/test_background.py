@@ -1,4 +1,4 @@
-"""Background jobs in the test kit and in-process mode. tests/integration/test_background.py covers real workers."""
+"""Background jobs in the test kit and in-process mode. `test_background_processes.py` covers real workers."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ import pytest
 
 from fogactors import Actor, ActorSystem, ChildSpec, Event, Service, SupervisorSpec, use
 from fogactors.core import ActorExited, SupervisorPaused
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ConfigError
 from fogactors.roles.background import CoroutineActor
-from fogactors.store.embedded.registry import local_store
 from fogactors.testing import eventually
 from tests.ops.test_problems import told
 from tests.support.errors import Mentions

@@ -3,9 +3,9 @@
 import pytest
 
 from fogactors.tasks.events import TaskFinished
-from tests.actors.conftest import open_system, services, shared_services, shop
+from tests.features.actors.conftest import open_system, shop
 
-__all__ = ["open_system", "services", "shared_services", "shop"]  # fixtures
+__all__ = ["open_system", "shop"]  # fixtures
 
 
 @pytest.mark.expensive

@@ -13,10 +13,7 @@ from pathlib import Path
 import pytest
 
 from fogactors.testing import eventually
-from tests.integration.conftest import fog, services, shared_services
-from tests.integration.fog import Fog
-
-__all__ = ["fog", "services", "shared_services"]  # fixtures
+from tests.support.fog import Fog
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "examples/shop"

@@ -15,15 +15,15 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Context, RetryPolicy, Service, TaskQueue
-from fogactors.compat import blocking
+from fogactors.contrib.compat import blocking
 from fogactors.core import Events
 from fogactors.core.scopes import background
 from fogactors.errors import CallLost, CallTimeout, ConfigError, RemoteError
-from fogactors.messaging import EventBus, RPCClient, RPCServer, Session, embedded_broker
-from fogactors.messaging.log_events import EventDeadLettered, RequestDropped, RequestFailed
+from fogactors.features.messaging import EventBus, RPCClient, RPCServer, Session, embedded_broker
+from fogactors.features.messaging.log_events import EventDeadLettered, RequestDropped, RequestFailed
 from fogactors.tasks.events import TaskDeadLettered
 from fogactors.testing import EventRecorder, eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.support.errors import raises
 
 pytestmark = pytest.mark.asyncio

@@ -12,15 +12,15 @@ import anyio
 import pytest
 
 from fogactors import Service
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ChildSpec, SupervisorSpec
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.local import LocalTransport
 from fogactors.errors import StoreRejected
-from fogactors.schedules.manage import ScheduleClient
-from fogactors.schedules.rules import RunSubmitted, ScheduleChanged
-from fogactors.schedules.scheduler import SchedulerActor
-from fogactors.store.embedded.local import LocalTransport
+from fogactors.features.schedules.manage import ScheduleClient
+from fogactors.features.schedules.rules import RunSubmitted, ScheduleChanged
+from fogactors.features.schedules.scheduler import SchedulerActor
 from fogactors.testing import run_virtual
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 
 MIDNIGHT = datetime(2027, 1, 4, tzinfo=UTC)
 METERED, UNMETERED = Timings(is_metered=True), Timings()

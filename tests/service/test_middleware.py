@@ -32,8 +32,7 @@ from fogactors import (
     chain,
     remove_middleware,
 )
-from fogactors.compat import blocking
-from fogactors.deadletters.replay import replay_of
+from fogactors.contrib.compat import blocking
 from fogactors.errors import (
     CallTimeout,
     ConfigError,
@@ -43,6 +42,7 @@ from fogactors.errors import (
     TimeLimitExceeded,
     WireError,
 )
+from fogactors.features.deadletters.replay import replay_of
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.settle import Settler
 from fogactors.tasks.process import is_child_process

@@ -8,16 +8,16 @@ from contextlib import asynccontextmanager
 import pytest
 
 from fogactors import Context, Retry, Service, SupervisorSpec, chain
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
-from fogactors.deadletters.replay import replay_of
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import NoTierFits, StoreUnavailable, TaskDefinitionError
+from fogactors.features.deadletters.replay import replay_of
 from fogactors.features.worker import EXECUTOR_HOOKS
 from fogactors.ops.export import copy_plan
 from fogactors.service.nodes import Node, live_nodes
 from fogactors.store import PAUSED_QUEUES, placements_key
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.capacity import Capacity
 from fogactors.tasks.events import TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig

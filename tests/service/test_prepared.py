@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from fogactors import Flow, Service, chain, gather
-from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.errors import ConfigError, NoTierFits, QueueFull, TaskDefinitionError
 from fogactors.service.prepared import prepare
 

@@ -11,7 +11,7 @@ from msgspec import Raw
 from fogactors import Context, Event, EventBus, RPCServer, Service, TaskQueue, chain
 from fogactors.core import Events
 from fogactors.errors import RemoteError, TaskFailed
-from fogactors.messaging.log_events import EventDeadLettered, EventUnknown
+from fogactors.features.messaging.log_events import EventDeadLettered, EventUnknown
 from fogactors.tasks.events import TaskDeadLettered, TaskFinished, TaskStarted, TaskUnknown
 from fogactors.testing.kit import eventually, fog
 from fogactors.testing.recorder import EventRecorder

@@ -16,7 +16,7 @@ import pytest
 from fogactors import Context, Service, chain, default_service, task
 from fogactors.errors import ConfigError, TaskDefinitionError
 from fogactors.testing import eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio

@@ -11,7 +11,6 @@ import anyio
 import pytest
 
 from fogactors import Event, Service, use
-from fogactors.config.settings import load
 from fogactors.errors import (
     BusUnavailable,
     ConfigError,
@@ -22,7 +21,8 @@ from fogactors.errors import (
     StoppedAtBoot,
     WireError,
 )
-from fogactors.messaging import EventBus, Session
+from fogactors.features.messaging import EventBus, Session
+from fogactors.runtime.config.settings import load
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve_messages
 from fogactors.tasks import resources

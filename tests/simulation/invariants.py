@@ -11,7 +11,7 @@ from datetime import datetime
 from enum import StrEnum
 from itertools import pairwise
 
-from fogactors.limits.store import CATCH_UP_S
+from fogactors.features.limits.store import CATCH_UP_S
 from tests.simulation.app import AT_ONCE, RATE_PER_S, TICK_S
 from tests.simulation.history import History, Run
 from tests.simulation.plan import Plan

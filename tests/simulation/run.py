@@ -15,10 +15,10 @@ from unittest.mock import patch
 import anyio
 
 from fogactors import Settings
+from fogactors.embedded.store.remote import RemoteTransport
 from fogactors.errors import FogError
-from fogactors.store.embedded.remote import RemoteTransport
 from fogactors.testing import DeadLetters
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.simulation.faults import Nemesis
 from tests.simulation.history import Violation
 from tests.simulation.invariants import Guarantee, check_history
@@ -65,7 +65,7 @@ def simulate(plan: Plan, *, has_timeline: bool = False) -> Report:
     with (
         run.system.up.directory if run.system.up else nullcontext(),
         run.system.caches,
-        patch("fogactors.payloads.cache._open", run.system.local_cache),
+        patch("fogactors.tasks.payloads.cache._open", run.system.local_cache),
         # Delete idle payloads at once, so that deletions race with faults and with new uploads of the same payloads.
         patch.object(Settings, "timings", Timings(payload_idle_s=0.0)),
         # Without a journal, the store can stand in for either a single Redis server or a replicated one.

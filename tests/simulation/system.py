@@ -14,28 +14,28 @@ from types import SimpleNamespace
 import anyio
 
 from fogactors.bus.connect import sharing_connections
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.server.connection import ServerConnection
-from fogactors.config.settings import Settings, load
-from fogactors.config.token import encode_token
-from fogactors.config.topology import topology_of
 from fogactors.core import ActorExited, ChildStuck, Events, RestartFailed, SubscriberFailed
 from fogactors.core.scopes import background
 from fogactors.edge.gateway import start_gateway
 from fogactors.edge.site import Site
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.server.connection import ServerConnection
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.server import StoreServerProtocol
 from fogactors.errors import FogError, StartFailed, leaves
-from fogactors.logs.events import Log
-from fogactors.payloads.cache import Cache
-from fogactors.payloads.index import STATE
-from fogactors.payloads.served import FOLDER
 from fogactors.runtime.boot import retry_start
+from fogactors.runtime.config.settings import Settings, load
+from fogactors.runtime.config.token import encode_token
+from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import Program
 from fogactors.service.connection import hosting
 from fogactors.service.worker import serve
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.server import StoreServerProtocol
 from fogactors.store.sites import Enrollment
+from fogactors.tasks.logs.events import Log
+from fogactors.tasks.payloads.cache import Cache
+from fogactors.tasks.payloads.index import STATE
+from fogactors.tasks.payloads.served import FOLDER
 from fogactors.wire.sites import site_login, site_topology
 from tests.simulation.app import SITE, build
 from tests.simulation.history import History

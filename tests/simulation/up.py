@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
-from fogactors.config.settings import load
-from fogactors.journal import NAME, Journal
-from fogactors.journal.files import open_database
+from fogactors.embedded.journal import NAME, Journal
+from fogactors.embedded.journal.files import open_database
+from fogactors.runtime.config.settings import load
 from fogactors.runtime.embedded import embedded_servers
 from tests.simulation.world import Process
 

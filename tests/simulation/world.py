@@ -22,9 +22,9 @@ from unittest.mock import patch
 import anyio
 import psutil
 
-from fogactors.clock import time_source
-from fogactors.entropy import random_source
 from fogactors.testing import VirtualClock, VirtualLoop, run_virtual
+from fogactors.util.clock import time_source
+from fogactors.util.entropy import random_source
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 CLOCK_UNIT_S = 3600
@@ -210,7 +210,7 @@ def fix_set_order() -> None:
         "service.link",
         "service.rpc",
         "service.schedules",
-        "store.embedded.remote",
+        "embedded.store.remote",
         "edge.features",
         "edge.gateway.actor",
     ):

@@ -13,12 +13,12 @@ import pytest_asyncio
 import redis
 from anyio.from_thread import start_blocking_portal
 
-from fogactors.bus.embedded.registry import embedded_broker
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.embedded.store.registry import local_store
+from fogactors.embedded.store.server import serve
 from fogactors.features.access import redis_rules
 from fogactors.store import Store
 from fogactors.store.connect import create_store
-from fogactors.store.embedded.registry import local_store
-from fogactors.store.embedded.server import serve
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.access import ACCESS_ROLES, User
 from tests.services import RedisServer, ServiceUnavailable, service_url, skip_or_fail

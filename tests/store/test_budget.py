@@ -7,24 +7,24 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.embedded.journal import Journal
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import StoreError, StoreFull, TaskResultError
-from fogactors.flows.model import END, START, FlowNode
-from fogactors.flows.store import FlowStore
-from fogactors.journal import Journal
-from fogactors.limits.store import FRONT, KEY_SHARE, TICKET_SHARE, LimitStore, Permit, limit_backlogs
-from fogactors.schedules.store import ScheduleStore
-from fogactors.steps.store import StepStore
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.flows.model import END, START, FlowNode
+from fogactors.features.flows.store import FlowStore
+from fogactors.features.limits.store import FRONT, KEY_SHARE, TICKET_SHARE, LimitStore, Permit, limit_backlogs
+from fogactors.features.schedules.store import ScheduleStore
+from fogactors.features.steps.store import StepStore
 from fogactors.store import AttemptStart, Store
 from fogactors.store.budget import LEDGER_PAGE, MIN_RETENTION_S, Backpressure, FlowBackpressure
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.history import MIN_SHARE
 from fogactors.store.statuses import WAITING_SHARE, StatusUpdate
 from fogactors.testing.store import KitKeyspace
 from fogactors.wire.messages import DeadLetterUpdate, TaskResult
-from tests.flows import test_store as flows
-from tests.schedules.test_store import stored
+from tests.features.flows import test_store as flows
+from tests.features.schedules.test_store import stored
 from tests.support.errors import Mentions
 
 pytestmark = pytest.mark.asyncio

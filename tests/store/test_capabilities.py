@@ -17,7 +17,6 @@ from fogactors.store.breaker import is_corrupt
 from fogactors.store.capabilities import FORMAT, FORMAT_KEY
 from fogactors.wire.access import ACCESS_ROLES
 from fogactors.wire.messages import Heartbeat, TaskResult
-from tests.integration.tls import TlsRedis, make_authority
 from tests.services import RedisServer
 from tests.services.releases import OLD_REDIS
 from tests.services.replicated import SentinelServer
@@ -27,6 +26,7 @@ from tests.store.restricted import CLUSTER, EVICTING, REPLICA, RestrictedRedis, 
 from tests.support.errors import raises
 from tests.support.notifications import ready
 from tests.support.polling import TIMEOUT_S
+from tests.support.tls import TlsRedis, make_authority
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 

@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fogactors.clock import time_source
 from fogactors.store import Clock
 from fogactors.store.clock import SAMPLES
 from fogactors.testing import VirtualClock
+from fogactors.util.clock import time_source
 
 HOUR_S = 3600.0
 

@@ -4,9 +4,9 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.actors.store import MAYBE_LOST, ActorStore, Batch, HostStep, TurnReport
-from fogactors.limits.store import LimitStore, Permit
-from fogactors.steps.store import StepStore
+from fogactors.features.actors.store import MAYBE_LOST, ActorStore, Batch, HostStep, TurnReport
+from fogactors.features.limits.store import LimitStore, Permit
+from fogactors.features.steps.store import StepStore
 from fogactors.store.damage import Damage, DamageReport
 from tests.store.test_contract import result
 from tests.support.errors import Mentions

@@ -19,33 +19,33 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 
-from fogactors.actors.export import copy_actor
-from fogactors.actors.inspection import ActorInspection
-from fogactors.actors.store import ActorStore, Batch, HostStep, Replies, TurnReport, reply_channel
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.embedded.store import keyspace
+from fogactors.embedded.store.commands import COMMANDS
 from fogactors.errors import LeaseLost, StoreUnavailable, TaskResultError
-from fogactors.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
-from fogactors.flows.store import FlowStore
-from fogactors.limits.store import LimitStore, Permit, limit_backlogs
-from fogactors.limits.unique_store import UniqueStore
-from fogactors.payloads.index import Holder, PayloadIndex, Shortage, StoredCopy
-from fogactors.payloads.references import Reference
-from fogactors.schedules.store import ScheduleStore
-from fogactors.steps.store import StepStore
+from fogactors.features.actors.export import copy_actor
+from fogactors.features.actors.inspection import ActorInspection
+from fogactors.features.actors.store import ActorStore, Batch, HostStep, Replies, TurnReport, reply_channel
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.flows.model import END, FlowHead, FlowNode, ResumedStep, WindowTurn
+from fogactors.features.flows.store import FlowStore
+from fogactors.features.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.features.limits.unique_store import UniqueStore
+from fogactors.features.schedules.store import ScheduleStore
+from fogactors.features.steps.store import StepStore
 from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, Store
 from fogactors.store.budget import Backpressure
 from fogactors.store.client import FeatureStore
 from fogactors.store.damage import DamageReport
-from fogactors.store.embedded import keyspace
-from fogactors.store.embedded.commands import COMMANDS
 from fogactors.store.loss import marked_flow_id
 from fogactors.store.scripts import LuaScript
 from fogactors.store.sites import Enrollment
 from fogactors.store.statuses import StatusUpdate
 from fogactors.store.transport import Operations
+from fogactors.tasks.payloads.index import Holder, PayloadIndex, Shortage, StoredCopy
+from fogactors.tasks.payloads.references import Reference
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, SiteReport, TaskMessage, TaskResult
-from tests.schedules.test_store import stored
+from tests.features.schedules.test_store import stored
 from tests.store.mirror import Mirror
 
 pytestmark = pytest.mark.services

@@ -15,21 +15,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Raw
 
-from fogactors.actors.inspection import ActorInspection
-from fogactors.actors.store import ActorStore, Batch, HostStep, TurnReport
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import FogError
-from fogactors.flows.model import END, FlowHead, FlowNode
-from fogactors.flows.store import FlowStore
-from fogactors.limits.store import LimitStore, Permit, limit_backlogs
-from fogactors.schedules.store import ScheduleStore
-from fogactors.steps.store import StepStore
+from fogactors.features.actors.inspection import ActorInspection
+from fogactors.features.actors.store import ActorStore, Batch, HostStep, TurnReport
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.flows.model import END, FlowHead, FlowNode
+from fogactors.features.flows.store import FlowStore
+from fogactors.features.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.features.schedules.store import ScheduleStore
+from fogactors.features.steps.store import StepStore
 from fogactors.store import Store
 from fogactors.store.budget import Backpressure
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.wire.messages import TaskResult
-from tests.schedules.test_store import stored
+from tests.features.schedules.test_store import stored
 from tests.store.test_equivalence import AT, FEATURES, add_features, call, item, name, one, search
 
 MAX_COMMANDS = 20_000

@@ -7,10 +7,10 @@ import sys
 import anyio
 import pytest
 
-from fogactors.actors import export  # noqa: F401 - this defines a script
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.features import access  # noqa: F401 - this imports the store operations of every feature
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
+from fogactors.features.actors import export  # noqa: F401 - this defines a script
 from fogactors.store.scripts import LuaScript, all_scripts, read_files
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.archive import ensure_tools
@@ -69,7 +69,7 @@ def test_every_file_is_used():
 
 @pytest.mark.parametrize("feature", ["actors", "deadletters", "flows", "limits", "schedules", "steps"])
 def test_only_the_composition_root_depends_on_the_scripts_of_a_feature(feature):
-    uses = re.compile(rf"--- @(include |import fogactors\.){feature}\b")
+    uses = re.compile(rf"--- @(include |import fogactors\.features\.){feature}\b")
     users = {name.partition("/")[0] for name, text in FILES.items() if uses.search(text)}
     assert users - {"features"} == {feature}
 

@@ -11,23 +11,23 @@ import pytest
 import redis.asyncio
 from msgspec.structs import replace
 
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import StoreRejected
-from fogactors.flows.store import FlowStore
-from fogactors.limits.store import LimitStore, Permit, limit_backlogs
-from fogactors.limits.unique_store import UniqueStore
-from fogactors.payloads.cache import content_id
-from fogactors.payloads.index import Holder, PayloadIndex, Shortage
-from fogactors.payloads.references import Reference
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.flows.store import FlowStore
+from fogactors.features.limits.store import LimitStore, Permit, limit_backlogs
+from fogactors.features.limits.unique_store import UniqueStore
+from fogactors.features.schedules.store import ScheduleStore
+from fogactors.features.steps.store import StepStore
 from fogactors.roles.sentinel.incarnation import incarnation_key
-from fogactors.schedules.store import ScheduleStore
-from fogactors.steps.store import StepStore
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS, CLUSTER_STOPPING, AttemptStart, Lease, Store, done_channel
 from fogactors.store.budget import FlowBackpressure
 from fogactors.store.statuses import StatusUpdate
+from fogactors.tasks.payloads.cache import content_id
+from fogactors.tasks.payloads.index import Holder, PayloadIndex, Shortage
+from fogactors.tasks.payloads.references import Reference
 from fogactors.wire.access import ACCESS_ROLES
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult
-from tests.flows import test_store as flows
+from tests.features.flows import test_store as flows
 from tests.store.far import client
 from tests.store.heartbeats import write_beat, write_broker_beat
 from tests.store.walled import AclRedis

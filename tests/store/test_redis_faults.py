@@ -12,11 +12,11 @@ import redis.asyncio
 from msgspec import structs
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.errors import StoreFull, StoreRejected, StoreUnavailable
-from fogactors.flows.model import END, FlowHead, FlowNode
-from fogactors.flows.reports import report, unfinished
-from fogactors.flows.store import FlowStore
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.flows.model import END, FlowHead, FlowNode
+from fogactors.features.flows.reports import report, unfinished
+from fogactors.features.flows.store import FlowStore
 from fogactors.store import Store, done_channel
 from fogactors.store.breaker import within
 from fogactors.store.login import NamedPool

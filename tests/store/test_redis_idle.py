@@ -6,12 +6,12 @@ import anyio
 import pytest
 
 from fogactors.errors import StoreUnavailable
-from fogactors.schedules.store import ScheduleStore
+from fogactors.features.schedules.store import ScheduleStore
 from fogactors.store.connect import create_store
 from fogactors.store.redis import RedisTransport
 from fogactors.testing import run_virtual
-from fogactors.timings import METERED_IDLE_S, Timings
-from tests.schedules.test_store import stored
+from fogactors.util.timings import METERED_IDLE_S, Timings
+from tests.features.schedules.test_store import stored
 from tests.store.restricted import RestrictedRedis, started
 
 

@@ -15,10 +15,10 @@ import pytest
 from anyio.from_thread import start_blocking_portal
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import StoreRejected, StoreUnavailable, StoreUnreachable
 from fogactors.features.access import redis_rules
-from fogactors.flows.store import FlowStore
+from fogactors.features.deadletters.store import DeadLetterIndex
+from fogactors.features.flows.store import FlowStore
 from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.connect import create_store
@@ -26,7 +26,6 @@ from fogactors.store.replication import Member
 from fogactors.store.sentinel import MIN_VALIDITY_S, TIMEOUT_S
 from fogactors.wire.access import User
 from fogactors.wire.messages import Heartbeat
-from tests.integration.tls import TlsRedis, copy_into, make_authority
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.services.replicated import NAME, ReplicatedRedis, SentinelServer, frozen, replicated_redis, send
 from tests.services.routes import HOME
@@ -35,6 +34,7 @@ from tests.store.test_contract import AT, result
 from tests.support.errors import raises
 from tests.support.polling import TIMEOUT_S as DEADLINE_S
 from tests.support.polling import eventually
+from tests.support.tls import TlsRedis, copy_into, make_authority
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 

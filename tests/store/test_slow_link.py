@@ -6,12 +6,12 @@ import anyio
 import pytest
 import pytest_asyncio
 
-from fogactors.bus.embedded import MemoryBroker
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.server import serve
 from fogactors.errors import StoreUnavailable
 from fogactors.store import Store
 from fogactors.store.breaker import within
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.server import serve
 from tests.services import service_url
 from tests.store.far import client
 from tests.support.polling import eventually

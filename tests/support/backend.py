@@ -11,11 +11,11 @@ from uuid import uuid4
 
 import pytest
 
-from fogactors.bus.embedded import MemoryBroker
 from fogactors.bus.management import Management
-from fogactors.messaging import embedded_broker
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.features.messaging import embedded_broker
 from fogactors.wire import Queue, Topology
-from tests.integration.fog import Services, connected
+from tests.support.fog import Services, connected
 from tests.support.proxy import TcpProxy
 
 

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 
 FAST = Timings(store_timeout_s=0.2, store_load_s=0.2, retry_s=0.1, result_poll_s=0.1, executor_tick_s=0.1)
 

@@ -8,14 +8,14 @@ from pathlib import Path
 from uuid import uuid4
 
 from fogactors import Service
-from fogactors.bus.embedded.registry import embedded_broker
 from fogactors.cli.listen import Endpoint, listening
-from fogactors.config.settings import Settings, load, with_urls
-from fogactors.journal import Journal
+from fogactors.embedded.broker.registry import embedded_broker
+from fogactors.embedded.journal import Journal
+from fogactors.embedded.store.registry import embedded_store
+from fogactors.runtime.config.settings import Settings, load, with_urls
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
 from fogactors.store import Store
-from fogactors.store.embedded.registry import embedded_store
 
 
 def embedded_settings() -> Settings:

@@ -23,10 +23,10 @@ from urllib.parse import urlsplit
 
 import anyio
 
-from fogactors.config.settings import Settings, load
 from fogactors.core.scopes import background
-from fogactors.deadletters.store import DeadLetterIndex
 from fogactors.errors import BusError, FogError, StoreError
+from fogactors.features.deadletters.store import DeadLetterIndex
+from fogactors.runtime.config.settings import Settings, load
 from fogactors.runtime.program import Program
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import Handle, Submitter

@@ -19,11 +19,11 @@ from typing import Any
 import anyio
 
 from fogactors import chain, gather
-from fogactors.config.settings import load
 from fogactors.errors import FogError
+from fogactors.features.schedules.rules import run_id
+from fogactors.features.schedules.store import ScheduleStore
+from fogactors.runtime.config.settings import load
 from fogactors.runtime.program import Program
-from fogactors.schedules.rules import run_id
-from fogactors.schedules.store import ScheduleStore
 from fogactors.store import Store
 from tests.swarm.load import write_json
 from tests.swarm.work import increment, mixed, tick, total

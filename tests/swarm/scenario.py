@@ -26,7 +26,7 @@ RABBITMQ = os.environ.get("FOG_SWARM_RABBITMQ", "4.3")
 TLS = os.environ.get("FOG_SWARM_TLS", "off") == "on"
 SERVERS = f"{RABBITMQ}, TLS" if TLS else RABBITMQ
 TAKEN_BACK = ("Bootstrap", "Join", "ForgetThenJoin", "WipeThenJoin")
-"""The actions in `cluster/plan.py` that a node with data must never take."""
+"""The actions in `roles/cluster/plan.py` that a node with data must never take."""
 HIGH_WAIT = "high priority, p99 of waits, s"
 NO_RUN = "no task ran for, s"
 

@@ -19,7 +19,7 @@ from datetime import datetime
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from fogactors.config.tables import CONSOLE_PORT
+from fogactors.runtime.config.tables import CONSOLE_PORT
 from swarm.env import PASSWORDS
 from swarm.stack import MEMBERS
 from tests.swarm.hosts import MANAGERS, REGISTRY, Engine
@@ -41,7 +41,7 @@ WORKERS = {name: f"worker{1 + TASK_QUEUES.index(name) // 3}" for name in TASK_QU
 VHOST = quote("/fog", safe="")
 _MANAGEMENT = {"rabbitmq1": 15672, "rabbitmq2": 15673, "rabbitmq3": 15674}
 _DEPLOY_S = 300
-_TASKS = f"{LOAD_MODULES},fogactors.demo.work"
+_TASKS = f"{LOAD_MODULES},fogactors.cli.demo.work"
 _ASK_S = 5
 _ENDED = ("Failed", "Shutdown", "Complete", "Rejected", "Orphaned", "Remove")
 

@@ -11,7 +11,7 @@ from typing import Any
 import anyio
 import pytest
 
-from fogactors.store.embedded.registry import local_store
+from fogactors.embedded.store.registry import local_store
 from fogactors.testing import Fog, fog
 from tests.swarm.ledger import Entry, Ledger, Runs, balance, quantile, read, runs_of, silences
 from tests.swarm.load import run

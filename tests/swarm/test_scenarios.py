@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from fogactors.config.settings import Settings
+from fogactors.runtime.config.settings import Settings
 from tests.swarm import failover
 from tests.swarm.client import edge_site, run_client, run_module
 from tests.swarm.failover import FIRST_CONFIRM, MASTER

@@ -20,15 +20,16 @@ import anyio
 from msgspec.structs import replace
 
 from fogactors.bus import Delivery, Message
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorSystem, Events
-from fogactors.deadletters.policy import DlqConfig
-from fogactors.deadletters.stream import UPDATE_TYPE
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import StoreUnavailable
-from fogactors.roles import ROLES, RoleContext
+from fogactors.features.deadletters.policy import DlqConfig
+from fogactors.features.deadletters.stream import UPDATE_TYPE
+from fogactors.roles.base import RoleContext
+from fogactors.roles.registry import ROLES
 from fogactors.store import Store
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.results import RESULT_PREFIX, result_key
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import TaskStarted
@@ -36,7 +37,7 @@ from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.tiers import Tier, Tiers
 from fogactors.testing.store import KitKeyspace
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
 from fogactors.wire.topology import CANCELLATIONS, DLQ_STREAM, TASKS, Queue, Topology

@@ -17,13 +17,13 @@ import anyio
 import msgspec
 
 from fogactors.bus import Message
-from fogactors.deadletters.policy import DlqConfig, DlqPolicy
-from fogactors.deadletters.store import DeadLetterIndex
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import QueueFull
-from fogactors.store.embedded.registry import local_store
+from fogactors.features.deadletters.policy import DlqConfig, DlqPolicy
+from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.tasks.task import TaskDef
 from fogactors.testing import run_virtual
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire import encode
 from fogactors.wire.messages import Control, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, command_exchange

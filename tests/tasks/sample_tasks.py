@@ -41,7 +41,7 @@ def echo(text: str) -> str:
 
 @task(process=True)
 def wait_for_another() -> object:
-    from fogactors.compat.blocking import TaskQueue
+    from fogactors.contrib.compat.blocking import TaskQueue
 
     with TaskQueue("memory://", "others") as queue:
         return queue.submit("other").result(timeout=10)

@@ -8,13 +8,13 @@ import msgspec
 import psutil
 import pytest
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorStarted
-from fogactors.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import BusUnavailable, StoreRejected, StoreUnavailable, TaskCancelled
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.store.embedded.registry import local_store
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import THREAD, Cancellation, TaskStatus, Tracker
 from fogactors.tasks.events import TaskFinished, TaskStarted

@@ -9,26 +9,26 @@ from msgspec import structs
 
 from fogactors import Service, chain, gather
 from fogactors.bus.base import Message
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ResultTimeout, TaskCancelled, TaskFailed
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.flows.events import FlowLost
-from fogactors.flows.model import END, FlowHead, FlowNode
-from fogactors.flows.store import FlowStore
-from fogactors.schedules import scheduler
-from fogactors.schedules.manage import ScheduleClient
-from fogactors.schedules.rules import RunSubmitted
-from fogactors.schedules.store import ScheduleStore
+from fogactors.features.flows.events import FlowLost
+from fogactors.features.flows.model import END, FlowHead, FlowNode
+from fogactors.features.flows.store import FlowStore
+from fogactors.features.schedules import scheduler
+from fogactors.features.schedules.manage import ScheduleClient
+from fogactors.features.schedules.rules import RunSubmitted
+from fogactors.features.schedules.store import ScheduleStore
 from fogactors.store.connect import create_store
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.loss import marked_flow_id
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import StoreDataLost, TaskFinished
 from fogactors.testing import eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire import decode, encode
 from fogactors.wire.messages import TaskMessage, TaskResult
 from fogactors.wire.topology import DLX, RESULTS, RESULTS_PENDING, RETRY_STEPS_S
-from tests.flows.shop import Size, alone, hold, note, paged_total, seen, shop, times, total
+from tests.features.flows.shop import Size, alone, hold, note, paged_total, seen, shop, times, total
 from tests.support.backup import backup
 from tests.support.errors import raises
 from tests.support.outages import outages
@@ -122,7 +122,9 @@ async def test_step_dead_lettered_by_the_broker_fails_its_erased_flow():
 async def test_step_reveals_loss_that_no_process_witnessed(monkeypatch):
     async with shop.testing(roles=("tier-executor",), timings=FAST) as fog:
         # No client remembers this mark, which is from before the store's first one.
-        monkeypatch.setattr("fogactors.flows.submit.marked_flow_id", lambda unique, _: marked_flow_id(unique, 1))
+        monkeypatch.setattr(
+            "fogactors.features.flows.submit.marked_flow_id", lambda unique, _: marked_flow_id(unique, 1)
+        )
         handle = await chain(hold.call("a"), times).submit()
         await reach("a")
         fog.store.delete(f"fog:flow:{handle}*")

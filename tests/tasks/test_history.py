@@ -7,16 +7,16 @@ import pytest
 from msgspec import Raw
 
 from fogactors.bus import Message
-from fogactors.config.settings import Settings
+from fogactors.embedded.journal import Journal
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import embedded_store, local_store
 from fogactors.errors import ChildCrashed, StoreUnavailable
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.journal import Journal
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.program import Program
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import embedded_store, local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.history import JSON_BYTES, UNWRITTEN_BYTES, WRITE_EVERY_S, HistoryConfig, HistoryWriter, records_of
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire.messages import TaskMessage
 from fogactors.wire.topology import DLX
 from tests.store.test_contract_history import chunks_in

@@ -6,13 +6,13 @@ import pytest
 
 from fogactors import Context, Retry, Service, chain, gather
 from fogactors.bus.base import Message
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ResultExpired, ResultTimeout, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
 from fogactors.roles.dlq.budget_keeper import HeldResultsAtLimit
 from fogactors.store.budget import LIVE_SHARE
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import ResultsDelayed, ResultsNotHeld, TaskFinished, TaskRetried, TaskStarted
 from fogactors.testing import eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import TaskResult
 from fogactors.wire.topology import RESULTS, RESULTS_PENDING

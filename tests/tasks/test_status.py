@@ -7,10 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors import Context, task
-from fogactors.clock import utc_now
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import StoreUnavailable
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.statuses import StatusStore, StatusUpdate
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Tracker
@@ -21,6 +20,7 @@ from fogactors.tasks.task import Registry
 from fogactors.testing import eventually
 from fogactors.testing.kit import fog as any_fog
 from fogactors.testing.store import KitKeyspace
+from fogactors.util.clock import utc_now
 from fogactors.wire.codec import encode
 from tests.support.timings import fast
 from tests.tasks import fog_tasks as tasks

@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from fogactors import QueueTask, TaskQueue, task
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ResultTimeout
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import TaskIsolated, TaskStarted
 from fogactors.tasks.executor.crashes import SUSPECT_AFTER
 from fogactors.tasks.slot import TaskSlot

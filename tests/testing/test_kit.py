@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from fogactors import task
-from fogactors.deadletters.stream import publish_update
 from fogactors.errors import ChildCrashed, TaskExpired, TaskFailed, UnknownTask, WorkerLost
+from fogactors.features.deadletters.stream import publish_update
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried, TaskStarted
 from fogactors.tasks.retry import Retry, RetryPolicy

@@ -10,15 +10,15 @@ from functools import partial
 import anyio
 import pytest
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.server import serve
-from fogactors.observe.metrics import serve_metrics
-from fogactors.observe.probe import ProbeServer
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.server import serve
 from fogactors.roles.health import Health
 from fogactors.roles.metrics.reports import Reports
+from fogactors.runtime.observe.metrics import serve_metrics
+from fogactors.runtime.observe.probe import ProbeServer
 from fogactors.testing.kit import eventually
-from fogactors.timings import Timings
 from fogactors.util import listener
+from fogactors.util.timings import Timings
 
 LIMIT = 4
 NEVER_S = 3600

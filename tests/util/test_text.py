@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.logs.events import log_event
-from fogactors.messaging.log_events import RequestFailed
+from fogactors.features.messaging.log_events import RequestFailed
+from fogactors.tasks.logs.events import log_event
 from fogactors.util.text import printable, printable_json
 
 HOSTILE = ["\x1b[2J", "a\nb", "\x9b31m", "\u202eevil", "\x7f", "\u2028"]

@@ -1,4 +1,4 @@
-"""Check the permissions as data. tests/integration/test_access.py checks that real servers enforce them."""
+"""Check the permissions as data. tests/wire/test_access_servers.py checks that real servers enforce them."""
 
 import base64
 import hashlib

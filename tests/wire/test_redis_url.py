@@ -4,10 +4,10 @@ from urllib.parse import quote
 
 import pytest
 
-from fogactors.config.load import masked
-from fogactors.config.settings import load, with_tls
-from fogactors.config.tables import TlsSettings
 from fogactors.errors import ConfigError
+from fogactors.runtime.config.load import masked
+from fogactors.runtime.config.settings import load, with_tls
+from fogactors.runtime.config.tables import TlsSettings
 from fogactors.store.connect import create_store
 from fogactors.wire.url import parse_redis_url
 

@@ -37,9 +37,9 @@ from fogactors.bus.base import (
     check_publish,
     fits_property,
 )
-from fogactors.clock import loop_time
-from fogactors.entropy import random_hex
 from fogactors.errors import BusError, BusUnavailable, QueueMissing, Unroutable
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import random_hex
 from fogactors.wire.definitions import policy_definition
 from fogactors.wire.topology import Topology
 

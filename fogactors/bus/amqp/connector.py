@@ -19,9 +19,9 @@ from fogactors.bus.amqp.login import connect, connect_any
 from fogactors.bus.amqp.publisher import Publish
 from fogactors.bus.amqp.upload import Upload
 from fogactors.bus.hosts import parse_hosts
-from fogactors.clock import loop_time
-from fogactors.entropy import new_rng
 from fogactors.errors import BusUnavailable
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng
 
 HEARTBEAT_S: Final = 30
 """The heartbeat interval in seconds.

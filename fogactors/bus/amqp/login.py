@@ -15,8 +15,8 @@ from pamqp.common import FieldTable
 from fogactors.bus.amqp.connection import AmqpConnection, describe, start_timeout
 from fogactors.bus.amqp.frames import PROTOCOL_HEADER, FrameError
 from fogactors.bus.hosts import Hosts
-from fogactors.clock import loop_time
 from fogactors.errors import AccessRefused, BrokerUnsupported, BusError, BusUnavailable
+from fogactors.util.clock import loop_time
 
 CLIENT: Final[FieldTable] = {"product": "fogactors", "up_protocol": 2}
 """The client properties sent at login. `fogactors up` rejects clients with a different `up_protocol`."""

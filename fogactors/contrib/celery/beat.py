@@ -11,8 +11,8 @@ from celery.beat import BeatLazyFunc
 
 from fogactors.contrib.celery.message import simplified
 from fogactors.errors import ScheduleError
-from fogactors.schedules.timing import TimingOptions, create_timing
-from fogactors.steps.context import Context
+from fogactors.features.schedules.timing import TimingOptions, create_timing
+from fogactors.features.steps.context import Context
 
 if TYPE_CHECKING:
     from fogactors.contrib.celery.worker import Worker

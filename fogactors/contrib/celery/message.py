@@ -17,7 +17,6 @@ from urllib.parse import urlsplit
 from kombu.utils import json
 from msgspec import Raw, Struct, field, structs
 
-from fogactors.clock import utc_now
 from fogactors.runtime.discovery import CELERY
 from fogactors.service.service import Service
 from fogactors.tasks.context import AttemptInfo
@@ -25,6 +24,7 @@ from fogactors.tasks.placement import LABEL
 from fogactors.tasks.process import is_child_process
 from fogactors.tasks.task import Registry, TaskDecorator
 from fogactors.util.bridge import in_event_loop
+from fogactors.util.clock import utc_now
 from fogactors.wire.ids import REVOCATION, is_custom
 
 if TYPE_CHECKING:

@@ -29,10 +29,10 @@ from fogactors.contrib.celery.message import (
     task_id_of,
     url_of,
 )
-from fogactors.entropy import random_hex
 from fogactors.errors import BusUnavailable, ConfigError, QueueFull, StoreUnavailable
 from fogactors.service.service import Service
 from fogactors.tasks.retry import MIN_STEP_S
+from fogactors.util.entropy import random_hex
 from fogactors.wire.messages import Priority
 
 _AMQP_PROPERTIES: Final = dict(amqp.Message.PROPERTIES)

@@ -19,14 +19,14 @@ from celery.utils.nodenames import default_nodename
 from celery.utils.time import rate
 from msgspec.structs import replace
 
-from fogactors.config.container import available_cores
-from fogactors.config.load import env_name
-from fogactors.config.settings import Settings
 from fogactors.contrib.celery import beat
 from fogactors.contrib.celery.internals import forbid_waiting
 from fogactors.contrib.celery.message import SCHEME, TASK_OPTIONS, options_of, service_at, simplified, url_of
 from fogactors.contrib.celery.tracer import CeleryTask, report_abort
 from fogactors.errors import ConfigError
+from fogactors.runtime.config.container import available_cores
+from fogactors.runtime.config.load import env_name
+from fogactors.runtime.config.settings import Settings
 from fogactors.service.service import Service
 from fogactors.tasks.resources import Resource, Use
 from fogactors.tasks.task import Aborted, Limit, TaskOptions

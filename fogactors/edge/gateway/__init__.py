@@ -20,7 +20,7 @@ from contextlib import suppress
 from fogactors.core import StartChild
 from fogactors.edge.gateway.watch import watching_sites
 from fogactors.errors import ActorError, StoreError
-from fogactors.roles import ROOT
+from fogactors.roles.registry import ROOT
 from fogactors.runtime.program import START_S, Program
 
 

@@ -11,7 +11,6 @@ import anyio
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import ControlActor, control_child
-from fogactors.config.settings import Settings
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.core.scopes import move_on_when
 from fogactors.edge.gateway.peer import Center, Peer
@@ -19,6 +18,7 @@ from fogactors.edge.gateway.session import Session
 from fogactors.edge.gateway.watch import watching_sites
 from fogactors.errors import BusError, BusUnavailable, QueueMissing, StoreError
 from fogactors.roles.base import with_link
+from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import routes_of, tiers_of
 from fogactors.runtime.program import Program
 from fogactors.store import Store

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Consumer, Delivery
 from fogactors.bus.consuming import close_all
-from fogactors.clock import loop_time
 from fogactors.edge.gateway.peer import Peer
 from fogactors.edge.protocol import MAX_WATCHED, POLL_S, Command, Mail, Outcome, Parcel, Poll, Ticket
 from fogactors.edge.results import final_result, store_value, undeliverable
@@ -29,18 +28,19 @@ from fogactors.errors import (
     TaskResultError,
     WireError,
 )
-from fogactors.flows.advance import Advancer
-from fogactors.flows.hooks import TURNS
-from fogactors.flows.results import read_value
-from fogactors.flows.store import FlowStore
-from fogactors.flows.submit import FlowSubmitter
-from fogactors.payloads.retries import PERMANENT
+from fogactors.features.flows.advance import Advancer
+from fogactors.features.flows.hooks import TURNS
+from fogactors.features.flows.results import read_value
+from fogactors.features.flows.store import FlowStore
+from fogactors.features.flows.submit import FlowSubmitter
 from fogactors.runtime.connect import routes_of
 from fogactors.store import placements_key
 from fogactors.store.budget import Backpressure
 from fogactors.tasks.deadletter import from_task, publish_dead_letter
 from fogactors.tasks.executor.admission import early_by, now_of
+from fogactors.tasks.payloads.retries import PERMANENT
 from fogactors.tasks.placement import Placement
+from fogactors.util.clock import loop_time
 from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, flow_of, node_of, scoped

@@ -16,14 +16,12 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
-from fogactors.clock import loop_time
 from fogactors.core.scopes import move_on_when
 from fogactors.edge import protocol
 from fogactors.edge.gateway.deliveries import Deliveries
 from fogactors.edge.gateway.peer import Peer, PendingCall
 from fogactors.edge.gateway.submissions import Submissions
 from fogactors.edge.protocol import VERSION, AnyRequest, Beat, Call, Parcel, Welcome, timeout_of
-from fogactors.entropy import random_hex
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -36,12 +34,14 @@ from fogactors.errors import (
     Unroutable,
     WireError,
 )
-from fogactors.flows.relayed import perform
-from fogactors.flows.submit import FlowSubmitter
-from fogactors.payloads.index import Holder
+from fogactors.features.flows.relayed import perform
+from fogactors.features.flows.submit import FlowSubmitter
 from fogactors.store.statuses import StatusUpdate
+from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.process.frames import QueryFlow
 from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import random_hex
 from fogactors.wire.calls import to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import scoped

@@ -16,14 +16,7 @@ import anyio
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from fogactors.actors.fallback import batch_item
-from fogactors.actors.store import ActorStore, Batch
-from fogactors.actors.timers import ActorClock
-from fogactors.actors.turn import MAX_MESSAGE_BYTES, check_size
 from fogactors.bus.base import Message, fits_property
-from fogactors.bus.embedded.routing import topic_matches
-from fogactors.bus.embedded.shovel import attempt_all
-from fogactors.clock import loop_time
 from fogactors.edge.gateway.peer import CONCURRENCY, Peer
 from fogactors.edge.protocol import (
     EVENT_QUEUE,
@@ -37,20 +30,27 @@ from fogactors.edge.protocol import (
     is_permanent,
     rank_of,
 )
+from fogactors.embedded.broker.routing import topic_matches
+from fogactors.embedded.broker.shovel import attempt_all
 from fogactors.errors import AccessRefused, FogError, MessageTooLarge, QueueFull, QueueMissing, StoreError, WireError
+from fogactors.features.actors.fallback import batch_item
+from fogactors.features.actors.store import ActorStore, Batch
+from fogactors.features.actors.timers import ActorClock
+from fogactors.features.actors.turn import MAX_MESSAGE_BYTES, check_size
 from fogactors.features.client import CLIENT_HOOKS
-from fogactors.flows.define import Outlined
-from fogactors.flows.model import END, START, FlowNode
-from fogactors.flows.submit import FlowSubmitter
-from fogactors.payloads.index import Holder
-from fogactors.payloads.references import has_references
-from fogactors.payloads.values import inflate
+from fogactors.features.flows.define import Outlined
+from fogactors.features.flows.model import END, START, FlowNode
+from fogactors.features.flows.submit import FlowSubmitter
 from fogactors.runtime.connect import tiers_of
 from fogactors.store.results import duplicate_result
 from fogactors.store.sites import SUBSCRIPTIONS
 from fogactors.tasks.interception import relayed
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
+from fogactors.util.clock import loop_time
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, is_custom, scoped

@@ -28,9 +28,6 @@ from anyio.abc import TaskGroup
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from fogactors.bus.embedded.channel import StoredMessage
-from fogactors.bus.embedded.queue import MemoryQueue
-from fogactors.clock import loop_time
 from fogactors.core.scopes import move_on_when
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.inbox import Inbox
@@ -38,18 +35,21 @@ from fogactors.edge.offload.policy import MAX_QUEUED, Conditions, Decision, deci
 from fogactors.edge.protocol import Offer, Parcel, Quote, is_permanent, rank_of
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
+from fogactors.embedded.broker.channel import StoredMessage
+from fogactors.embedded.broker.queue import MemoryQueue
 from fogactors.errors import AccessRefused, FogError, PayloadLost, StoreError, StoreUnavailable, WireError
-from fogactors.limits.unique import lock_s
-from fogactors.limits.unique_store import UniqueStore
-from fogactors.payloads.references import total_size
+from fogactors.features.limits.unique import lock_s
+from fogactors.features.limits.unique_store import UniqueStore
 from fogactors.runtime.connect import Clients, tiers_of
 from fogactors.store import PAUSED_QUEUES
 from fogactors.store.statuses import StatusUpdate
 from fogactors.tasks.client.idempotency import scoped_key
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.payloads.references import total_size
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.requests import CENTER, OFFLOADED, HeldTaskStatus
 from fogactors.tasks.tiers import Amount
+from fogactors.util.clock import loop_time
 from fogactors.wire.calls import error_info
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, scoped

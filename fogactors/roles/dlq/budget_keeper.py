@@ -12,10 +12,10 @@ from typing import Final
 import anyio
 from msgspec import Struct
 
-from fogactors.actors.inspection import ActorInspection
 from fogactors.core import Actor
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import StoreError
+from fogactors.features.actors.inspection import ActorInspection
 from fogactors.features.client import read_backlogs
 from fogactors.roles.base import RoleContext
 from fogactors.store.nodes import MAX_LOST

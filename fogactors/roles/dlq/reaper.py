@@ -46,14 +46,12 @@ from msgspec.structs import replace
 from fogactors.bus.base import Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import ConsumerActor
 from fogactors.core import Actor, ChildSpec, Exit, SupervisorSpec
-from fogactors.deadletters.replay import Replay, delayed, replay_of
-from fogactors.deadletters.store import DeadLetterIndex
-from fogactors.deadletters.stream import publish_update
 from fogactors.errors import BusError, BusUnavailable, FogError, StoreError, StoreUnavailable, WireError
 from fogactors.features.client import CLIENT_HOOKS
+from fogactors.features.deadletters.replay import Replay, delayed, replay_of
+from fogactors.features.deadletters.store import DeadLetterIndex
+from fogactors.features.deadletters.stream import publish_update
 from fogactors.features.worker import UPKEEP
-from fogactors.payloads.client import Payloads
-from fogactors.payloads.reaper import PayloadReaper
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.budget_keeper import BudgetKeeper
 from fogactors.store import Recorded
@@ -72,6 +70,8 @@ from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, Deliver
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, RECYCLE_DELAY_S, start_of
 from fogactors.tasks.executor.settle import announce, dead_lettered
 from fogactors.tasks.history import HistoryConfig, HistoryWriter
+from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.reaper import PayloadReaper
 from fogactors.wire.codec import amend, decode, encode
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol, get_args
 
-from fogactors.clock import monotonic
+from fogactors.util.clock import monotonic
 from fogactors.wire.messages import NodeMetrics, ProcessTotals
 
 REPORTING: Final = ("tier-executor", "dlq-reaper", "node-sentinel")

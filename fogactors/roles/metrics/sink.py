@@ -17,10 +17,10 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus, Delivery
 from fogactors.bus.consuming import ConsumerActor
-from fogactors.clock import utc_now
 from fogactors.core import Actor, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.metrics.reports import MetricsServer, Reports
+from fogactors.util.clock import utc_now
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import NodeMetrics
 from fogactors.wire.topology import DLQ, METRICS_QUEUE, RESULTS_PENDING

@@ -14,13 +14,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from fogactors.actors.events import TurnDeadLettered, TurnRetried, TurnsCommitted
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.entropy import random_hex
+from fogactors.features.actors.events import TurnDeadLettered, TurnRetried, TurnsCommitted
+from fogactors.features.schedules.rules import RunsMissed, RunsSkipped
 from fogactors.roles.dlq.budget_keeper import ActorsMeasured, LimitsMeasured, NodesMeasured, StoreMemoryMeasured
 from fogactors.roles.heartbeat import LoopBlocked
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
-from fogactors.schedules.rules import RunsMissed, RunsSkipped
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
     DeadLetterStored,
@@ -33,6 +32,7 @@ from fogactors.tasks.events import (
     TaskStarted,
     WorkerCrashed,
 )
+from fogactors.util.entropy import random_hex
 from fogactors.wire.messages import PRIORITIES, ClusterCondition, Histogram, Priority, ProcessTotals, QueueTotals
 
 BOUNDS_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)

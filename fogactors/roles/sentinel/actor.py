@@ -10,13 +10,13 @@ from typing import Final, Literal
 import anyio
 from msgspec.structs import replace
 
-from fogactors.cluster import plan
-from fogactors.cluster.ctl import CtlFailed, Status
-from fogactors.cluster.peers import inspect_peers, probe_peers
-from fogactors.cluster.recover import recover
-from fogactors.cluster.server import install_cookie, write_inetrc
 from fogactors.core import StopRequested
 from fogactors.errors import FogError, StoreError
+from fogactors.roles.cluster import plan
+from fogactors.roles.cluster.ctl import CtlFailed, Status
+from fogactors.roles.cluster.peers import inspect_peers, probe_peers
+from fogactors.roles.cluster.recover import recover
+from fogactors.roles.cluster.server import install_cookie, write_inetrc
 from fogactors.roles.sentinel.incarnation import Incarnations
 from fogactors.roles.sentinel.state import (
     BrokerStarted,
@@ -74,7 +74,7 @@ def blank_lease(node: str) -> str:
 class NodeSentinel(SentinelActor):
     """The actor that forms and repairs the RabbitMQ cluster from one node.
 
-    It observes the cluster, lets `fogactors.cluster.plan` choose the next action, and executes that action.
+    It observes the cluster, lets `fogactors.roles.cluster.plan` choose the next action, and executes that action.
 
     It can safely crash at any point, because all durable state is kept on disk or in RabbitMQ.
     """

@@ -19,9 +19,9 @@ from typing import Final
 
 import anyio
 
-from fogactors.cluster.ctl import CtlFailed
-from fogactors.cluster.peers import probe_peers
 from fogactors.errors import StoreError
+from fogactors.roles.cluster.ctl import CtlFailed
+from fogactors.roles.cluster.peers import probe_peers
 from fogactors.roles.sentinel.state import SentinelState
 
 QUERY_TIMEOUT_S: Final = 2.0

@@ -12,7 +12,7 @@ import json
 from pathlib import Path
 from typing import Final
 
-from fogactors.cluster.data import DataError, private_file
+from fogactors.roles.cluster.data import DataError, private_file
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState, SetupDone
 from fogactors.wire.access import TAG
 

@@ -14,16 +14,16 @@ from typing import Any
 import anyio
 from msgspec import Struct
 
-from fogactors.cluster.config import ClusterConfig, host_of
-from fogactors.cluster.ctl import Ctl, Status
-from fogactors.cluster.data import DataDir
-from fogactors.cluster.peers import is_port_closed
-from fogactors.cluster.plan import majority
-from fogactors.cluster.queries import NodeQueries
-from fogactors.cluster.server import ServerProcess
 from fogactors.core import Actor, StopRequested
+from fogactors.roles.cluster.config import ClusterConfig, host_of
+from fogactors.roles.cluster.ctl import Ctl, Status
+from fogactors.roles.cluster.data import DataDir
+from fogactors.roles.cluster.peers import is_port_closed
+from fogactors.roles.cluster.plan import majority
+from fogactors.roles.cluster.queries import NodeQueries
+from fogactors.roles.cluster.server import ServerProcess
 from fogactors.store import Lease, Store
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire.messages import ClusterChange, ClusterCondition
 
 
@@ -33,7 +33,7 @@ class _NodeEvent(Struct, frozen=True, kw_only=True):
 
 
 class ClusterPlanned(_NodeEvent, frozen=True, kw_only=True):
-    """The sentinel has chosen its next action. `action` is the name of a class in `fogactors.cluster.plan`."""
+    """The sentinel has chosen its next action. `action` is the name of a class in `fogactors.roles.cluster.plan`."""
 
     action: str
     reason: str

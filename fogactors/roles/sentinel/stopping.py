@@ -8,13 +8,13 @@ from typing import Final
 
 import anyio
 
-from fogactors.clock import loop_time
-from fogactors.cluster.config import STOP_DRAIN_S
-from fogactors.cluster.ctl import CtlFailed
 from fogactors.core import Exit, StopRequested
 from fogactors.errors import StoreError
+from fogactors.roles.cluster.config import STOP_DRAIN_S
+from fogactors.roles.cluster.ctl import CtlFailed
 from fogactors.roles.sentinel.state import BrokerExited, SentinelActor, ShutdownStep, first_of
 from fogactors.store import CLUSTER_STOPPING
+from fogactors.util.clock import loop_time
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0

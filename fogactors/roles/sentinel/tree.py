@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import Final
 
 from fogactors.bus.hosts import default_management_urls, parse_hosts
-from fogactors.cluster.config import STOP_DRAIN_S
-from fogactors.cluster.ctl import Ctl
-from fogactors.cluster.data import DataDir
-from fogactors.cluster.queries import NodeQueries
-from fogactors.cluster.server import ServerProcess, environment
 from fogactors.core import ChildSpec, StartChild, Stop, SupervisorSpec
 from fogactors.errors import ConfigError, SpecError
 from fogactors.roles import heartbeat
 from fogactors.roles.base import RoleContext, controlled
+from fogactors.roles.cluster.config import STOP_DRAIN_S
+from fogactors.roles.cluster.ctl import Ctl
+from fogactors.roles.cluster.data import DataDir
+from fogactors.roles.cluster.queries import NodeQueries
+from fogactors.roles.cluster.server import ServerProcess, environment
 from fogactors.roles.sentinel.actor import NodeSentinel
 from fogactors.roles.sentinel.leases import LeaseKeeper
 from fogactors.roles.sentinel.setup import ClusterSetup

@@ -15,10 +15,10 @@ import anyio
 import msgspec
 
 from fogactors.bus.base import Bus, Message
-from fogactors.cluster.ctl import CtlFailed, Status
-from fogactors.cluster.peers import probe_peers
-from fogactors.cluster.plan import Reachability, majority
 from fogactors.errors import BusError, QueueFull, StoreError
+from fogactors.roles.cluster.ctl import CtlFailed, Status
+from fogactors.roles.cluster.peers import probe_peers
+from fogactors.roles.cluster.plan import Reachability, majority
 from fogactors.roles.sentinel.state import ClusterChanged, SentinelActor, SentinelState
 from fogactors.wire.codec import encode
 from fogactors.wire.messages import ClusterChange, ClusterCondition

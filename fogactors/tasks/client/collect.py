@@ -10,10 +10,10 @@ from typing import Any, Final, TypeVar, cast
 
 import anyio
 
-from fogactors.clock import loop_time
 from fogactors.errors import ConfigError, ResultTimeout
-from fogactors.payloads.references import has_references
 from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.payloads.references import has_references
+from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.ids import FLOW
 from fogactors.wire.messages import TaskResult

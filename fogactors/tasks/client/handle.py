@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar, 
 
 from msgspec import Raw
 
-from fogactors.clock import loop_time
 from fogactors.errors import (
     ResultTimeout,
     TaskCancelled,
@@ -17,9 +16,10 @@ from fogactors.errors import (
     WireError,
     WorkerLost,
 )
-from fogactors.payloads.references import has_references
-from fogactors.payloads.values import decode_value
 from fogactors.tasks import slot
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.values import decode_value
+from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.hints import CeleryMethod
 from fogactors.wire.calls import BAD_VALUE, reason

@@ -4,7 +4,8 @@ The submitter claims the key, publishes the task and then confirms the claim. A 
 unconfirmed claim, and the task may or may not have been published. The next submission with that key therefore
 publishes the task again under the claimed ID. The task may then run twice, but only one result is recorded.
 
-The key of a unique task goes through the same steps, but the task can also release it (see `fogactors.limits.unique`).
+The key of a unique task goes through the same steps, but the task can also release it (see
+`fogactors.features.limits.unique`).
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from typing import Final
 import anyio
 from msgspec.structs import replace
 
-from fogactors.clock import loop_time
 from fogactors.errors import StoreError, TaskDefinitionError, WireError
 from fogactors.store import Claim, Store
 from fogactors.store.idempotency import KeyRequest
-from fogactors.timings import Timings
+from fogactors.util.clock import loop_time
+from fogactors.util.timings import Timings
 from fogactors.wire.messages import TaskMessage
 
 IDEMPOTENCY_TTL_S: Final = 86_400.0

@@ -12,11 +12,11 @@ import anyio
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import CommandClient, broadcast
-from fogactors.clock import loop_time
 from fogactors.errors import AccessRefused, BusUnavailable, QueueMissing, StoreError, TopologyMismatch
 from fogactors.store import Store, placements_key
 from fogactors.tasks.routes import TaskRoutes
-from fogactors.timings import Timings
+from fogactors.util.clock import loop_time
+from fogactors.util.timings import Timings
 from fogactors.wire.messages import ControlReply
 from fogactors.wire.topology import Queue, Topology
 

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Final
 from weakref import WeakValueDictionary
 
-from fogactors.entropy import random_hex
 from fogactors.store.results import ResultsReady
+from fogactors.util.entropy import random_hex
 from fogactors.wire.ids import notification_of
 from fogactors.wire.messages import TaskMessage, TaskResult
 

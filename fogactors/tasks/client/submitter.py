@@ -17,7 +17,6 @@ import anyio
 from msgspec import Raw, Struct
 
 from fogactors.bus.base import MAX_BODY, PUBLISH_TIMEOUT_S, Bus, Message, Publishes
-from fogactors.clock import loop_time
 from fogactors.core.owner import OwnedTaskGroup
 from fogactors.errors import (
     MessageTooLarge,
@@ -34,10 +33,6 @@ from fogactors.errors import (
     Unroutable,
     WireError,
 )
-from fogactors.payloads.client import Payloads
-from fogactors.payloads.config import PayloadConfig
-from fogactors.payloads.index import Holder
-from fogactors.payloads.references import has_references, may_need_payloads
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
 from fogactors.store.results import DONE, ResultsReady, duplicate_result, holder_of
@@ -51,6 +46,10 @@ from fogactors.tasks.client.waiters import Waiter, Waiters
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.interception import sending
+from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.config import PayloadConfig
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.references import has_references, may_need_payloads
 from fogactors.tasks.placement import place
 from fogactors.tasks.retry import step_for
 from fogactors.tasks.routes import TaskRoutes
@@ -58,8 +57,9 @@ from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode

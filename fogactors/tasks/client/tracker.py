@@ -22,13 +22,13 @@ from msgspec import Struct
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
-from fogactors.clock import loop_time, utc_now
 from fogactors.errors import BusError, ConfigError, StoreError, StoreUnavailable, WireError
 from fogactors.store import CANCEL_KEEP_S, RESULT_TTL_S, Store
 from fogactors.store.results import RESULT_PREFIX, holder_of
 from fogactors.tasks.client.hooks import ClientHooks, ResultHooks
 from fogactors.tasks.history import records_of_task
 from fogactors.tasks.requests import CENTER, HeldTaskStatus
+from fogactors.util.clock import loop_time, utc_now
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW, REVOCATION
 from fogactors.wire.messages import UTC, Command, ControlReply, ErrorInfo, TaskResult, TaskState

@@ -20,8 +20,6 @@ from anyio.abc import TaskGroup
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery
 from fogactors.core import Actor, Exit, StopRequested
 from fogactors.errors import ChildCrashed, StartFailed, TaskDefinitionError
-from fogactors.payloads.client import Payloads
-from fogactors.payloads.private import current_directory
 from fogactors.store import PAUSED_QUEUES, Store
 from fogactors.tasks.capacity import Budget
 from fogactors.tasks.context import current_node
@@ -62,6 +60,8 @@ from fogactors.tasks.executor.watchdog import Watchdog
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.invoke import TimeLimits
 from fogactors.tasks.middleware import installed
+from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.private import current_directory
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.requests import (
     Activity,

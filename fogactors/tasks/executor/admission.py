@@ -11,7 +11,6 @@ from msgspec import Struct
 
 from fogactors.bus.base import Delivery
 from fogactors.errors import MessageTooLarge, TaskDefinitionError, TaskExpired, UnknownTask, WireError, WorkerLost
-from fogactors.payloads.references import has_references
 from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
 from fogactors.tasks.deadletter import DIED, from_delivery, from_task
 from fogactors.tasks.events import TaskRejected
@@ -20,6 +19,7 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Outcome, TooLarge
 from fogactors.tasks.executor.sources import QueueConsumer
+from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import Decoded, Registry, TaskDecorator, TaskDef
 from fogactors.tasks.times import delay_error, longest_s, time_limit_error

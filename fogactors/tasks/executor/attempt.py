@@ -32,9 +32,6 @@ from fogactors.errors import (
     TaskResultError,
     TimeLimitExceeded,
 )
-from fogactors.payloads.backends import run_local
-from fogactors.payloads.local import close_directory
-from fogactors.payloads.references import find_references, has_references
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.outcomes import (
@@ -49,6 +46,9 @@ from fogactors.tasks.executor.outcomes import (
 from fogactors.tasks.executor.transfers import ResultUploader
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept
 from fogactors.tasks.invoke import TimeLimits, invoke
+from fogactors.tasks.payloads.backends import run_local
+from fogactors.tasks.payloads.local import close_directory
+from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
 from fogactors.tasks.retry import Resubmitted, Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage

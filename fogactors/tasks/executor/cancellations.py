@@ -28,16 +28,16 @@ import anyio
 from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.commands import BUS_TIMEOUT_S
 from fogactors.bus.consuming import CLOSE_S
-from fogactors.clock import loop_time, utc_now
 from fogactors.core.scopes import move_on_when
-from fogactors.entropy import random_hex
 from fogactors.errors import AccessRefused, BusError, BusUnavailable, QueueMissing, StoreError, WireError
 from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.loss import DataLoss
 from fogactors.tasks.events import CancellationsUnknown
 from fogactors.tasks.executor.config import ExecutorConfig
-from fogactors.timings import Timings
+from fogactors.util.clock import loop_time, utc_now
+from fogactors.util.entropy import random_hex
+from fogactors.util.timings import Timings
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, flow_of, is_replay
 from fogactors.wire.messages import Control, TaskMessage

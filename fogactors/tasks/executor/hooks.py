@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from msgspec import Struct
 
 from fogactors.bus.base import Bus
-from fogactors.payloads.client import Payloads
 from fogactors.store import Store
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.history import HistoryWriter
+from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.tiers import Tiers
 from fogactors.wire.messages import TaskMessage
 

@@ -10,7 +10,6 @@ from typing import Final
 import anyio
 
 from fogactors.bus.base import Consumer, Delivery
-from fogactors.clock import loop_time
 from fogactors.errors import BusError, QueueMissing
 from fogactors.tasks.events import QueueUnavailable
 from fogactors.tasks.executor.held import HeldTask
@@ -24,6 +23,7 @@ from fogactors.tasks.executor.sources import (
     Unsubscribe,
 )
 from fogactors.tasks.executor.state import WorkerState
+from fogactors.util.clock import loop_time
 from fogactors.wire.topology import Topology
 
 PREFERRED_PRIORITY: Final = 10

@@ -8,7 +8,6 @@ from typing import Final
 
 import anyio
 
-from fogactors.entropy import random_hex
 from fogactors.errors import BusError, StoreError
 from fogactors.store.breaker import within
 from fogactors.tasks.events import QuarantineEnded, WorkerQuarantined
@@ -26,6 +25,7 @@ from fogactors.tasks.executor.outcomes import (
 from fogactors.tasks.executor.sources import Source
 from fogactors.tasks.executor.state import STARTED, WorkerState
 from fogactors.tasks.executor.track_record import FIRST_PAUSE, MEMORY, STREAK, TrackRecord
+from fogactors.util.entropy import random_hex
 
 FAILING: Final = "this worker keeps failing tasks"
 FAILURES: Final = (RetryLater, FailedPermanently, Crashed, NotRun)

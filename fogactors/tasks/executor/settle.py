@@ -26,7 +26,6 @@ from typing import Any, Final, assert_never
 
 from fogactors.bus.base import UNCOUNTED_REQUEUE, Bus, Delivery, Message, fits_property
 from fogactors.bus.consuming import retry_publish
-from fogactors.clock import loop_time
 from fogactors.errors import BusError, ChildCrashed, QueueFull, TaskArgumentError
 from fogactors.store import Recorded as RecordReply
 from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
@@ -69,6 +68,7 @@ from fogactors.tasks.interception import reason_of, report_unreadable
 from fogactors.tasks.retry import MAX_DELAY_S, backoff_for_hops, retry_traceback, step_for
 from fogactors.tasks.routes import TaskRoutes
 from fogactors.tasks.unknown import next_delay_s, unmatched
+from fogactors.util.clock import loop_time
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import amend, encode
 from fogactors.wire.messages import DeadLetter, ErrorInfo, Reason, TaskMessage, TaskResult, TaskState

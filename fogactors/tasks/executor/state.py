@@ -109,7 +109,7 @@ BUSY_HOLD_S: Final = 0.1
 """Seconds to hold a queue's tasks if none of them starts. The tasks are then returned to the broker.
 
 `BUSY_HOLD_S` applies instead of `HOLD_S` if the worker's recent throughput suggests that capacity will become free
-within that time. It also applies during a recall (see `fogactors.workers.shares`).
+within that time. It also applies during a recall (see `fogactors.runtime.workers.shares`).
 """
 HIGH_HOLD_S: Final = 0.002
 """Seconds to hold a high-priority task, unless its queue is busy enough to be prefetched.

@@ -16,14 +16,14 @@ from contextlib import suppress
 
 import anyio
 
-from fogactors.clock import loop_time
 from fogactors.errors import StoreError, WireError
 from fogactors.store import Store
 from fogactors.store.breaker import within
 from fogactors.store.statuses import StatusUpdate
 from fogactors.tasks.executor.inspection import Inspector
 from fogactors.tasks.requests import HeldTaskStatus
-from fogactors.timings import Timings
+from fogactors.util.clock import loop_time
+from fogactors.util.timings import Timings
 from fogactors.wire.codec import encode
 
 

@@ -11,7 +11,6 @@ from typing import Final, TypeVar
 import anyio
 from msgspec import Struct, field
 
-from fogactors.clock import loop_time
 from fogactors.errors import StoreError
 from fogactors.store import AttemptStart, Recorded, Store
 from fogactors.store.attempts import ClaimState, Starts
@@ -24,6 +23,7 @@ from fogactors.tasks.events import ResultsDelayed
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.outcomes import Cancelled, Duplicate
 from fogactors.tasks.times import SETTLE_MARGIN_S
+from fogactors.util.clock import loop_time
 from fogactors.wire.messages import TaskMessage, TaskResult
 
 _PROBE: Final = AttemptStart("", 0, 0, "", 0)

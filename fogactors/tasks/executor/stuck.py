@@ -3,8 +3,8 @@
 The state machine keeps their capacity reserved. This module reports when threads that are well past their time limits
 (*hung* threads) hold most of the capacity.
 
-After that report, a worker process drains, and its parent replaces it. `fogactors.workers.watch` does not wait for the
-report unless replacing the process would interrupt a long task.
+After that report, a worker process drains, and its parent replaces it. `fogactors.runtime.workers.watch` does not wait
+for the report unless replacing the process would interrupt a long task.
 """
 
 from __future__ import annotations

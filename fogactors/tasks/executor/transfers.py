@@ -9,7 +9,6 @@ from typing import Any, Final
 import anyio
 from msgspec import Raw
 
-from fogactors.clock import loop_time
 from fogactors.core.scopes import background
 from fogactors.errors import (
     MessageTooLarge,
@@ -17,10 +16,6 @@ from fogactors.errors import (
     StoreError,
     StoreFull,
 )
-from fogactors.payloads.cache import UNLIMITED, Pin, local_cache
-from fogactors.payloads.client import Payloads
-from fogactors.payloads.index import Holder
-from fogactors.payloads.references import Reference, has_references
 from fogactors.store.results import result_key
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
@@ -39,8 +34,13 @@ from fogactors.tasks.executor.outcomes import (
     Succeeded,
 )
 from fogactors.tasks.executor.state import Verdict
+from fogactors.tasks.payloads.cache import UNLIMITED, Pin, local_cache
+from fogactors.tasks.payloads.client import Payloads
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.references import Reference, has_references
 from fogactors.tasks.slot import TaskSlot
 from fogactors.tasks.task import TaskDef
+from fogactors.util.clock import loop_time
 from fogactors.wire.calls import error_info
 from fogactors.wire.ids import flow_key, flow_of
 from fogactors.wire.messages import TaskMessage

@@ -15,11 +15,11 @@ import anyio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogactors.clock import loop_time
 from fogactors.errors import BusError
 from fogactors.tasks.events import ConsumerStalled
 from fogactors.tasks.executor.hooks import ExecutorContext
 from fogactors.tasks.executor.sources import Source
+from fogactors.util.clock import loop_time
 
 CHECKS: Final = 5
 """The number of checks per `watchdog_s`. Detecting a stall takes at most the queue's interval plus two checks."""

@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import psutil
 from msgspec.structs import replace
 
-from fogactors.clock import utc_now
 from fogactors.errors import (
     StartFailed,
     StoreError,
@@ -36,11 +35,11 @@ from fogactors.errors import (
     TaskResultError,
     UnknownTask,
 )
-from fogactors.logs.records import configure_logging
-from fogactors.payloads.private import AttemptDirectory, current_directory
 from fogactors.tasks.interception import Interceptor
+from fogactors.tasks.logs.records import configure_logging
 from fogactors.tasks.middleware import Execution, installed
 from fogactors.tasks.output import capture_output, renew_capture
+from fogactors.tasks.payloads.private import AttemptDirectory, current_directory
 from fogactors.tasks.process import forkserver
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import (
@@ -68,6 +67,7 @@ from fogactors.tasks.process.soft_limit import soft_time_limit
 from fogactors.tasks.resources import ProcessResources
 from fogactors.tasks.retry import Retry, RetryPolicy, Skip, unwrap_step_outage
 from fogactors.tasks.task import Outline, Registry, TaskDef
+from fogactors.util.clock import utc_now
 from fogactors.util.tracing import join
 from fogactors.wire.calls import error_info, release_locals
 

@@ -16,9 +16,9 @@ import msgspec
 from msgspec import Struct
 
 from fogactors import errors
-from fogactors.logs.records import LogStyle
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.interception import Stamp
+from fogactors.tasks.logs.records import LogStyle
 from fogactors.wire.calls import error_info
 from fogactors.wire.messages import ErrorInfo
 

@@ -24,9 +24,9 @@ import anyio
 import anyio.to_thread
 import psutil
 
-from fogactors.clock import loop_time
 from fogactors.errors import MemoryLimitExceeded
-from fogactors.timings import Timings
+from fogactors.util.clock import loop_time
+from fogactors.util.timings import Timings
 
 _FILL_MB_S: Final = 4096.0
 """The assumed maximum rate of memory allocation in MiB/s, used to schedule the next memory check.

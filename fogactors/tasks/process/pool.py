@@ -18,7 +18,6 @@ import psutil
 from anyio import CancelScope
 
 from fogactors.bus.amqp.connection import start_timeout
-from fogactors.clock import loop_time
 from fogactors.errors import (
     ChildCrashed,
     MemoryLimitExceeded,
@@ -57,7 +56,8 @@ from fogactors.tasks.process.template import Template
 from fogactors.tasks.resources import CLOSE_S
 from fogactors.tasks.retry import MAX_DELAY_S
 from fogactors.tasks.slot import output_sink
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.clock import loop_time
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import traceparent
 from fogactors.wire.calls import brief
 

@@ -16,14 +16,14 @@ from typing import Final
 import anyio
 
 from fogactors.errors import MemoryLimitExceeded, StartFailed
-from fogactors.logs.records import log_style
-from fogactors.payloads.cache import CACHE_DIR
+from fogactors.tasks.logs.records import log_style
+from fogactors.tasks.payloads.cache import CACHE_DIR
 from fogactors.tasks.process.forked import ForkedProcess, Pipe
 from fogactors.tasks.process.forkserver import ProcessGroup
 from fogactors.tasks.process.frames import Failed, Initialize, decode_reply, encode
 from fogactors.tasks.process.memory import MemoryWatch, ProcessTree
 from fogactors.tasks.process.native_threads import THREADS_VARIABLE
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 
 EXIT_POLL_S: Final = 0.005
 

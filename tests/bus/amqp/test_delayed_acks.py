@@ -7,8 +7,8 @@ import pytest
 
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus, consumer
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.server import serve
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.server import serve
 from tests.bus.amqp.support import quiet
 from tests.bus.support import Inbox, queue
 from tests.support.polling import eventually

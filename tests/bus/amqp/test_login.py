@@ -15,9 +15,9 @@ from fogactors.bus.amqp import AmqpBus
 from fogactors.errors import AccessRefused, BusUnavailable
 from tests.bus.amqp.support import quiet
 from tests.bus.support import Inbox, Names, work
-from tests.integration.tls import TlsRabbitMQ, make_authority, make_certificate
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.support.errors import raises
+from tests.support.tls import TlsRabbitMQ, make_authority, make_certificate
 
 pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 

@@ -11,8 +11,8 @@ import pytest
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
 from fogactors.bus.amqp.connector import Connector
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.server import serve
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.server import serve
 from fogactors.errors import BusUnavailable, QueueMissing
 from tests.bus.amqp.support import failing, quiet
 from tests.bus.support import Inbox, queue

@@ -1,4 +1,4 @@
-"""Check the broker's version during the handshake. tests/integration/test_compatibility.py uses a real RabbitMQ 3."""
+"""Check the broker's version during the handshake. tests/runtime/test_compatibility.py uses a real RabbitMQ 3."""
 
 from __future__ import annotations
 

@@ -2,12 +2,12 @@
 
 import pytest
 
+from fogactors.embedded.store.registry import local_store
 from fogactors.roles.dlq.budget_keeper import NodesMeasured
 from fogactors.roles.metrics.totals import Totals
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.nodes import MAX_LOST
 from fogactors.testing.kit import fog
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.store.heartbeats import record_node
 
 pytestmark = pytest.mark.asyncio

@@ -8,17 +8,17 @@ import anyio.lowlevel
 import pytest
 
 from fogactors.bus import Message
-from fogactors.bus.embedded.channel import MemoryDelivery
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.deadletters.policy import DlqConfig, DlqPolicy
-from fogactors.deadletters.store import DeadLetterIndex
-from fogactors.deadletters.stream import UPDATE_TYPE
+from fogactors.embedded.broker.channel import MemoryDelivery
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import TaskFailed, WorkerLost
+from fogactors.features.deadletters.policy import DlqConfig, DlqPolicy
+from fogactors.features.deadletters.store import DeadLetterIndex
+from fogactors.features.deadletters.stream import UPDATE_TYPE
 from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
 from fogactors.store import AttemptStart, Store
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.deadletter import publish_dead_letter
 from fogactors.tasks.events import DeadLetterReplayed, DeliveryLimitReached, DuplicateResult, TaskDeadLettered
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED

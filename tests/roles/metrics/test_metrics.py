@@ -13,8 +13,8 @@ import pytest
 
 from fogactors import task
 from fogactors.bus import Message
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorExited, ActorStarted, StopChild
+from fogactors.embedded.broker.client import MemoryBus
 from fogactors.errors import StartFailed
 from fogactors.roles.metrics.reporter import MetricsLost, MetricsRecovered
 from fogactors.roles.metrics.sink import ReportRejected

@@ -13,18 +13,18 @@ import anyio
 from anyio.abc import SocketAttribute, SocketStream
 from msgspec import structs
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.registry import register_broker
-from fogactors.cluster.config import ClusterConfig
-from fogactors.config.settings import Settings
-from fogactors.config.tables import DEFAULT_USERS, BusSettings, StoreSettings, UserSettings
 from fogactors.core import ActorSystem, Backoff
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.registry import register_broker
+from fogactors.embedded.store.registry import embedded_store
+from fogactors.roles.cluster.config import ClusterConfig
 from fogactors.roles.sentinel import tree as node_sentinel
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.tables import DEFAULT_USERS, BusSettings, StoreSettings, UserSettings
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import role_context
-from fogactors.store.embedded.registry import embedded_store
 from fogactors.testing import EventRecorder
-from fogactors.timings import DEFAULT_TIMINGS, Timings
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import fog_topology
 
 __all__ = ["A", "B", "C", "Stage", "running", "stage"]

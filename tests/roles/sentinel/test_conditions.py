@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fogactors.cluster.ctl import Status
+from fogactors.roles.cluster.ctl import Status
 from fogactors.roles.sentinel.watcher import Condition, conditions_of
 
 A, B, C = NODES = ("rabbit@a", "rabbit@b", "rabbit@c")

@@ -1,6 +1,6 @@
 """The sentinel, with scripts in place of RabbitMQ's server and tools.
 
-Three real nodes are tested in tests/integration/test_cluster.py.
+Three real nodes are tested in tests/roles/sentinel/test_cluster.py.
 """
 
 from __future__ import annotations
@@ -11,11 +11,9 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from fogactors.cluster.config import ClusterConfig
-from fogactors.config.settings import Settings
-from fogactors.config.tables import DEFAULT_USERS
 from fogactors.core import ActorExited, SupervisorSpec, walk
 from fogactors.errors import ConfigError
+from fogactors.roles.cluster.config import ClusterConfig
 from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.roles.sentinel.actor import NotFormed, blank_lease
 from fogactors.roles.sentinel.state import (
@@ -26,10 +24,12 @@ from fogactors.roles.sentinel.state import (
     ClusterSettled,
     SetupDone,
 )
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.config.tables import DEFAULT_USERS
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import Program, role_context
 from fogactors.testing.kit import eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire.access import TAG
 from tests.roles.sentinel.stage import A, B, C, running, stage
 from tests.support.errors import Mentions

@@ -13,7 +13,7 @@ from fogactors.roles.sentinel.state import (
     ShutdownStep,
 )
 from fogactors.store import CLUSTER_STOPPING
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.roles.sentinel.stage import A, B, running, stage
 from tests.support.errors import Mentions
 

@@ -9,15 +9,15 @@ from typing import Any
 
 import anyio
 
-from fogactors.cluster.config import ClusterConfig
-from fogactors.cluster.ctl import CtlFailed
 from fogactors.core import ActorSystem, ChildSpec, SupervisorSpec
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
+from fogactors.roles.cluster.config import ClusterConfig
+from fogactors.roles.cluster.ctl import CtlFailed
 from fogactors.roles.sentinel.state import ShutdownStep
 from fogactors.roles.sentinel.stopping import Stopper
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.testing import EventRecorder, run_virtual
-from fogactors.timings import DEFAULT_TIMINGS
+from fogactors.util.timings import DEFAULT_TIMINGS
 
 NODES = ("rabbit@a", "rabbit@b", "rabbit@c")
 WAIT_S = ClusterConfig().stop_wait_s

@@ -11,13 +11,13 @@ from unittest.mock import patch
 import anyio
 import pytest
 
-from fogactors.cluster.queries import NodeQueries
+from fogactors.roles.cluster.queries import NodeQueries
 from fogactors.roles.sentinel import actor, setup
 from fogactors.roles.sentinel.state import ClusterChanged, ClusterPlanned, ClusterSettled, SentinelState, SetupDone
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.testing import EventRecorder
 from fogactors.testing.kit import eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
 from tests.support.errors import Mentions
 

@@ -3,20 +3,20 @@
 import anyio
 import pytest
 
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import BusUnavailable, QueueFull, StoreUnavailable, TaskDefinitionError
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.store import done_channel
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import DuplicateResult, TaskFinished
 from fogactors.tasks.retry import RetryPolicy
 from fogactors.tasks.tiers import DEFAULT_TIERS as TIERS
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing import eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire import decode, fog_topology
 from fogactors.wire.messages import TaskMessage
 from tests.support.errors import raises

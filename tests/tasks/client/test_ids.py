@@ -6,11 +6,11 @@ import anyio
 import pytest
 
 from fogactors import Context, Service, chain
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import FlowDefinitionError, ResultTimeout, TaskDefinitionError, TaskFailed
 from fogactors.store import done_channel
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.finished import chunks_of
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire.ids import TaskIds
 from tests.support.errors import raises
 

@@ -5,13 +5,13 @@ import pytest
 from msgspec import Raw, json
 
 from fogactors import Service
-from fogactors.clock import utc_now
+from fogactors.embedded.store.local import LocalTransport
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ResultExpired, TaskFailed
 from fogactors.store import Store, done_channel
-from fogactors.store.embedded.local import LocalTransport
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.results import SMALL_BYTES, ResultsReady
 from fogactors.tasks.client import push, submitter
+from fogactors.util.clock import utc_now
 from fogactors.wire.messages import TaskResult
 from tests.support.notifications import token
 from tests.tasks import fog_tasks as tasks

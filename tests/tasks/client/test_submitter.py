@@ -9,8 +9,10 @@ import pytest
 from fogactors import task
 from fogactors.bus import Message
 from fogactors.bus.amqp import AmqpBus
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import (
     BusUnavailable,
     NoTierFits,
@@ -26,8 +28,6 @@ from fogactors.errors import (
 )
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.store import Clock, done_channel
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
@@ -35,7 +35,7 @@ from fogactors.tasks.task import Registry
 from fogactors.tasks.tiers import DEFAULT_TIERS as TIERS
 from fogactors.tasks.tiers import Tiers
 from fogactors.testing.kit import eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire import decode, encode, fog_topology
 from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
 from tests.support.errors import Mentions, raises

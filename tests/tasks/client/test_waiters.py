@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from fogactors.embedded.store.registry import local_store
 from fogactors.store import Store
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.client import submitter
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from fogactors.wire.ids import TaskIds
 from fogactors.wire.messages import TaskResult
 from tests.tasks.harness import fog

@@ -6,12 +6,12 @@ import anyio
 import pytest
 
 from fogactors.bus.commands import CommandClient
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import ActorStarted
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import StoreUnavailable
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.tasks.events import CancellationsUnknown, DuplicateResult, TaskFinished
 from fogactors.tasks.executor import cancellations
 from fogactors.tasks.executor.cancellations import Cancellations

@@ -5,7 +5,7 @@ import pytest
 from fogactors.tasks.events import TaskRejected, TaskRequeued, TaskStarted
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.testing.kit import eventually
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.support.errors import Mentions
 from tests.tasks import fog_tasks as tasks
 from tests.tasks.harness import fog, message, nothing_in_hand, publish

@@ -3,11 +3,11 @@
 import pytest
 
 from fogactors.bus.commands import CommandClient
-from fogactors.journal import Journal
+from fogactors.embedded.journal import Journal
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.ops.queues import set_paused
 from fogactors.store import PAUSED_QUEUES
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.testing.kit import eventually
 from tests.tasks.fog_tasks import add
 from tests.tasks.harness import fog

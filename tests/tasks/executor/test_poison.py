@@ -5,9 +5,9 @@ from unittest.mock import patch
 import anyio
 import pytest
 
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import WorkerLost
 from fogactors.store import AttemptStart, Store
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.outage import StoreOutageEnded
 from fogactors.tasks.deadletter import DEAD_LETTER_TYPE
 from fogactors.tasks.events import DuplicateResult, TaskIsolated, TaskRequeued, TaskStarted

@@ -9,12 +9,12 @@ import psutil
 import pytest
 
 from fogactors import Service, gather
-from fogactors.bus.embedded import MemoryBroker
-from fogactors.bus.embedded.client import MemoryBus
 from fogactors.core import Intensity
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.store import Store
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.outage import StoreOutageStarted
 from fogactors.tasks.events import (
     DuplicateResult,

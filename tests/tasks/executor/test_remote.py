@@ -5,7 +5,7 @@ import pytest
 
 from fogactors import Service, chain
 from fogactors.core import RestartFailed
-from fogactors.store.embedded.local import LocalTransport
+from fogactors.embedded.store.local import LocalTransport
 from tests.support.outages import outages
 from tests.tasks.harness import virtual
 

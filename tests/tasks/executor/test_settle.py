@@ -6,10 +6,10 @@ import anyio
 import pytest
 
 from fogactors.core import ActorExited
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import TaskFailed
 from fogactors.store import AttemptStart
-from fogactors.store.embedded.keyspace import Keyspace
-from fogactors.store.embedded.registry import local_store
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import DuplicateResult, TaskDeadLettered, TaskFinished
 from fogactors.tasks.executor.config import ExecutorConfig

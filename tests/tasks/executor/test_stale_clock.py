@@ -9,13 +9,13 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec import Raw
 
-from fogactors.clock import unix_time
 from fogactors.errors import StoreUnreachable
 from fogactors.store.clock import Clock
 from fogactors.store.outage import StoreOutageEnded
 from fogactors.tasks.events import TaskDeadLettered, TaskRequeued, TaskStarted
 from fogactors.tasks.retry import MIN_STEP_S
-from fogactors.timeline import Epoch, Epochs
+from fogactors.util.clock import unix_time
+from fogactors.util.timeline import Epoch, Epochs
 from fogactors.wire import encode
 from fogactors.wire.messages import TaskMessage
 from tests.tasks import fog_tasks as tasks

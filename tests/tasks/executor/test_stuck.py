@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from fogactors import Context, Service
-from fogactors.schedules.rules import RunSubmitted
+from fogactors.features.schedules.rules import RunSubmitted
 from fogactors.tasks.events import TaskDeadLettered, ThreadAbandoned, WorkerStuck
 from fogactors.testing import eventually
 from tests.support.timings import fast

@@ -19,7 +19,7 @@ from fogactors.tasks.process.pool import IdleLimit, ProcessPool
 from fogactors.tasks.task import TaskDef
 from fogactors.tasks.tiers import Amount
 from fogactors.testing.kit import fog
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 from tests.tasks import memory_tasks as tasks

@@ -17,11 +17,11 @@ import psutil
 import pytest
 
 from fogactors.errors import ChildCrashed, StartFailed, TaskError, TimeLimitExceeded
-from fogactors.payloads.values import inflate
+from fogactors.tasks.payloads.values import inflate
 from fogactors.tasks.process.forked import PermitDeadline, current_deadline
 from fogactors.tasks.process.frames import Done, Failed, Outcome
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.timings import Timings
+from fogactors.util.timings import Timings
 from tests.support.errors import Mentions, raises
 from tests.support.polling import eventually
 

@@ -1,0 +1,158 @@
+"""The demo's final report, which fits on one screen."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+from rich.console import Console
+from rich.filesize import decimal
+from rich.table import Table
+from rich.text import Text
+
+from fogactors.cli.demo.faults import FaultContext, Recovery
+from fogactors.cli.demo.inputs import path_text
+from fogactors.cli.demo.ledger import Row
+from fogactors.ops.problems import count_of
+from fogactors.runtime.observe.terminal import PlainTable
+from fogactors.util.text import printable
+from fogactors.wire.messages import PRIORITIES, Priority
+
+
+class Wait(Struct, frozen=True, kw_only=True):
+    """The time in seconds from submission to start, for the tasks of one priority. It includes any outage."""
+
+    priority: Priority
+    tasks: int
+    p50_s: float
+    p95_s: float
+
+
+class Report(Struct, kw_only=True):
+    """The outcome of the demo. docs/reference/demo.md defines the counts.
+
+    Attributes:
+        repeated, redelivered: `None` if the demo did not start the workers, and therefore cannot read their logs.
+        problems: The reasons why the demo failed. Empty if it passed.
+    """
+
+    path: str
+    files: int
+    bytes: int
+    seconds: float
+    tasks: int
+    confirmed: int
+    completed: int
+    failed: int
+    redelivered: int | None
+    repeated: int | None
+    lost: int
+    verified: int
+    mismatched: int
+    unverified: int
+    waits: list[Wait]
+    recoveries: list[Recovery]
+    examples: list[Row]
+    unreadable_directories: tuple[str, ...]
+    problems: list[str]
+
+
+def create_report(demo: FaultContext, recoveries: list[Recovery], problems: Sequence[str], seconds: float) -> Report:
+    """Summarize a job. Lost tasks and mismatches are added to the given `problems`."""
+    inputs = demo.job.inputs
+    ledger = demo.job.ledger
+    has_logs = bool(demo.deployment.nodes)
+    report = Report(
+        path=path_text(inputs.root),
+        files=len(inputs.files),
+        bytes=sum(file.size for file in inputs.files),
+        seconds=round(seconds, 3),
+        tasks=ledger.expected,
+        confirmed=ledger.confirmed,
+        completed=ledger.states["succeeded"],
+        failed=ledger.confirmed - ledger.pending - ledger.states["succeeded"],
+        redelivered=demo.narrator.redelivered if has_logs else None,
+        repeated=demo.narrator.repeated if has_logs else None,
+        lost=ledger.pending,
+        verified=ledger.checks["match"],
+        mismatched=ledger.checks["mismatch"],
+        unverified=ledger.checks["changed"] + ledger.checks["unreadable"],
+        waits=[_wait(priority, ledger.waits_s[priority]) for priority in PRIORITIES if ledger.waits_s[priority]],
+        recoveries=recoveries,
+        examples=ledger.examples,
+        unreadable_directories=inputs.unreadable,
+        problems=list(problems),
+    )
+    unsubmitted = ledger.expected - ledger.recorded - ledger.pending
+    if unsubmitted:
+        report.problems.append(f"{count_of(unsubmitted, 'task')} not submitted")
+    if report.lost:
+        report.problems.append(f"{count_of(report.lost, 'task')} lost")
+    if report.mismatched:
+        report.problems.append(count_of(report.mismatched, "wrong result"))
+    if report.unverified == report.tasks:
+        report.problems.append("no result could be verified")
+    return report
+
+
+def _wait(priority: Priority, waits_s: list[float]) -> Wait:
+    ordered = sorted(waits_s)
+    count = len(ordered)
+    return Wait(priority=priority, tasks=count, p50_s=ordered[count // 2], p95_s=ordered[count * 95 // 100])
+
+
+def print_report(console: Console, report: Report) -> None:
+    """Print the report. Errors for individual files come first, so that the summary stays on the screen."""
+    console.print()
+    for error in report.unreadable_directories:
+        console.print(printable(f"cannot list {error}"), style="yellow", soft_wrap=True)
+    for row in report.examples:
+        error = f": {row.error.type}: {row.error.message}" if row.error else ""
+        console.print(printable(f"{row.check}: {row.kind} of {row.path}{error}"), style="yellow", soft_wrap=True)
+    console.print(f"{count_of(report.files, 'file')}, {decimal(report.bytes)}, {report.seconds:.1f} s", style="bold")
+    for table in (_counts_table(report), _waits_table(report), _recoveries_table(report)):
+        if table.row_count:
+            console.print(table)
+            console.print()
+    if report.problems:
+        console.print(f"FAILED: {'; '.join(report.problems)}", style="bold red")
+    elif report.unverified:
+        tasks = count_of(report.unverified, "task")
+        console.print(f"PASSED: no task was lost, but {tasks} could not be verified", style="bold yellow")
+    else:
+        console.print("PASSED: every confirmed task has a result, and every checksum matches", style="bold green")
+
+
+def _counts_table(report: Report) -> Table:
+    table = PlainTable("name", "count", "meaning", numbers=("count",), wrapped=("meaning",))
+    table.show_header = False
+    rows = (
+        ("confirmed", report.confirmed, "tasks accepted by the broker"),
+        ("completed", report.completed, "returned a result"),
+        ("failed", report.failed or None, "finished without a return value"),
+        ("redelivered", report.redelivered, "delivered again after a failure"),
+        ("repeated", report.repeated, "started more than once"),
+        ("lost", report.lost, "confirmed, but have no result"),
+        ("verified", report.verified, "match a SHA-256 checksum computed outside the workers"),
+        ("unverified", report.unverified or None, "have an unreadable or changed input file"),
+    )
+    for name, count, meaning in rows:
+        if count is not None:
+            table.add_row(name, Text(f"{count:,}", style="bold"), Text(meaning, style="dim"))
+    return table
+
+
+def _waits_table(report: Report) -> Table:
+    numbers = ("tasks", "median wait", "p95 wait")
+    table = PlainTable("priority", *numbers, numbers=numbers)
+    for wait in report.waits:
+        table.add_row(wait.priority, f"{wait.tasks:,}", f"{wait.p50_s:.2f} s", f"{wait.p95_s:.2f} s")
+    return table
+
+
+def _recoveries_table(report: Report) -> Table:
+    table = PlainTable("fault", "recovery", wrapped=("recovery",))
+    for recovery in report.recoveries:
+        steps = [f"{step} after {seconds:.1f} s" for step, seconds in recovery.steps.items()]
+        table.add_row(recovery.fault, ", ".join(steps))
+    return table

@@ -1,0 +1,139 @@
+"""The top-level command. Subcommands are imported on demand to keep startup fast."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+from typer.main import get_command, get_group
+
+from fogactors.cli.common import state
+from fogactors.runtime import boot
+from fogactors.runtime.process import exit_with_parent
+
+_PANELS: Final = {
+    "Run processes": ("demo.command:demo", "serve:up", "serve:run", "serve:worker"),
+    "Manage tasks": ("submit:submit", "control:cancel", "control:where", "flow:flow", "schedule:schedule", "dlq:dlq"),
+    "Inspect tasks": ("tasks:tasks", "tasks:logs", "tasks:stack"),
+    "Manage actors": ("actor:actor",),
+    "Manage edge sites": ("site:site",),
+    "Monitor": ("status:status", "queues:queues", "nodes:nodes", "control:ping", "probe:probe", "check:tree"),
+    "Control workers": ("control:pause", "control:resume", "control:drain"),
+    "Configure": ("check:check", "doctor:doctor", "topology:topology", "access:access"),
+    "Maintain data": ("serve:backup", "damage:damage", "migrate:migrate", "listen:forget", "cluster:cluster"),
+}
+"""The commands in each help panel, in display order.
+
+Each command is given as the `module:name` import path of a function or a `Typer` group.
+"""
+_COMMANDS: Final = {target.partition(":")[2]: (target, panel) for panel in _PANELS for target in _PANELS[panel]}
+_EXTRA_ARGS: Final = ("resume",)
+"""The commands that reject unexpected arguments themselves, in order to suggest another command."""
+
+
+class _LazyGroup(TyperGroup):
+    """The top-level command group, based on `LazyGroup` in Click's documentation."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        return list(_COMMANDS)
+
+    def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        # For an unknown name, import all commands so that Typer can suggest the closest match.
+        for name in (cmd_name,) if cmd_name in _COMMANDS else _COMMANDS:
+            if name not in self.commands:
+                self.commands[name] = _load(name, *_COMMANDS[name])
+        return self.commands.get(cmd_name)
+
+
+def preload(arguments: Sequence[str]) -> None:
+    """Import the module that defines the first command in `arguments`."""
+    if name := next((word for word in arguments if word in _COMMANDS), None):
+        with suppress(ImportError):  # `main` repeats the import, and reports the error.
+            import_module(f"fogactors.cli.{_COMMANDS[name][0].partition(':')[0]}")
+
+
+def _load(name: str, target: str, panel: str) -> TyperCommand | TyperGroup:
+    module, _, attribute = target.partition(":")
+    found = getattr(import_module(f"fogactors.cli.{module}"), attribute)
+    if isinstance(found, typer.Typer):
+        group = get_group(found)
+        group.name, group.rich_help_panel = name, panel
+        return group
+    alone = typer.Typer(add_completion=False)
+    alone.command(name, rich_help_panel=panel, context_settings={"allow_extra_args": name in _EXTRA_ARGS})(found)
+    command: Any = get_command(alone)
+    return command
+
+
+app = typer.Typer(
+    name="fogactors",
+    cls=_LazyGroup,
+    help="Run tasks and event-driven actors on fog and edge machines without losing work.",
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+
+
+def _version(wanted: bool) -> None:
+    if wanted:
+        from importlib.metadata import version  # Imported late because it loads the whole `email` package.
+
+        print(f"fogactors {version('fogactors')}")
+        raise typer.Exit
+
+
+@app.callback()
+def options(
+    config: Annotated[
+        Path | None, typer.Option("--config", "-c", metavar="FILE", help="Use this file instead of ./actors.toml.")
+    ] = None,
+    debug: Annotated[bool, typer.Option("--debug", help="Show tracebacks, and let profilers attach.")] = False,
+    show_version: Annotated[
+        bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
+    ] = False,
+    parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
+) -> None:
+    """Store the global options."""
+    del show_version
+    state.config = config
+    state.debug = debug
+    if parent is not None:  # `fogactors demo` passes this option to its subprocesses.
+        exit_with_parent(parent)
+
+
+def _failed_command(error: typer.TyperException) -> str:
+    """Return the command that a usage error refers to, such as `fogactors dlq list`."""
+    names: list[str] = []
+    context = getattr(error, "ctx", None)
+    # Skip the root command, because its name depends on how Python was started.
+    while context is not None and context.parent is not None:
+        names.insert(0, context.info_name)
+        context = context.parent
+    return " ".join(["fogactors", *names])
+
+
+def main(program: typer.Typer = app) -> None:
+    """Run a command, and convert any error into a one-line message and an exit code."""
+    if reconfigure := getattr(sys.stdout, "reconfigure", None):  # The locale's encoding may lack some characters.
+        reconfigure(encoding="utf-8", errors="backslashreplace")
+    try:
+        code = program(standalone_mode=False)
+    except typer.Exit as leave:
+        code = leave.exit_code
+    except typer.Abort:
+        code = 130
+    except typer.TyperException as error:
+        if message := error.format_message():  # The message is empty if Typer has printed the help instead.
+            print(f"fogactors: {message} (see `{_failed_command(error)} --help`)", file=sys.stderr)
+        code = error.exit_code
+    except Exception as error:
+        code = boot.report(error, debug=state.debug)
+    sys.exit(code if isinstance(code, int) else 0)

@@ -1,7 +1,0 @@
-"""`fogactors demo`: a small deployment that processes real files while its processes are killed.
-
-Start reading at `run`. It starts a `deployment`, submits the `job`, injects the `faults` and returns a `report`.
-Meanwhile, `narrator` reads the logs of the processes, `monitor` polls the servers, and `view` displays both.
-
-Nothing is re-exported here, because workers import only `work`.
-"""

@@ -1,0 +1,124 @@
+"""The routing rules of AMQP 0-9-1 exchanges, which select the queues that receive a message."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+from fogactors.bus.base import Message, WireMessage
+from fogactors.wire.topology import Binding, Exchange
+
+_CACHED_KEYS = 4096
+
+
+def topic_matches(pattern: str, key: str) -> bool:
+    """Return whether a topic pattern matches a routing key.
+
+    Both consist of dot-separated words. In a pattern, `*` matches one word and `#` matches any number of words. An
+    empty key has no words, so `#` matches it and `*` does not.
+    """
+    return _fits(_words(pattern), _words(key))
+
+
+@lru_cache(maxsize=_CACHED_KEYS)
+def _words(text: str) -> tuple[str, ...]:
+    return tuple(text.split(".")) if text else ()
+
+
+def _fits(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
+    # This is glob matching with one backtrack point (the last `#`), which takes linear time in practice. Recursing over
+    # several `#` could take exponential time on a key crafted by a peer.
+    at = word = 0
+    hash_at, hash_word = -1, 0
+    while word < len(words):
+        if at < len(pattern) and pattern[at] == "#":
+            hash_at, hash_word = at, word
+            at += 1
+        elif at < len(pattern) and pattern[at] in ("*", words[word]):
+            at += 1
+            word += 1
+        elif hash_at >= 0:
+            hash_word += 1
+            at, word = hash_at + 1, hash_word
+        else:
+            return False
+    return all(rest == "#" for rest in pattern[at:])
+
+
+def headers_key(arguments: dict[str, Any]) -> str:
+    """Return the lookup key for a headers exchange binding: the binding's arguments, encoded as JSON."""
+    return msgspec.json.encode(arguments, order="deterministic").decode()
+
+
+def headers_match(key: str, headers: dict[str, Any]) -> bool:
+    """Return whether the headers match all of a binding's arguments (or at least one, if `x-match` is `any`).
+
+    An argument without a value matches any value. Names that start with `x-` are ignored unless `x-match` is
+    `all-with-x` or `any-with-x`.
+    """
+    wanted = msgspec.json.decode(key, type=dict[str, Any])
+    mode = str(wanted.pop("x-match", "all"))
+    # The binding key stores timestamps and bytes as text, so values are encoded as JSON before comparison.
+    encode = msgspec.json.encode
+    fits = (
+        name in headers and (value is None or encode(headers[name]) == encode(value))
+        for name, value in wanted.items()
+        if mode.endswith("-with-x") or not name.startswith("x-")
+    )
+    return any(fits) if mode.startswith("any") else all(fits)
+
+
+Targets = tuple[list[str], list[str]]
+"""The names of the queues and exchanges to which a message is routed."""
+
+
+class Router:
+    """An exchange and its bindings. If `auto_delete` is true, removing the last binding deletes the exchange."""
+
+    def __init__(self, exchange: Exchange, *, auto_delete: bool = False) -> None:
+        self.type: Final = exchange.type
+        self.auto_delete = auto_delete
+        self.is_internal = False
+        """Whether the exchange accepts messages only from other exchanges."""
+        self.bindings: dict[Binding, None] = {}
+        self._cache: dict[str, Targets] = {}
+
+    def bind(self, binding: Binding) -> None:
+        self.bindings[binding] = None
+        self._cache.clear()
+
+    def unbind(self, binding: Binding) -> None:
+        del self.bindings[binding]
+        self._cache.clear()
+
+    def route(self, key: str, message: Message) -> Targets:
+        """Return a message's targets in binding order, without duplicates. The caller must not modify the result."""
+        targets = self._cache.get(key)
+        if targets is not None:
+            return targets
+        if self.type == "headers":
+            headers: dict[str, Any] = message.properties.get("headers", {}) if isinstance(message, WireMessage) else {}
+            return _targets(each for each in self.bindings if headers_match(each.key, headers))
+        if len(self._cache) >= _CACHED_KEYS:  # Single-use keys such as `reply.<id>` would grow the cache forever.
+            self._cache.clear()
+        targets = self._cache[key] = _targets(each for each in self.bindings if self._matches(each.key, key))
+        return targets
+
+    def _matches(self, pattern: str, key: str) -> bool:
+        match self.type:
+            case "fanout":
+                return True
+            case "direct":
+                return pattern == key
+            case _:
+                return topic_matches(pattern, key)
+
+
+def _targets(bindings: Iterable[Binding]) -> Targets:
+    queues, exchanges = dict[str, None](), dict[str, None]()
+    for each in bindings:
+        (exchanges if each.to_exchange else queues)[each.queue] = None
+    return list(queues), list(exchanges)

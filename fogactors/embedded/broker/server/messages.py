@@ -1,0 +1,100 @@
+"""Decode and encode the properties of messages exchanged with AMQP clients."""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Any, Final
+
+from pamqp import commands, encode
+
+from fogactors.bus.amqp.frames import read_properties
+from fogactors.bus.base import WireMessage, fits_property
+from fogactors.embedded.broker.channel import MemoryDelivery
+
+_CONTENT: Final = Struct(">HHQ")
+"""The start of a content header: class ID, weight (unused) and body size. The properties follow."""
+
+_FLAGS: Final = commands.Basic.Properties.flags
+
+
+def read_message(header: bytes, body: bytes) -> WireMessage:
+    """Decode a message. Raises `ValueError` if its expiration is not an integer number of milliseconds."""
+    properties = read_properties(header)
+    expiration = properties.get("expiration")
+    return WireMessage(
+        body,
+        type=properties.get("message_type", ""),
+        message_id=properties.get("message_id", ""),
+        content_type=properties.get("content_type", ""),
+        correlation_id=properties.get("correlation_id"),
+        reply_to=properties.get("reply_to"),
+        priority=properties.get("priority"),
+        expiration=None if expiration is None else int(expiration) / 1000,
+        persistent=properties.get("delivery_mode") == 2,
+        user_id=properties.get("user_id"),
+        header=header,
+    )
+
+
+def header_of(delivery: MemoryDelivery) -> bytes:
+    """Return the content header of a delivery: the publisher's header plus the entries that the broker added."""
+    message, added = delivery.stored.message, _added(delivery)
+    header = message.header if isinstance(message, WireMessage) else b""
+    if not header:
+        header = _CONTENT.pack(commands.Basic.frame_id, 0, len(message.body)) + _own_properties(delivery).marshal()
+    return _with_headers(header, added) if added else header
+
+
+def _with_headers(header: bytes, added: dict[str, Any]) -> bytes:
+    """Add entries to the `headers` table, leaving everything else exactly as the publisher encoded it."""
+    start = _CONTENT.size
+    flags, at = int.from_bytes(header[start : start + 2]), start + 2
+    for before in (_FLAGS["content_type"], _FLAGS["content_encoding"]):
+        if flags & before:
+            at += 1 + header[at]
+    table, rest = b"", header[at:]
+    if flags & _FLAGS["headers"]:
+        size = int.from_bytes(rest[:4])
+        table, rest = rest[4 : 4 + size], rest[4 + size :]
+    table += encode.field_table(added)[4:]
+    flags |= _FLAGS["headers"]
+    return header[:start] + flags.to_bytes(2) + header[start + 2 : at] + len(table).to_bytes(4) + table + rest
+
+
+def _added(delivery: MemoryDelivery) -> dict[str, Any]:
+    headers: dict[str, Any] = {}
+    if delivery.delivery_count:
+        headers["x-delivery-count"] = delivery.delivery_count
+    if delivery.offset is not None:
+        headers["x-stream-offset"] = delivery.offset
+    if deaths := delivery.stored.deaths:
+        entries: list[dict[str, Any]] = [
+            {
+                "queue": each.queue,
+                "reason": each.reason,
+                "count": each.count,
+                "exchange": each.exchange,
+                "routing-keys": [each.key],
+            }
+            for each in deaths
+        ]
+        if (expiration := delivery.stored.message.expiration) is not None:
+            entries[-1]["original-expiration"] = str(round(expiration * 1000))
+        headers["x-death"] = entries
+    return headers
+
+
+def _own_properties(delivery: MemoryDelivery) -> commands.Basic.Properties:
+    """Return the properties of a message that this process has published."""
+    message = delivery.stored.message
+    return commands.Basic.Properties(
+        content_type=message.content_type,
+        delivery_mode=2 if message.persistent else 1,
+        priority=message.priority,
+        correlation_id=message.correlation_id if fits_property(message.correlation_id or "") else None,
+        reply_to=message.reply_to,
+        expiration=None if message.expiration is None else str(int(message.expiration * 1000)),
+        message_id=delivery.message_id,
+        message_type=message.type,
+        user_id=message.user_id,
+    )

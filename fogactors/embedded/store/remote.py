@@ -1,0 +1,284 @@
+"""The transport that connects to the embedded store in a separate `fogactors up` process."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final, cast
+
+import anyio
+from msgspec import DecodeError
+
+from fogactors.bus.hosts import Hosts, parse_hosts
+from fogactors.embedded.store.inbox import Inbox
+from fogactors.embedded.store.protocol import (
+    HEADER,
+    MAX_REQUEST_BYTES,
+    UPLINK,
+    StoreReply,
+    StoreRequest,
+    decode_reply,
+    frame,
+    pop_frame,
+    to_bytes,
+)
+from fogactors.errors import MessageTooLarge, StoreFull, StoreRejected, StoreUnavailable, StoreUnreachable
+from fogactors.store.clock import clock_of
+from fogactors.store.outage import OutageMonitor, monitor_of
+from fogactors.store.timeouts import SEGMENT_BYTES, RequestTimeout, current_timeout, upload_s
+from fogactors.store.transport import Argument, BlockingTransport, Notifications, Transport
+from fogactors.util.clock import loop_time
+from fogactors.util.latency import RoundTrip
+
+REPLY_TIMEOUT_S: Final = 5.0
+RESTART_INTERVAL_S: Final = 0.1
+"""The minimum time between timeout restarts. Each restart updates every pending request, and there can be thousands."""
+
+
+class RemoteTransport(Transport):
+    """A transport with one pipelined connection, which it opens on demand.
+
+    Args:
+        url: The `amqp://` URL of `fogactors up`.
+    """
+
+    is_embedded = True
+
+    def __init__(self, url: str) -> None:
+        super().__init__(clock_of(url))
+        self._hosts = parse_hosts(url)
+        self._monitor = monitor_of(url)
+        self._connection: _StoreClientProtocol | None = None
+        self._connecting = anyio.Lock()
+
+    async def command(self, operation: str, *command: Argument, durable: bool = True) -> Any:
+        self.check_open(operation)
+        with self._monitor.watch(operation):
+            connection = await self._connect(operation)
+            sent_at = loop_time()
+            reply = await connection.request([to_bytes(command)], durable=durable)
+            if not (reply.is_rejected and command[:1] == (UPLINK,)):
+                values = _values(operation, reply, is_lost=reply is connection.failure)
+                self.round_trip.record(sent_at, loop_time())
+                return values[0]
+        # Clients expect this rejection when they check for an edge site, so the monitor must not log it.
+        raise StoreRejected(f"{operation}: {reply.error}")
+
+    @asynccontextmanager
+    async def listen(self, *channels: str) -> AsyncGenerator[Notifications]:
+        connection, inbox = await self._connect("listen"), Inbox(channels)
+        connection.inboxes.add(inbox)
+        try:
+            _values("listen", await connection.update_subscriptions())
+            yield inbox
+        finally:
+            inbox.close()
+            connection.inboxes.remove(inbox)
+            connection.update_subscriptions()
+
+    def blocking(self) -> BlockingTransport:
+        connection = _BlockingConnection(self._hosts, self._monitor)
+        return BlockingTransport(connection.transact, connection.close)
+
+    async def disconnect(self) -> None:
+        if self._connection is not None:
+            for inbox in self._connection.inboxes:
+                inbox.close()
+            self._connection.abort("this client is closed")
+
+    async def _connect(self, operation: str) -> _StoreClientProtocol:
+        self.check_open(operation)
+        if self._connection is not None and not self._connection.failure:
+            return self._connection
+        try:
+            with anyio.fail_after(REPLY_TIMEOUT_S):
+                async with self._connecting:
+                    if self._connection is None or self._connection.failure:
+                        self._connection = await self._log_in(operation)
+                    return self._connection
+        except OSError as error:
+            raise _unreachable(operation, error) from error
+
+    async def _log_in(self, operation: str) -> _StoreClientProtocol:
+        connection = _StoreClientProtocol(self._hosts, self.round_trip)
+        await asyncio.get_running_loop().create_connection(lambda: connection, *self._hosts.hosts[0])
+        try:
+            sent_at = loop_time()
+            reply = await connection.send(0, _login(self._hosts))
+            self.round_trip.record(sent_at, loop_time())
+            _values(operation, reply, is_lost=reply is connection.failure)
+            if self.clock.is_shared:  # The machine of `fogactors up` may have rebooted.
+                asked = self.clock.steady()
+                reply = await connection.request([[b"TIME"]], durable=False)
+                self.adjust_clock(_values(operation, reply, is_lost=reply is connection.failure)[0], asked)
+            self.check_open(operation)
+        except BaseException:
+            connection.abort("the login failed")
+            raise
+        return connection
+
+
+@dataclass(slots=True)
+class _Pending:
+    """A request that awaits its reply, with the connection's timer and the caller's timeout."""
+
+    future: asyncio.Future[StoreReply]
+    timer: asyncio.TimerHandle
+    timeout: RequestTimeout | None
+
+
+class _StoreClientProtocol(asyncio.Protocol):
+    """A connection that matches replies to requests. After the connection closes, `failure` holds the reason."""
+
+    def __init__(self, hosts: Hosts, round_trip: RoundTrip) -> None:
+        self.inboxes: set[Inbox] = set()
+        self.failure: StoreReply | None = None
+        self._hosts = hosts
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport
+        self._buffer = bytearray()
+        self._ids = count(1)
+        self._pending: dict[int, _Pending] = {}
+        self._round_trip = round_trip
+        self._restart_at = 0.0
+        self._uploads: dict[int, float] = {}
+        """The upload time allowed for each large pending request, by ID. It also extends later requests' timeouts."""
+
+    def request(
+        self, commands: list[list[bytes]], *, durable: bool, channels: list[str] | None = None
+    ) -> asyncio.Future[StoreReply]:
+        request = StoreRequest(next(self._ids), commands, durable, channels)
+        data = frame(request)
+        if len(data) > MAX_REQUEST_BYTES:
+            raise MessageTooLarge(f"the store request is {len(data)} bytes, over the limit of {MAX_REQUEST_BYTES}")
+        return self.send(request.id, data)
+
+    def update_subscriptions(self) -> asyncio.Future[StoreReply]:
+        return self.request([], durable=False, channels=[each for inbox in self.inboxes for each in inbox.channels])
+
+    def send(self, request_id: int, data: bytes) -> asyncio.Future[StoreReply]:
+        future: asyncio.Future[StoreReply] = self._loop.create_future()
+        if self.failure:
+            future.set_result(self.failure)
+            return future
+        if len(data) >= SEGMENT_BYTES:
+            self._uploads[request_id] = upload_s(len(data), self._round_trip.seconds)
+        delay_s, timeout = sum(self._uploads.values()), current_timeout()
+        self._pending[request_id] = _Pending(future, self._start_timer(delay_s), timeout)
+        if timeout and delay_s:
+            timeout.restart(delay_s)
+        if not self._transport.is_closing():
+            self._transport.write(data)
+        return future
+
+    def _start_timer(self, delay_s: float) -> asyncio.TimerHandle:
+        # The timer keeps running if the caller is cancelled, so that a dead connection is replaced even if all callers
+        # use shorter timeouts.
+        return self._loop.call_later(delay_s + REPLY_TIMEOUT_S, self.abort, f"no reply within {REPLY_TIMEOUT_S:g} s")
+
+    def _restart_timeouts(self) -> None:
+        self._restart_at = self._loop.time() + RESTART_INTERVAL_S
+        delay_s = sum(self._uploads.values())
+        for pending in self._pending.values():
+            pending.timer.cancel()
+            pending.timer = self._start_timer(delay_s)
+            if pending.timeout:
+                pending.timeout.restart()
+
+    def abort(self, reason: str, *, is_rejected: bool = False) -> None:
+        self.failure = self.failure or StoreReply(0, error=reason, is_rejected=is_rejected)
+        self._transport.abort()
+        for request_id in list(self._pending):
+            self._resolve(request_id, self.failure)
+        for inbox in self.inboxes:
+            inbox.close(StoreUnavailable(f"listen: {reason}"))
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.abort("the connection to the store was lost")
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        if self._buffer.startswith(b"AMQP"):  # An AMQP server replies to an unknown protocol with its own header.
+            reason = f"{self._hosts} has no store; set FOGACTORS_STORE__URL to a Redis URL"
+            self.abort(reason, is_rejected=True)
+        while (body := pop_frame(self._buffer)) is not None:
+            message = decode_reply(body)
+            if isinstance(message, StoreReply):
+                self._resolve(message.id, message)
+            else:
+                for inbox in self.inboxes:
+                    inbox.put(message.channel, message.payload)
+        if self._buffer and self._loop.time() >= self._restart_at:  # A partial reply delays all later replies.
+            self._restart_timeouts()
+
+    def _resolve(self, request_id: int, reply: StoreReply) -> None:
+        pending = self._pending.pop(request_id)
+        self._uploads.pop(request_id, None)
+        pending.timer.cancel()
+        if not pending.future.done():
+            pending.future.set_result(reply)
+
+
+class _BlockingConnection:
+    """A connection for a thread without an event loop. It reconnects on the first request after an error."""
+
+    def __init__(self, hosts: Hosts, monitor: OutageMonitor) -> None:
+        self._hosts = hosts
+        self._monitor = monitor
+        self._socket: socket.socket | None = None
+
+    def transact(self, operation: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+        with self._monitor.watch(operation):
+            return self._send(operation, StoreRequest(1, [to_bytes(command) for command in commands], durable=False))
+
+    def _send(self, operation: str, request: StoreRequest) -> list[Any]:
+        try:
+            if self._socket is None:
+                self._socket = socket.create_connection(self._hosts.hosts[0], REPLY_TIMEOUT_S)
+                _values(operation, _exchange(self._socket, _login(self._hosts)))
+            return _values(operation, _exchange(self._socket, frame(request)))
+        except StoreRejected:
+            self.close()
+            raise
+        except (OSError, DecodeError) as error:
+            self.close()
+            raise _unreachable(operation, error) from error
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+
+def _exchange(sock: socket.socket, request: bytes) -> StoreReply:
+    sock.sendall(request)
+    buffer = bytearray()
+    while (body := pop_frame(buffer)) is None:
+        if not (data := sock.recv(65_536)):
+            raise ConnectionError("the connection was closed")
+        buffer += data
+    return cast("StoreReply", decode_reply(body))
+
+
+def _login(hosts: Hosts) -> bytes:
+    return HEADER + frame(hosts.password.encode())
+
+
+def _values(operation: str, reply: StoreReply, *, is_lost: bool = False) -> list[Any]:
+    if reply.is_full:
+        raise StoreFull(f"{operation}: {reply.error}")
+    if reply.error:
+        kind = StoreRejected if reply.is_rejected else StoreUnreachable if is_lost else StoreUnavailable
+        raise kind(f"{operation}: {reply.error}")
+    return reply.values
+
+
+def _unreachable(operation: str, error: Exception) -> StoreUnreachable:
+    return StoreUnreachable(f"{operation}: the store cannot be reached: {str(error) or 'timed out'}")

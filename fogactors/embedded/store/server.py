@@ -1,0 +1,188 @@
+"""The server that exposes the embedded store in `fogactors up` to other processes."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import socket
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable
+from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
+from ssl import SSLContext
+from typing import Any, Final, cast
+
+from msgspec import DecodeError, Struct
+
+from fogactors.embedded.broker import MemoryBroker
+from fogactors.embedded.broker.server import serve as serve_broker
+from fogactors.embedded.broker.server.connection import SiteAccounts
+from fogactors.embedded.store.keyspace import Keyspace
+from fogactors.embedded.store.protocol import (
+    HEADER,
+    MAX_REQUEST_BYTES,
+    StoreNotification,
+    StoreReply,
+    decode_request,
+    frame,
+    pop_frame,
+)
+from fogactors.errors import StoreError, StoreFull, StoreRejected
+from fogactors.store.sites import SITES, decode_sites
+
+MAX_UNREAD_BYTES: Final = 4 * 1024 * 1024
+"""The size limit of a client's send buffer, in bytes.
+
+While a client is at this limit, the server defers its requests and drops its notifications.
+"""
+
+
+@asynccontextmanager
+async def serve(
+    broker: MemoryBroker,
+    keyspace: Keyspace,
+    *,
+    password: str,
+    host: str = "127.0.0.1",
+    port: int = 0,
+    ssl: SSLContext | None = None,
+) -> AsyncGenerator[tuple[str, int]]:
+    """Serve a broker and a keyspace on one port, with one password. Yield the host and the port.
+
+    The edge sites that are enrolled in the keyspace can also log in to the broker. `ssl` enables TLS for them.
+
+    Raises:
+        OSError: The address is in use or not available.
+    """
+    transports: set[asyncio.Transport] = set()
+    alternatives = {HEADER[:1]: partial(StoreServerProtocol, keyspace, password, transports)}
+    try:
+        with site_accounts(keyspace) as sites:
+            async with serve_broker(
+                broker, password=password, host=host, port=port, alternatives=alternatives, sites=sites, ssl=ssl
+            ) as address:
+                yield address
+    finally:
+        for transport in tuple(transports):
+            transport.abort()
+
+
+@contextmanager
+def site_accounts(keyspace: Keyspace) -> Generator[SiteAccounts]:
+    """Yield the accounts of the enrolled sites, and keep them up to date."""
+
+    def update() -> None:
+        with suppress(StoreError):
+            accounts.update(
+                {name: it.password_sha256 for name, it in decode_sites(keyspace.execute("HGETALL", SITES)).items()}
+            )
+
+    def changed(*_: str) -> None:
+        loop.call_soon(update)  # The keyspace may be in the middle of a transaction.
+
+    accounts, loop = SiteAccounts(), asyncio.get_running_loop()
+    update()
+    keyspace.subscribe(SITES, changed)
+    try:
+        yield accounts
+    finally:
+        keyspace.unsubscribe(SITES, changed)
+
+
+class StoreServerProtocol(asyncio.Protocol):
+    """The server side of a store connection.
+
+    Until the client logs in, `util.listener` limits how much data it may send and how long it may stay connected.
+    """
+
+    def __init__(
+        self, keyspace: Keyspace, password: str, transports: set[asyncio.Transport], on_login: Callable[[], None]
+    ) -> None:
+        self._keyspace = keyspace
+        self._password = password.encode()
+        self._transports = transports
+        self._on_login = on_login
+        self._transport: asyncio.Transport
+        self._buffer = bytearray()
+        self._channels: set[str] = set()
+        self._is_logged_in = False
+        self._is_paused = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(high=MAX_UNREAD_BYTES)
+        self._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._transports.add(self._transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transports.discard(self._transport)
+        self._subscribe(())
+
+    def data_received(self, data: bytes) -> None:
+        self._buffer += data
+        if not self._is_logged_in:
+            self._log_in()
+        while self._is_logged_in and not self._is_paused and not self._transport.is_closing():
+            if int.from_bytes(self._buffer[:4]) > MAX_REQUEST_BYTES:
+                self._transport.abort()
+            elif (body := pop_frame(self._buffer)) is not None:
+                self._handle(body)
+            else:
+                break
+
+    def _log_in(self) -> None:
+        header, rest = self._buffer[: len(HEADER)], self._buffer[len(HEADER) :]
+        if not HEADER.startswith(header):
+            self._reject("unknown store protocol; run the same version of fogactors in `fogactors up` and its clients")
+        elif (password := pop_frame(rest)) is None:
+            return
+        elif hmac.compare_digest(password, self._password):
+            self._is_logged_in, self._buffer = True, rest
+            self._on_login()
+            self._send(StoreReply(0))
+        else:
+            self._reject("`fogactors up` rejected the password")
+
+    def _reject(self, reason: str) -> None:
+        self._respond(0, StoreRejected(reason))
+        self._transport.close()
+
+    def _handle(self, body: bytearray) -> None:
+        try:
+            request = decode_request(body)
+        except (DecodeError, UnicodeError, RecursionError):
+            self._transport.abort()
+            return
+        if request.channels is not None:
+            self._subscribe(request.channels)
+        self._keyspace.submit(request.commands, partial(self._respond, request.id), durable=request.durable)
+
+    def _subscribe(self, channels: Iterable[str]) -> None:
+        for channel in self._channels:
+            self._keyspace.unsubscribe(channel, self._notify)
+        self._channels = set(channels)
+        for channel in self._channels:
+            self._keyspace.subscribe(channel, self._notify)
+
+    def _respond(self, request_id: int, response: list[Any] | StoreError) -> None:
+        if isinstance(response, StoreError):
+            is_rejected, is_full = isinstance(response, StoreRejected), isinstance(response, StoreFull)
+            self._send(StoreReply(request_id, error=str(response), is_rejected=is_rejected, is_full=is_full))
+        else:
+            self._send(StoreReply(request_id, response))
+
+    def _notify(self, channel: str, payload: str) -> None:
+        if not self._is_paused:
+            self._send(StoreNotification(channel, payload))
+
+    def _send(self, message: Struct) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(frame(message))
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+        self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self._transport.resume_reading()
+        self.data_received(b"")

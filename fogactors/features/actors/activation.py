@@ -1,0 +1,615 @@
+"""Run the turns of one actor that a worker has claimed. As in Orleans, the in-memory actor is an *activation*."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from contextvars import copy_context
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from msgspec import Raw, json
+from msgspec.structs import replace
+
+from fogactors.errors import (
+    ActorError,
+    FogError,
+    MessageTooLarge,
+    StartFailed,
+    StoreError,
+    StoreFull,
+    StrayCancellation,
+    TaskArgumentError,
+    TaskError,
+    UnknownMethod,
+    WireError,
+    WorkerLost,
+)
+from fogactors.features.actors.events import AskFailed, TurnDeadLettered, TurnRetried
+from fogactors.features.actors.handoff import Offer
+from fogactors.features.actors.outcomes import TaskFailure, with_outcome
+from fogactors.features.actors.queries import check_read_only
+from fogactors.features.actors.store import (
+    DELETE,
+    HOLDER,
+    MAX_CRASHES,
+    MAYBE_LOST,
+    ActorClaim,
+    is_outbox,
+    record_bytes,
+    timer_name,
+)
+from fogactors.features.actors.timers import INTERNAL, ActorTimer, next_check, next_tick, overtaken, rescheduled
+from fogactors.features.actors.turn import (
+    MAX_MESSAGE_BYTES,
+    MAX_STATE_BYTES,
+    RELEASE_KIND,
+    ActorProblem,
+    ActorRecord,
+    Turn,
+    check_size,
+    reply_id,
+    running,
+)
+from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
+from fogactors.tasks.invoke import invoke, user_failure
+from fogactors.tasks.middleware import installed
+from fogactors.tasks.retry import Skip, delay_after, retry_traceback
+from fogactors.tasks.unknown import next_delay_s, unmatched
+from fogactors.util.clock import monotonic
+from fogactors.util.entropy import random_hex
+from fogactors.util.tracing import join
+from fogactors.wire.binary import keep_unset
+from fogactors.wire.calls import BAD_VALUE, brief, error_info, from_json, reason, to_json
+from fogactors.wire.codec import encode
+from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason
+from fogactors.wire.roundtrip import check_unchanged, is_equal
+from fogactors.wire.work import actor_queue
+
+if TYPE_CHECKING:
+    from fogactors.features.actors.define import ActorType, Durable, Method
+    from fogactors.features.actors.host import Host
+
+MAX_PAUSE_S: Final = 4
+"""The longest interval between the attempts of a blocked actor, in seconds."""
+EXPIRED_ASK_S: Final = 3.0
+"""The seconds that an ask for an unknown method waits for a compatible worker, even if its caller has timed out."""
+BACKLOG_PAUSE_S: Final = 0.5
+"""The interval in seconds at which an actor with an overdue timer checks whether the fallback queue has drained."""
+YIELD_S: Final = 0.005
+"""The time in seconds after which turns that never await let other actors run."""
+STATE_SLACK_BYTES: Final = 256
+"""When states have reached their share of the store's memory, a record may still grow to a multiple of this size."""
+
+_decode_message: Final = json.Decoder(ActorMessage).decode
+_decode_record: Final = json.Decoder(ActorRecord).decode
+_NULL: Final = b"null"
+
+
+class _Pause(Exception):
+    """The actor must wait for `delay_s` seconds before it handles its first message."""
+
+    def __init__(self, delay_s: float) -> None:
+        self.delay_s = delay_s
+
+
+class _Isolated:
+    """An awaitable that runs a coroutine with a copy of the current context variables.
+
+    A separate task would also isolate a turn, but would yield to the event loop between the turn and the actor's
+    release.
+    """
+
+    __slots__ = ("close", "send", "throw")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        run = copy_context().run
+        self.send = partial(run, coroutine.send)
+        self.throw = partial(run, coroutine.throw)
+        self.close = partial(run, coroutine.close)
+
+    def __await__(self) -> Any:
+        return self
+
+    def __next__(self) -> Any:
+        return self.send(None)
+
+
+class Activation:
+    """A claimed actor. It adds the effects of each turn to the host's next commit.
+
+    Attributes:
+        crashes: The number of crashes in which the actor's first message was involved.
+        has_started: Whether there was time to start a turn before the claim had to be released.
+    """
+
+    def __init__(self, host: Host, kind: ActorType, address: str, claim: ActorClaim) -> None:
+        self._host, self._kind, self._claim, self.address = host, kind, claim, address
+        self.path = kind.path
+        self.is_outbox = is_outbox(address)
+        self.crashes, self.has_started = 0 if self.is_outbox else claim.crashes, False
+        self._problem = _read_problem(claim.problem)
+        self._unknown_s = self._problem.unknown_s if self._problem else 0.0
+        """The time in seconds that the actor has waited for a compatible worker."""
+        self._expired: ActorProblem | None = None
+        """The problem recorded when an earlier message timed out waiting for a compatible worker."""
+        self._stored = b"" if self.is_outbox else claim.record
+        self._record = ActorRecord(kind.version, Raw(kind.initial))
+        self._actor: Durable | None = None
+        """An instance that has the record's state, if one is available."""
+        self._is_loaded = False
+        self._stored_bytes = 0
+        self._timer_name: str | None = None
+        """The name of the timer that the current message comes from, if any."""
+
+    async def run(self, deadline: float) -> None:
+        """Handle the claimed messages, and release the actor. No turn starts after the monotonic time `deadline`."""
+        host, pause_s, yielded = self._host, 0.0, monotonic()
+        try:
+            for index, body in enumerate(self._claim.bodies, 1):
+                if (now := monotonic()) - yielded > YIELD_S:
+                    await asyncio.sleep(0)
+                    now = yielded = monotonic()
+                must_release = now > deadline or not host.may_start_turn()
+                if self._expired is not None and (must_release or index == len(self._claim.bodies)):
+                    # Record the timeout so that the next claim does not wait again. A problem can be stored only while
+                    # the mailbox has an unhandled message.
+                    raise self._pause(self._expired, 0.0)
+                if must_release:
+                    break
+                self.has_started = True
+                await _Isolated(self._handle(body, index))
+        except _Pause as pause:
+            pause_s = pause.delay_s
+        # Do not await between the last turn and the release, because a held actor's mailbox must never be empty.
+        report = host.report_for(self.address)
+        report.is_released, report.pause_ms = True, round(pause_s * 1000)
+
+    async def _handle(self, body: bytes, index: int) -> None:
+        self._timer_name = None
+        try:
+            if not self.is_outbox:  # A sender can bypass the limit, and the dead letter must still fit in a turn.
+                check_size("the message", len(body), 4 * MAX_MESSAGE_BYTES)
+            message = _decode_message(body)
+        except (MessageTooLarge, *BAD_VALUE) as error:
+            message = ActorMessage(id=random_hex(12), method="", args=Raw(to_json(body[:MAX_MESSAGE_BYTES])))
+            return await self._fail(body, message, WireError(f"the message is malformed: {reason(error)}"), "malformed")
+        message.address = self.address
+        join(message.correlation_id or message.id, message.id, message.traceparent)
+        unreadable = None if self._is_loaded else self._load()
+        if message.due_ms is not None and unreadable is None:
+            if not await self._fill_from_timer(body, message, message.due_ms):
+                return None
+        elif self._record.timers and message.sent_ms is not None:
+            self._yield_to_timer(message.sent_ms, index)
+        # Skipping a tick would lose its timer, because an unreadable record cannot be updated.
+        if self._problem is not None and self._problem.skip and (unreadable is None or message.due_ms is None):
+            error = ActorError(f"an operator skipped the message; {self._problem.error}")
+            return await self._fail(body, message, error, "rejected")
+        if unreadable is not None:
+            raise self._block(message, unreadable)
+        if self.is_outbox:
+            return await self._publish(body, message)
+        if (crashes := self._claim.crashes) >= MAX_CRASHES:
+            error = WorkerLost(f"{crashes} workers died or froze while they held this message")
+            return await self._fail(body, message, error, "worker_lost")
+        return await self._run_turn(body, message)
+
+    async def _fill_from_timer(self, body: bytes, message: ActorMessage, due_ms: int) -> bool:
+        """Fill in a due timer's message from the record. If nothing should run, remove it and return `False`."""
+        name, timer = next((each for each in self._record.timers.items() if each[1].id == message.id), ("", None))
+        if timer is None:  # The timer has changed or already run.
+            self._remove(body)
+            return False
+        self._timer_name, message.args, message.headers = name, timer.args, timer.headers
+        if timer.period_ms:
+            message.id = f"{timer.series}.{timer.tick_ms}"
+        if (awaited := timer.awaited) is None:
+            return True
+        holder = HOLDER + timer_name(self.address, timer.method, timer.id)
+        try:
+            task_id, outcome = await self._host.config.read_outcome(awaited.service, awaited.task_id, holder)
+        except FogError as error:  # For example, this worker has not imported the task's service.
+            raise self._block(message, error) from None
+        if outcome is None:
+            awaited = replace(awaited, task_id=task_id, checked_ms=max(due_ms, self._now_ms))
+            self._reschedule(body, message, next_check(timer, awaited, self._now_ms))
+            return False
+        if isinstance(outcome, TaskFailure):
+            message.method, message.args = awaited.on_failure, awaited.failure_args
+        method = self._kind.methods.get(message.method)
+        message.args = with_outcome(message.args, outcome, next(iter(method.function.parameters), "") if method else "")
+        return True
+
+    def _yield_to_timer(self, sent_ms: int, index: int) -> None:
+        """If a timer was due before the message was sent, put it at the front of the mailbox and release the actor."""
+        if self._problem is not None or self.crashes >= MAX_CRASHES:  # Both belong to the current first message.
+            return
+        later = filter(None, map(_read_message, islice(self._claim.bodies, index, None)))
+        if (timer := overtaken(self._record.timers, min(sent_ms, self._now_ms), later)) is None:
+            return
+        if self._host.holds_timers:
+            raise _Pause(BACKLOG_PAUSE_S)
+        due = ActorMessage(id=timer.id, method=timer.method, due_ms=timer.due_ms)
+        self._host.report_for(self.address).first = json.encode(due).decode()
+        raise _Pause(0.0)
+
+    def _load(self) -> Exception | None:
+        """Decode and upgrade the stored state. If that fails, return the error, and leave the state as it is."""
+        kind, subject = self._kind, f"the state of {self._kind.name}"
+        if self._stored == MAYBE_LOST.encode():
+            return StoreError(f"{subject} may have been lost; restore a backup or run `fogactors damage acknowledge`")
+        try:
+            if not self._stored:
+                self._record.state = Raw(to_json(kind.cls()))  # Each actor gets fresh values from default factories.
+            else:
+                record = _decode_record(self._stored)
+                if record.version > kind.version:
+                    versions = f"version {record.version}, but a worker has version {kind.version}"
+                    return WireError(f"{subject} has {versions}; only an upgraded worker can run this actor")
+                if record.version < kind.version:
+                    subject += f" (upgraded from version {record.version})"
+                    upgraded = to_json(kind.cls.upgrade(record.version, from_json(record.state)))
+                    record.version, record.state = kind.version, Raw(keep_unset(upgraded, bytes(record.state)))
+                self._record, self._stored_bytes = record, record_bytes(self.address, self._stored, len(record.timers))
+            self._actor, self._is_loaded = kind.state.decode(self._record.state), True
+        except Exception as cause:  # `upgrade` and validators may raise anything.
+            fix = "deploy a class that accepts it, or increase its version and convert the state in upgrade()"
+            error = WireError(f"{subject} cannot be decoded: {brief(error_info(cause))}; {fix}")
+            error.__cause__ = cause
+            return error.with_traceback(cause.__traceback__)
+        return None
+
+    async def _publish(self, body: bytes, message: ActorMessage) -> None:
+        try:
+            await self._host.config.publish(message)
+        except (TaskError, MessageTooLarge, WireError) as error:  # A retry would fail in the same way.
+            return await self._fail(body, message, error, "rejected")
+        except Exception as error:
+            raise self._block(message, error) from None
+        return self._remove(body)
+
+    async def _run_turn(self, body: bytes, message: ActorMessage) -> None:
+        kind, turn = self._kind, self._new_turn(message)
+        try:
+            if (method := kind.methods.get(message.method)) is None:
+                raise UnknownMethod(f"actor {kind.name} has no method {message.method!r} on this worker")
+            args, kwargs = method.arguments.decode(message.args)
+        except UnknownMethod as error:
+            return await self._postpone(body, message, error, "unknown_task")
+        except Exception as error:  # A user's validator may raise anything.
+            mismatch = TaskArgumentError(f"{kind.name}.{message.method}: {reason(error)}")
+            return await self._postpone(body, message, mismatch, "bad_arguments")
+        if message.delay_ms:
+            return await self._delay(body, message, turn)
+        interceptor = self._intercept(message, is_started=True)
+        running.set(turn)
+        try:
+            # The instance is reused only after a successful turn, because a failed turn may have changed it.
+            actor, self._actor = self._actor or kind.state.decode(self._record.state), None
+            call, subject = partial(getattr(actor, method.name), *args, **kwargs), method.function.subject
+            if (wrap_turn := self._host.config.wrap_turn) is not None:
+                call = wrap_turn(f"{kind.name}.{method.name}", call)
+            before = method.is_query and to_json(actor)
+            value = await invoke(call, subject, kind.time_limit, self._host.limits, interceptor, uses=method.uses)
+            if before:
+                check_read_only(method, turn, actor, before)
+            reply = self._encode_reply(method, value) if message.reply_to or message.idempotency_key else _NULL
+            state = self._encode_state(actor)
+            turn.is_over = True
+            await self._host.wait_for_next_commit_if_full()
+            self._commit(body, message, turn, state, Raw(reply))
+        except BaseException as error:
+            is_interrupt = not isinstance(error, asyncio.CancelledError) and user_failure(error) is None
+            if is_interrupt or isinstance(error, _Pause):
+                raise
+            if self._host.is_interrupted:
+                raise asyncio.CancelledError from None
+            turn.is_over, self._actor = True, None
+            running.set(None)
+            await self._retry(body, message, _without_cancellation(error), interceptor)
+        finally:
+            turn.is_over = True
+            running.set(None)
+
+    async def _delay(self, body: bytes, message: ActorMessage, turn: Turn) -> None:
+        """Convert a delayed message to a timer."""
+        due_ms = turn.unused_ms(min(message.sent_ms or self._now_ms, self._now_ms) + message.delay_ms)
+        timer = ActorTimer(random_hex(8), message.method, message.args, due_ms, headers=message.headers)
+        turn.timers[INTERNAL + timer.id] = timer
+        try:
+            await self._host.wait_for_next_commit_if_full()
+            self._commit(body, message, turn, self._record.state, Raw(_NULL))
+        except (MessageTooLarge, StoreFull) as error:  # A retry would delay the timers that could free the space.
+            await self._fail(body, message, error, "rejected")
+
+    def _new_turn(self, message: ActorMessage) -> Turn:
+        return Turn(self.address, message, self._host.clock, self._record.timers, self._attempts + 1)
+
+    def _encode_reply(self, method: Method, value: Any) -> bytes:
+        try:
+            reply = method.result.encode_result(value)
+        except BAD_VALUE as error:
+            raise WireError(f"the result of {method.function.subject} cannot be sent: {reason(error)}") from None
+        check_size(f"the result of {method.function.subject}", len(reply), MAX_MESSAGE_BYTES)
+        return reply
+
+    def _encode_state(self, actor: Durable) -> Raw:
+        try:
+            state = to_json(actor)
+            # Encoding does not check types, and a field of the wrong type would block the actor once it was stored.
+            self._actor = self._kind.state.decode(state)
+            for name, annotation, is_untyped in self._kind.fields:
+                sent, received = getattr(actor, name), getattr(self._actor, name)
+                if is_untyped or not is_equal(sent, received):  # Equality is much faster than the full check.
+                    check_unchanged(name, sent, received, annotation)
+        except BAD_VALUE as error:
+            raise WireError(f"the turn left the state of {self._kind.name} invalid: {reason(error)}") from None
+        return Raw(state)
+
+    # -- outcomes
+
+    def _commit(self, body: bytes, message: ActorMessage, turn: Turn, state: Raw, value: Raw) -> None:
+        """Add a successful turn to the next commit, or raise an exception if it exceeds a limit."""
+        timers = {} if turn.forgets else self._timers_after(turn)
+        record = ActorRecord(self._kind.version, state, timers)
+        # Reading a new actor stores nothing. An assigned value is stored even if it is the default, which may change.
+        is_default = not (self._stored or timers or turn.has_assigned) and bytes(state) == self._kind.initial
+        stored = b"" if turn.forgets or is_default else json.encode(record)
+        if len(stored) > len(self._stored):
+            if len(stored) > max(MAX_STATE_BYTES, 2 * len(state)):
+                raise MessageTooLarge(
+                    f"the state of {self._kind.name} and its {len(timers)} timers, delayed messages and awaited tasks "
+                    f"have {len(stored)} bytes, over the limit of {MAX_STATE_BYTES}; submit tasks in batches or as one "
+                    "gather flow, or spread the timers over several actors"
+                )
+            check_size(f"the state of {self._kind.name}", len(stored), MAX_STATE_BYTES)
+            if (
+                not self._host.accepts_state
+                and len(stored) > len(self._stored) + -len(self._stored) % STATE_SLACK_BYTES
+            ):
+                if self._host.is_store_full:  # This is an outage, so it must not use up the message's attempts.
+                    self._actor = None
+                    text = "the store has no memory for the new state; run `fogactors status`"
+                    raise self._block(message, StoreFull(text))
+                raise StoreFull("actor states have reached their share of the store's memory; run `fogactors status`")
+        if turn.size > len(body) and not self._host.reserve(turn.size - len(body), message.depth):
+            self._actor = None
+            text = "the store has no memory for the turn's messages; run `fogactors status`"
+            raise self._block(message, StoreFull(text))
+        reply = self._encode(message, ActorReply(id=reply_id(message), value=value))
+        self._save(turn, record, stored)
+        self._remove(body, message, turn, reply)
+        if turn.forgets:
+            self._is_loaded = False
+
+    def _timers_after(self, turn: Turn, *, was_skipped: bool = False) -> dict[str, ActorTimer]:
+        """Return the actor's timers as they will be after a turn."""
+        timers, changes = self._record.timers, turn.timers
+        if (name := self._timer_name) is not None:
+            changes = {name: next_tick(timers[name], self._now_ms, was_skipped=was_skipped)} | changes
+        return {name: timer for name, timer in (timers | changes).items() if timer} if changes else timers
+
+    def _save(self, turn: Turn, record: ActorRecord, stored: bytes) -> None:
+        """Add a changed record to the next commit, and schedule or cancel its timers."""
+        report = self._host.report_for(self.address)
+        if record.timers is not self._record.timers:
+            report.timers += self._timer_changes(turn, self._record.timers, record.timers)
+        if stored != self._stored:
+            size = record_bytes(self.address, stored, len(record.timers))
+            self._host.add_bytes(len(stored) - len(report.record))
+            report.record, report.growth = stored.decode() or DELETE, report.growth + size - self._stored_bytes
+            self._stored, self._stored_bytes = stored, size
+        self._record = record
+
+    def _timer_changes(
+        self, turn: Turn, before: dict[str, ActorTimer], after: dict[str, ActorTimer]
+    ) -> list[tuple[str, int, bool]]:
+        """Return the items for `TurnReport.timers`, and release the results that are no longer needed."""
+        changes, kept = list[tuple[str, int, bool]](), {timer.id for timer in after.values()}
+        for timer in (*before.values(), *filter(None, turn.timers.values() if turn.forgets else ())):
+            if timer.id not in kept:
+                changes.append((member := timer_name(self.address, timer.method, timer.id), -1, False))
+                if timer.awaited is not None:
+                    method = f"{RELEASE_KIND} {timer.awaited.service}"
+                    turn.enqueue(ActorMessage(id=timer.id, method=method, holder=HOLDER + member), timer.awaited.outbox)
+        for name, timer in after.items():
+            if before.get(name) is not timer:  # A result may have made the timer due since the last check.
+                changes.append((timer_name(self.address, timer.method, timer.id), timer.due_ms, bool(timer.awaited)))
+        return changes
+
+    def _encode(self, message: ActorMessage, reply: ActorReply) -> str:
+        return json.encode(reply).decode() if message.reply_to or message.idempotency_key else ""
+
+    def _remove(
+        self, body: bytes, message: ActorMessage | None = None, turn: Turn | None = None, reply: str = ""
+    ) -> None:
+        """Remove the first message from the mailbox in the next commit, and add the turn's messages and reply."""
+        report = self._host.report_for(self.address)
+        report.done += 1
+        report.done_bytes += len(body)
+        if self._problem is not None:
+            self._problem, report.problem = None, DELETE
+        if turn is not None:
+            report.tells += turn.tells
+            self._host.add_bytes(turn.size + len(reply))
+        if message is not None and reply:
+            if message.idempotency_key:
+                report.replies.append((reply_id(message), reply))
+            if message.reply_to:
+                self._host.add_reply(message.reply_to, reply, message.timeout_s)
+
+    async def _retry(
+        self, body: bytes, message: ActorMessage, error: BaseException, interceptor: Interceptor | None
+    ) -> None:
+        """Pause the actor until its failed message is retried, or fail the message permanently."""
+        if isinstance(error, StartFailed):  # As with tasks, an unavailable resource does not use up an attempt.
+            raise self._block(message, error)
+        if isinstance(error, Skip) and not message.reply_to:
+            return self._discard(body, message, self._new_turn(message), ActorReply(id=reply_id(message)))
+        policy, attempt = NO_RETRIES if message.reply_to else self._kind.retry, self._attempts + 1
+        cause = reason_of(type(error).__name__)
+        if (delay_s := delay_after(error, policy, attempt, self._host.ctx.system.rng)) is None:
+            return await self._fail(body, message, error, cause, attempts=attempt, interceptor=interceptor)
+        info, timer = error_info(error), self._timer
+        if timer is not None and timer.period_ms:
+            delay_s = min(delay_s, timer.period_ms / 1000)
+        if interceptor is not None:
+            await interceptor.report(info, cause, is_final=False)
+        info = replace(info, traceback=retry_traceback(info, attempt))
+        retried = TurnRetried(address=self.address, method=message.method, attempt=attempt, delay_s=delay_s, error=info)
+        self._host.ctx.emit(retried)
+        delay_s = 0.0 if self._host.config.skips_retry_delays else delay_s
+        if timer is None or not timer.period_ms:
+            raise self._pause(ActorProblem(brief(info), attempt), delay_s)
+        # Ticks are interchangeable, so the other messages do not need to wait for the retry.
+        retry = rescheduled(timer, self._now_ms + round(delay_s * 1000))
+        return self._reschedule(body, message, replace(retry, attempts=attempt))
+
+    def _reschedule(self, body: bytes, message: ActorMessage, timer: ActorTimer) -> None:
+        """Remove a timer's message from the mailbox, and let the timer run again later."""
+        turn = self._new_turn(message)
+        turn.timers[cast("str", self._timer_name)] = timer
+        self._discard(body, message, turn, ActorReply(id=message.id))
+
+    async def _postpone(self, body: bytes, message: ActorMessage, error: Exception, cause: Reason) -> None:
+        """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
+        if self._timer is not None and self._timer.was_skipped:
+            # Fail immediately. Otherwise, a periodic timer for a removed method would block its actor on every tick.
+            return await self._fail(body, message, error, cause)
+        # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
+        waited_s, limit_s = self._unknown_s, self._host.config.unknown_for_s
+        asked_s = waited_s if message.sent_ms is None else max(waited_s, (self._now_ms - message.sent_ms) / 1000)
+        is_abandoned = message.reply_to is not None and asked_s > message.timeout_s
+        if waited_s < (min(limit_s, EXPIRED_ASK_S) if is_abandoned else limit_s) or self._early_s:
+            raise self._block(message, error, is_unknown=True)
+        if is_abandoned:  # No caller would receive the error, so keep the message as a dead letter.
+            message.reply_to, message.timeout_s = None, 0.0
+        self._expired = ActorProblem(str(error), waited_s=waited_s, unknown_s=waited_s)
+        return await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
+
+    async def _fail(
+        self,
+        body: bytes,
+        message: ActorMessage,
+        error: BaseException,
+        cause: Reason,
+        *,
+        attempts: int = 0,
+        interceptor: Interceptor | None = None,
+    ) -> None:
+        """Fail a message permanently. The caller of an ask receives the error, and a tell becomes a dead letter."""
+        host, turn, info, config = self._host, self._new_turn(message), error_info(error), self._host.config
+        if not self.is_outbox and (interceptor := interceptor or self._intercept(message, is_started=False)):
+            await interceptor.report(info, cause, is_final=True)
+        if message.reply_to:
+            host.ctx.emit(AskFailed(address=self.address, method=message.method, error=info))
+        else:
+            # A replay is a new message, so it must not be discarded as a duplicate or as a cancelled timer.
+            id_, now = random_hex(12), config.now()
+            replay = replace(message, id=id_, address=self.address, idempotency_key=None, due_ms=None, depth=0)
+            replay.sent_ms = replay.holder = None
+            dead_letter = DeadLetter(
+                id=f"actor-{id_}",
+                reason=cause,
+                body=encode(ActorBatch(sender=id_, number=1, messages=Raw(json.encode([replay])))),
+                error=info,
+                name=f"{self._kind.name}.{message.method}"[:1000],
+                attempts=attempts or self._attempts + self._claim.crashes,
+                worker=config.node,
+                origin=actor_queue(config.service),
+                first=now,
+                last=now,
+                correlation_id=message.correlation_id,
+                traceparent=message.traceparent,
+            )
+            turn.publish(config.service, dead_letter.id, dead_letter)
+            host.ctx.emit(
+                TurnDeadLettered(
+                    address=self.address, method=message.method, message_id=dead_letter.id, reason=cause, error=info
+                )
+            )
+        self._discard(body, message, turn, ActorReply(id=reply_id(message), error=info), was_skipped=not attempts)
+
+    def _discard(
+        self, body: bytes, message: ActorMessage, turn: Turn, reply: ActorReply, *, was_skipped: bool = False
+    ) -> None:
+        """Remove a message without changing the state. A periodic timer still gets its next tick."""
+        if self._timer_name is not None:
+            record = replace(self._record, timers=self._timers_after(turn, was_skipped=was_skipped))
+            self._save(turn, record, json.encode(record))
+        self._remove(body, message, turn, self._encode(message, reply))
+
+    def _block(self, message: ActorMessage, error: Exception, *, is_unknown: bool = False) -> _Pause:
+        """Return the pause for a problem that the message did not cause. The pause does not count as an attempt."""
+        before, info = self._problem or ActorProblem(), error_info(error)
+        # If a handoff interrupted a pause, wait only for the remainder. `waited_s` already includes the whole pause.
+        delay_s = 0 if self._early_s else min(next_delay_s(before.waited_s), MAX_PAUSE_S)
+        unknown_s = before.unknown_s + (delay_s if is_unknown else 0)
+        self._host.report_blocked(self._kind, self.address, info)
+        problem = ActorProblem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s, not self._is_loaded)
+        if not isinstance(error, StoreFull):  # A full store affects every worker.
+            offer = Offer(self.address, message.id, problem.waited_s)
+            self._host.handoff.offer(offer, is_incompatible=is_unknown or problem.is_unreadable)
+        return self._pause(problem, self._early_s or delay_s)
+
+    def _pause(self, problem: ActorProblem, delay_s: float) -> _Pause:
+        self._host.report_for(self.address).problem = json.encode(problem).decode()
+        return _Pause(delay_s)
+
+    @property
+    def _attempts(self) -> int:
+        if self._timer_name is not None and (timer := self._record.timers[self._timer_name]).period_ms:
+            return timer.attempts
+        return self._problem.attempts if self._problem else 0
+
+    @property
+    def _timer(self) -> ActorTimer | None:
+        return None if self._timer_name is None else self._record.timers[self._timer_name]
+
+    @property
+    def _now_ms(self) -> int:
+        return self._host.clock.latest_ms()
+
+    @property
+    def _early_s(self) -> float:
+        """The seconds remaining in the pause that a handoff interrupted, or 0 once the actor is no longer blocked."""
+        return self._claim.early_ms / 1000 if self._problem else 0.0
+
+    def _intercept(self, message: ActorMessage, *, is_started: bool) -> Interceptor | None:
+        if not installed:
+            return None
+        policy = NO_RETRIES if message.reply_to else self._kind.retry
+        return intercept(
+            message,
+            self.address,
+            policy,
+            is_started=is_started,
+            attempt=self._attempts + 1,
+            max_attempts=policy.attempts,
+        )
+
+
+def _without_cancellation(error: BaseException) -> BaseException:
+    """Convert a cancellation that the host did not request to an ordinary failure."""
+    if not isinstance(error, asyncio.CancelledError):
+        return error
+    task = asyncio.current_task()
+    while task is not None and task.cancelling():
+        task.uncancel()
+    return StrayCancellation().with_traceback(error.__traceback__)
+
+
+def _read_message(body: bytes) -> ActorMessage | None:
+    try:
+        return _decode_message(body)
+    except BAD_VALUE:
+        return None
+
+
+def _read_problem(stored: bytes) -> ActorProblem | None:
+    try:
+        return json.decode(stored, type=ActorProblem) if stored else None
+    except BAD_VALUE:
+        return ActorProblem()

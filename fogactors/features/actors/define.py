@@ -1,0 +1,636 @@
+"""The public API of durable actors: the `Durable` base class and references to actors."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import Field, dataclass, replace
+from types import MethodType
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar
+
+import msgspec
+from msgspec import Raw, Struct, StructMeta
+from msgspec.structs import fields
+from msgspec.structs import replace as replace_fields
+
+from fogactors.errors import AskTimeout, ConfigError, RemoteError, TaskArgumentError, WireError
+from fogactors.features.actors.context import TurnContext, required_turn
+from fogactors.features.actors.queries import QUERY, load, run_query
+from fogactors.features.actors.store import OUTBOX
+from fogactors.features.actors.turn import MAX_STATE_BYTES, ActorSnapshot, check_key, check_size, current_turn, running
+from fogactors.tasks.context import step_decoder
+from fogactors.tasks.placement import check_label
+from fogactors.tasks.resources import Use
+from fogactors.tasks.retry import MAX_DELAY_S
+from fogactors.util.clock import loop_time
+from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.entropy import random_hex
+from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder, Function, read_signature, reason, to_json
+from fogactors.wire.messages import ActorMessage, ActorReply
+from fogactors.wire.roundtrip import check_unchanged, has_untyped_parts
+
+if TYPE_CHECKING:
+    from fogactors.tasks.retry import RetryPolicy
+
+A = TypeVar("A", bound="Durable")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_NAME: Final = re.compile(r"\w[\w.-]{0,99}")
+_types: Final[dict[type[Durable], ActorType]] = {}
+
+
+class _DurableMeta(StructMeta):
+    """A metaclass that rejects `@dataclass`, which would otherwise fail with an unclear "readonly attribute" error."""
+
+    def __setattr__(cls, name: str, value: Any) -> None:  # noqa: N805
+        if name == "__dataclass_params__":
+            raise ConfigError(f"actor {cls.__name__}: remove @dataclass; Durable already turns annotations into fields")
+        super().__setattr__(name, value)
+
+
+class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
+    """The base class for durable actors, which any process can reach by key and whose state survives crashes.
+
+    The fields are the actor's state, and must all have defaults. The public `async` methods are its messages. Register
+    the class with `Service.actor`::
+
+        @shop.actor
+        class Counter(Durable):
+            total: int = 0
+
+            async def add(self, amount: int) -> int:
+                self.total += amount
+                return self.total
+
+
+        total = await Counter.ref("visits").ask(Counter.add, 1)
+
+    A *turn* is one run of a method. The turns of one key run one at a time. When a method returns, the new state,
+    the timers, the reply and any messages, tasks and events that it sent are committed together. If it raises an
+    exception, they are discarded. A method may run again after a crash, so its other side effects must be idempotent.
+
+    The state is stored as JSON, and may be up to 64 KiB including the timers' arguments. The model is that of Orleans'
+    virtual actors.
+    """
+
+    if not TYPE_CHECKING:  # A type checker would accept every attribute if it saw this method.
+
+        def __setattr__(self, name, value):
+            super().__setattr__(name, value)
+            if (turn := running.get()) is not None:
+                turn.has_assigned = True
+
+    @classmethod
+    def ref(cls, key: str) -> ActorRef[Self]:
+        """Return a reference to the actor with this key. A new actor starts with the fields' defaults.
+
+        Args:
+            key: The actor's identity within its class: 1 to 200 printable characters.
+
+        Returns:
+            A reference for sending messages to the actor.
+
+        Raises:
+            ConfigError: The key is invalid, or the class has not been registered with `Service.actor`.
+        """
+        check_key("actor key", key, OUTBOX)
+        return ActorRef(type_of(cls), key)
+
+    @classmethod
+    def upgrade(cls, version: int, state: dict[str, Any]) -> dict[str, Any]:
+        """Convert a state that an older version of the class has stored. By default, return it unchanged.
+
+        Override this method when you increase the class's `version`. If it raises an exception, the actor keeps its
+        state and messages, and is blocked until a worker can convert the state.
+
+        Args:
+            version: The version that stored the state. It may be several versions behind.
+            state: The stored state as plain JSON.
+
+        Returns:
+            The state in the current version's format.
+        """
+        return state
+
+    @property
+    def key(self) -> str:
+        """The actor's key. Reading it outside a turn raises `ConfigError`."""
+        return required_turn("key").address.split("/", 2)[2]
+
+    @property
+    def ctx(self) -> TurnContext:
+        """The context of the running turn. Reading it outside a turn raises `ConfigError`."""
+        return _context(self, "ctx")
+
+    def after(
+        self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Run one of this actor's methods after a delay. This replaces the timer that has the method's name.
+
+        To set several timers for one method, use `TurnContext.timer`.
+
+        Args:
+            seconds: The delay, up to one year.
+            method: The method, such as `self.expire`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Raises:
+            ConfigError: The delay or the method is invalid, or no turn is running.
+            TaskArgumentError: The arguments do not match the method's signature.
+        """
+        _context(self, "after").timer(method).after(seconds, method, *args, **kwargs)
+
+    def every(
+        self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Run one of this actor's methods periodically. This replaces the timer that has the method's name.
+
+        The first run is one period from now. If several periods are missed, the method runs only once.
+
+        Args:
+            seconds: The period, from 0.01 seconds to one year.
+            method: The method, such as `self.poll`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Raises:
+            ConfigError: The period or the method is invalid, or no turn is running.
+            TaskArgumentError: The arguments do not match the method's signature.
+        """
+        _context(self, "every").timer(method).every(seconds, method, *args, **kwargs)
+
+    def cancel_timer(self, method: Callable[..., Awaitable[Any]]) -> None:
+        """Cancel a method's timer, even if it is already due. Do nothing if the method has no timer.
+
+        Args:
+            method: The method that was passed to `after` or `every`.
+
+        Raises:
+            ConfigError: The method is invalid, or no turn is running.
+        """
+        _context(self, "cancel_timer").timer(method).cancel()
+
+    def forget(self) -> None:
+        """Delete the actor's state and timers when this turn commits. The next message starts with the defaults.
+
+        Raises:
+            ConfigError: No turn is running.
+        """
+        required_turn("forget").forgets = True
+
+
+def _context(actor: Durable, name: str) -> TurnContext:
+    turn = required_turn(name)
+    return TurnContext(type_of(type(actor)), turn)
+
+
+class Method:
+    """A public `async` method of an actor class, with the codecs for its arguments and its result."""
+
+    def __init__(self, cls: type[Durable], name: str) -> None:
+        self.name = name
+        first = next(iter(read_signature(getattr(cls, name)).parameters.values()), None)
+        if first is None or (first.name != "self" and first.kind is not first.VAR_POSITIONAL):
+            raise ConfigError(f"{cls.__name__}.{name}: the first parameter must be self: `async def {name}(self, ...)`")
+        self.function = function = Function(MethodType(getattr(cls, name), cls), f"{cls.__name__}.{name}")
+        function.allows_files = False
+        self.uses = function.pop_injected(Use)
+        self.is_query = hasattr(getattr(cls, name), QUERY)
+        if self.is_query and self.uses:
+            raise function.definition_error("a query runs in its caller's process, so it cannot use resources")
+        self.arguments = Arguments(function)
+        self.result = Decoder(function, lambda: function.typed("the return value", function.hint(function.returns)))
+
+    def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
+        try:
+            return self.arguments.encode(args, kwargs)
+        except ValueError as error:
+            text = f"{self.function.subject}: {error}"
+            if options := (kwargs.keys() & {"timeout", "idempotency_key"}) - self.function.parameters.keys():
+                text += f"; keyword arguments go to the method, so set this option with ref.options({min(options)}=...)"
+            raise TaskArgumentError(text) from None
+
+    def decode_reply(self, reply: ActorReply | None) -> Any:
+        assert reply is not None  # noqa: S101
+        if error := reply.error:
+            raise RemoteError(error.type, error.message, traceback=error.traceback)
+        return self.decode_result(reply.value)
+
+    def decode_result(self, raw: Raw | bytes) -> Any:
+        try:
+            return self.result.decode(raw)
+        except BAD_VALUE as error:
+            text = f"{self.function.subject} has run, but its reply does not match its return type: {reason(error)}"
+            raise WireError(text) from error
+
+
+class ActorClient(Protocol):
+    """The operations that actors need from their service. See `fogactors.service.actors`."""
+
+    async def send(self, message: ActorMessage) -> ActorReply | None: ...
+    async def read(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot: ...
+    async def submit(self, work: object, succeeded: Method, failed: Method, holder: str) -> tuple[str, str]: ...
+
+
+@dataclass(eq=False, kw_only=True)
+class ActorType:
+    """An actor class that is registered with a service. See `Service.actor` for the options.
+
+    Attributes:
+        client: Returns the service's client, which is imported on first use.
+        run_blocking: Runs a coroutine function in the service's event loop, from a thread.
+        fields: The name and annotation of each field, and whether a part of it is untyped. Available after `ready`.
+    """
+
+    cls: type[Durable]
+    service: str
+    name: str
+    version: int
+    retry: RetryPolicy
+    time_limit: float
+    on: str | None
+    concurrency: int
+    client: Callable[[], ActorClient]
+    run_blocking: Callable[[Callable[[], Awaitable[Any]]], Any]
+
+    def __post_init__(self) -> None:
+        cls, self.path = self.cls, f"{self.service}/{self.name}"
+        self._check()
+        names = [name for name in dir(cls) if not name.startswith("_") and _is_async(inspect.getattr_static(cls, name))]
+        self.methods = {name: Method(cls, name) for name in names}
+        # A base class's function also identifies the method that overrides it.
+        self.by_function = {
+            vars(base)[name]: self.methods[name]
+            for base in cls.__mro__
+            for name in names
+            if _is_async(vars(base).get(name))
+        }
+        subject = Function(cls.upgrade, f"actor {self.name}")
+        subject.allows_files = False
+        if not names:
+            raise subject.definition_error("the class has no messages; define a public method with `async def`")
+        self.state = Decoder(subject, lambda: subject.typed("the state", cls))
+        try:
+            self.initial = to_json(cls())
+        except BAD_VALUE as error:
+            raise subject.definition_error(f"each field needs a JSON-serializable default: {reason(error)}") from error
+        with suppress(NameError):  # `ready` checks a class whose annotations refer to later definitions.
+            msgspec.inspect.type_info(cls)
+            self._check_fields()
+        _types[cls] = self
+
+    def _check_fields(self) -> None:
+        try:
+            default = self.cls()
+            check_unchanged("state", default, self.state.decode(to_json(default)), self.cls)
+        except BAD_VALUE as error:
+            raise ConfigError(
+                f"actor {self.name}: a default does not match its field's type: {reason(error)}"
+            ) from error
+        self.fields = [(each.name, each.type, has_untyped_parts(each.type)) for each in fields(self.cls)]
+        annotated = {name for base in self.cls.__mro__ for name in inspect.get_annotations(base)}
+        for name in dir(self.cls):
+            value, is_field = inspect.getattr_static(self.cls, name), name in self.cls.__struct_fields__
+            is_exempt = name.startswith("_") or name.isupper() or name in annotated or callable(value)
+            # Fields, properties and class methods are descriptors, unless a subclass has assigned a plain value.
+            if not hasattr(value, "__get__") and (is_field or not is_exempt):
+                raise ConfigError(
+                    f"actor {self.name}: {name!r} has no type annotation, so it would not be stored; "
+                    f"write `{name}: <type> = ...` for a field, or annotate a constant with ClassVar"
+                )
+
+    def _check(self) -> None:
+        cls, subject = self.cls, f"actor {self.name}"
+        if not _NAME.fullmatch(self.name):
+            raise ConfigError(f"{subject}: use a name of 1-100 letters, digits and _ . -", code="invalid_name")
+        if cls in _types:
+            raise ConfigError(f"{subject} is already registered; use a subclass to register it again", code="duplicate")
+        reserved = {name for name in vars(Durable) if not name.startswith("_")} - {"upgrade"}
+        if taken := [name for name in reserved if inspect.getattr_static(cls, name) is not vars(Durable)[name]]:
+            raise ConfigError(f"{subject}: the name {min(taken)!r} is used by Durable; rename this field or method")
+        if not isinstance(inspect.getattr_static(cls, "upgrade"), classmethod) or _is_async(cls.upgrade.__func__):
+            raise ConfigError(f"{subject}: define upgrade with @classmethod and `def`")
+        if hasattr(cls, "__post_init__"):
+            raise ConfigError(f"{subject}: remove __post_init__, which would run on every load; use field defaults")
+        if cls.__struct_config__.omit_defaults:
+            raise ConfigError(f"{subject}: remove omit_defaults, because a new default would change the stored states")
+        if any(isinstance(default, Field) for default in cls.__struct_defaults__):
+            raise ConfigError(f"{subject}: dataclasses.field is not supported as a default; use msgspec.field instead")
+        if type(self.version) is not int or self.version < 1:
+            raise ConfigError(f"{subject}: version must be a positive integer, not {self.version!r}")
+        if not 0 < self.time_limit < math.inf:
+            raise ConfigError(f"{subject}: time_limit must be a positive number of seconds, not {self.time_limit!r}")
+        if type(self.concurrency) is not int or self.concurrency < 1:
+            raise ConfigError(f"{subject}: concurrency must be a positive integer, not {self.concurrency!r}")
+        if self.on is not None:
+            check_label(self.on)
+
+    def ready(self) -> None:
+        """Resolve all annotations. Raises `ConfigError` if they are invalid."""
+        self._check_fields()
+        for method in self.methods.values():
+            method.arguments.ready()
+            method.result.ready()
+
+    def method(self, function: Callable[..., Any]) -> Method:
+        """Return the message that a bound or unbound method defines. Raises `ConfigError` for any other value."""
+        if (found := self.by_function.get(getattr(function, "__func__", function))) is None:
+            given = getattr(function, "__qualname__", repr(function))
+            if inspect.iscoroutine(function):
+                function.close()
+                raise ConfigError(
+                    f"pass the method {self.name}.{function.__name__} without calling it, followed by its arguments"
+                )
+            known = ", ".join(f"{self.cls.__name__}.{name}" for name in self.methods)
+            raise ConfigError(f"{given} is not a public async method of actor {self.name}; pass one of: {known}")
+        return found
+
+
+def _is_async(value: object) -> bool:
+    return inspect.isfunction(value) and inspect.iscoroutinefunction(value)
+
+
+def type_of(cls: type[Durable]) -> ActorType:
+    """Return the registration of an actor class. Raises `ConfigError` if it has none."""
+    if (found := _types.get(cls)) is None:
+        raise ConfigError(
+            f"{getattr(cls, '__name__', repr(cls))} is not registered with a service; decorate it with `@service.actor`"
+        )
+    return found
+
+
+def dead_letter_names(function: Callable[..., Any]) -> set[str]:
+    """Return the names that a method's dead letters can have, one for each registered class that has the method."""
+    found = ((kind.name, kind.by_function.get(function)) for kind in _types.values())
+    if not (names := {f"{actor}.{method.name}" for actor, method in found if method is not None}):
+        raise ConfigError(f"{function!r} is neither a task nor a public async method of a registered actor")
+    return names
+
+
+def _attribute_error(ref: object, name: str, kind: ActorType | None) -> AttributeError:
+    """Create the error for a reference's missing attribute. `kind` is `None` while the reference is being copied."""
+    text = f"{type(ref).__name__!r} object has no attribute {name!r}"
+    if kind is not None and name in kind.methods:
+        method = f"{kind.cls.__name__}.{name}"
+        text += f"; send a message with ref.ask({method}, ...) or ref.tell({method}, ...)"
+    elif kind is not None and name in kind.cls.__struct_fields__:
+        text += "; to read a field, define an async method that returns it, and pass that method to ref.ask"
+    return AttributeError(text)
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class ActorRef(Generic[A]):
+    """A reference to a durable actor, as returned by `Durable.ref`.
+
+    Creating a reference needs no connection. To pass one in a message, pass its key instead.
+
+    Attributes:
+        key: The actor's key.
+    """
+
+    _type: ActorType
+    key: str
+    _timeout: float = 30.0
+    _idempotency_key: str | None = None
+    _delay_s: float = 0.0
+
+    def __repr__(self) -> str:
+        return f"<ActorRef {self._type.path}/{self.key}>"
+
+    if not TYPE_CHECKING:  # A type checker would accept every attribute if it saw this method.
+
+        def __getattr__(self, name):
+            raise _attribute_error(self, name, None if name.startswith("_") else self._type)
+
+    def options(
+        self, *, timeout: Duration | None = None, idempotency_key: str | None = None, delay_s: Duration | None = None
+    ) -> Self:
+        """Return a copy of this reference that sends messages with the given options.
+
+        Args:
+            timeout: How long `ask` waits for the reply, in seconds. Defaults to 30.
+            idempotency_key: A string of up to 200 characters that identifies a message to this actor. Until the key
+                expires, later messages with the same key are not handled, and `ask` returns the reply to the first
+                one. Keys expire after `[store] idempotency_ttl_s`, which is one day by default.
+            delay_s: The number of seconds after which the actor handles a `tell`, up to one year. Until then, the
+                message is one of the actor's timers.
+
+        Returns:
+            The new reference.
+
+        Raises:
+            ConfigError: An option is invalid.
+        """
+        timeout = to_seconds(timeout)
+        if timeout is not None and not 0 < timeout <= MAX_DELAY_S:
+            raise ConfigError(f"timeout must be a positive number of seconds up to one year, not {timeout!r}")
+        if idempotency_key is not None:
+            check_key("idempotency key", idempotency_key)
+        if not 0 <= (delay_s := self._delay_s if delay_s is None else to_seconds(delay_s)) <= MAX_DELAY_S:
+            raise ConfigError(f"delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {delay_s!r}")
+        key = idempotency_key or self._idempotency_key
+        return replace(self, _timeout=timeout or self._timeout, _idempotency_key=key, _delay_s=delay_s)
+
+    @property
+    def blocking(self) -> BlockingActorRef[A]:
+        """The synchronous interface to this actor. It uses the connection of `Service.blocking`."""
+        return BlockingActorRef(self, self._type.run_blocking)
+
+    async def tell(
+        self, method: Callable[Concatenate[A, P], Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Send a message, and wait until it is stored, but not until it is handled.
+
+        During a turn, the message is sent when that turn commits, and the mailbox limit does not apply.
+
+        Args:
+            method: The method to run, such as `Counter.add`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Raises:
+            TaskArgumentError: The arguments do not match the method's signature.
+            MessageTooLarge: The message exceeds 256 KiB.
+            MailboxFull: The mailbox has 10,000 messages or uses too much memory. The message was not sent.
+            StoreFull: The idempotency key is new, and idempotency keys have reached their share of the store's memory.
+            StoreUnavailable: Neither the store nor the broker confirmed the message. It may still be handled. If it
+                has an idempotency key, it is safe to send it again.
+            ConfigError: The method is not one of this actor's messages, or the service is not connected.
+        """
+        message = self._message(self._type.method(method), args, kwargs, 0.0)
+        if self._delay_s:
+            check_size(f"the delayed message {message.method}", len(message.args), MAX_STATE_BYTES // 2)
+            message.delay_ms = math.ceil(self._delay_s * 1000)
+        await self._type.client().send(message)
+
+    @step_decoder(lambda self, stored, call: self._type.method(call.args[0]).decode_result(stored))
+    async def ask(self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Send a message, and return the method's result once its turn has committed.
+
+        If the method is a `query`, it runs on the last committed state instead, without waiting for earlier messages.
+
+        Args:
+            method: The method to run, such as `Counter.add`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The method's return value.
+
+        Raises:
+            RemoteError: The turn failed and changed nothing. It is not retried.
+            WireError: The turn has committed, but its reply does not match the caller's version of the method.
+            AskTimeout: No reply arrived in time. The message is not withdrawn.
+            ResultExpired: A message with this idempotency key was already handled, but the store did not have enough
+                memory to keep its reply.
+            ConfigError: The caller is itself a turn, and the method is not a query. This could cause a deadlock.
+            FogError: Any error that `tell` raises.
+        """
+        found = self._type.method(method)
+        message = self._message(found, args, kwargs, self._timeout)
+        if self._delay_s:
+            raise ConfigError(f"cannot ask {found.function.subject} with delay_s; use tell, or remove the delay")
+        client = self._type.client()
+        if found.is_query:
+            return await self._query(found, message, await client.read(message.address, None, self._timeout))
+        _check_may_wait(found)
+        return found.decode_reply(await client.send(message))
+
+    async def wait_until(
+        self,
+        condition: Callable[[R], object],
+        method: Callable[Concatenate[A, P], Awaitable[R]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> R:
+        """Wait until the result of a query meets a condition, and return that result.
+
+        The query runs now, and again whenever the state changes. It may miss a state that lasts only briefly.
+        To wait for the next change, use a condition such as `lambda value: value != previous`.
+
+        Args:
+            condition: A function that receives the query's result, and returns true to stop waiting.
+            method: A method that is marked with `query`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The first result that meets the condition.
+
+        Raises:
+            AskTimeout: The condition was not met within the reference's timeout, which is 30 seconds by default.
+            ConfigError: The method is not a query, or the caller is a turn.
+            FogError: Any error that `ask` raises.
+        """
+        found, client, deadline = self._type.method(method), self._type.client(), loop_time() + self._timeout
+        if not found.is_query:
+            raise ConfigError(f"wait_until requires a query; decorate {found.function.subject} with @fogactors.query")
+        _check_may_wait(found)
+        message = self._message(found, args, kwargs, self._timeout)
+        snapshot = await client.read(message.address, None, self._timeout)
+        while not condition(value := await self._query(found, replace_fields(message, id=random_hex(12)), snapshot)):
+            known = snapshot.record
+            while snapshot.record == known:
+                if (rest_s := deadline - loop_time()) <= 0:
+                    raise AskTimeout(
+                        f"{found.function.subject} of actor {message.address} did not meet the condition within "
+                        f"{self._timeout:g} s; its last result was {value!r:.200}"
+                    )
+                snapshot = await client.read(message.address, known, rest_s)
+        return value
+
+    async def _query(self, method: Method, message: ActorMessage, snapshot: ActorSnapshot) -> Any:
+        if (loaded := load(self._type, snapshot)) is not None:
+            return await run_query(method, message, *loaded, snapshot)
+        _check_may_wait(method)
+        return method.decode_reply(await self._type.client().send(message))
+
+    def _message(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any], timeout: float) -> ActorMessage:
+        return ActorMessage(
+            id=random_hex(12),
+            address=f"{self._type.path}/{self.key}",
+            method=method.name,
+            args=method.encode(args, kwargs),
+            timeout_s=timeout,
+            idempotency_key=self._idempotency_key,
+        )
+
+
+def _check_may_wait(method: Method) -> None:
+    if (turn := current_turn()) is not None:
+        raise ConfigError(
+            f"actor {turn.address} cannot ask {method.function.subject}, because actors that wait for each other can "
+            "deadlock; use tell and have the other actor reply with another tell, or use ask with a @query method",
+            code="deadlock",
+        )
+
+
+class BlockingActorRef(Generic[A]):
+    """The synchronous interface to a durable actor, available as `ActorRef.blocking`.
+
+    The methods are thread-safe, connect on first use, and raise the same errors as those of `ActorRef`.
+
+    Args:
+        ref: The reference to wrap.
+        run: A function that runs a coroutine function in the service's event loop.
+    """
+
+    def __init__(self, ref: ActorRef[A], run: Callable[[Callable[[], Awaitable[Any]]], Any]) -> None:
+        self._ref = ref
+        self._run = run
+
+    if not TYPE_CHECKING:  # See `ActorRef.__getattr__`.
+
+        def __getattr__(self, name):
+            raise _attribute_error(self, name, None if name.startswith("_") else self._ref._type)
+
+    def tell(self, method: Callable[Concatenate[A, P], Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Send a message, and block until it is stored. See `ActorRef.tell`.
+
+        Args:
+            method: The method to run.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+        """
+        self._run(lambda: self._ref.tell(method, *args, **kwargs))
+
+    @step_decoder(lambda self, stored, call: self._ref._type.method(call.args[0]).decode_result(stored))
+    def ask(self, method: Callable[Concatenate[A, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Send a message, and block until the actor replies. See `ActorRef.ask`.
+
+        Args:
+            method: The method to run.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The method's return value.
+        """
+        return self._run(lambda: self._ref.ask(method, *args, **kwargs))
+
+    def wait_until(
+        self,
+        condition: Callable[[R], object],
+        method: Callable[Concatenate[A, P], Awaitable[R]],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> R:
+        """Block until the result of a query meets a condition. See `ActorRef.wait_until`.
+
+        Args:
+            condition: A function that receives the query's result. It runs in the service's event loop.
+            method: A method that is marked with `query`.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The first result that meets the condition.
+        """
+        return self._run(lambda: self._ref.wait_until(condition, method, *args, **kwargs))

@@ -1,0 +1,76 @@
+"""The telemetry events of durable actors. `fogactors.tasks.logs.events` logs them."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from fogactors.wire.messages import ErrorInfo, Reason
+
+
+class TurnsCommitted(Struct, frozen=True, kw_only=True):
+    """A worker has committed turns. `turns` maps each actor type to the number of messages that were removed."""
+
+    turns: dict[str, int]
+
+    level = "debug"
+
+
+class TurnRetried(Struct, frozen=True, kw_only=True):
+    """A turn has failed, and its message will be retried after `delay_s` seconds."""
+
+    address: str
+    method: str
+    attempt: int
+    delay_s: float
+    error: ErrorInfo
+
+    level = "warning"
+
+
+class AskFailed(Struct, frozen=True, kw_only=True):
+    """A turn has failed, and the error is sent to the caller."""
+
+    address: str
+    method: str
+    error: ErrorInfo
+
+    level = "warning"
+
+
+class TurnDeadLettered(Struct, frozen=True, kw_only=True):
+    """A message has failed permanently, and the actor continues with the next one."""
+
+    address: str
+    method: str
+    message_id: str
+    reason: Reason
+    error: ErrorInfo
+
+    level = "error"
+
+
+class ActorBlocked(Struct, frozen=True, kw_only=True):
+    """An actor cannot handle its next message yet. This is reported at most once a minute per class and cause."""
+
+    address: str
+    error: ErrorInfo
+
+    level = "warning"
+
+
+class ActorMessagesMissing(Struct, frozen=True, kw_only=True):
+    """Messages in the fallback queue were delivered although earlier ones from the same sender never arrived."""
+
+    service: str
+    error: str
+
+    level = "error"
+
+
+class ActorTimersDelayed(Struct, frozen=True, kw_only=True):
+    """Timers do not fire until the store has memory for their messages."""
+
+    service: str
+    error: str
+
+    level = "warning"

@@ -1,0 +1,97 @@
+"""The queue that holds messages for actors while the store cannot accept them, and the actor that empties it.
+
+Replayed dead letters also return to their actors through this queue.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+import anyio
+from msgspec import Raw, json
+
+from fogactors.bus.base import Bus, Delivery
+from fogactors.bus.consuming import ConsumerActor
+from fogactors.errors import BusError, StoreError, WireError
+from fogactors.features.actors.store import ActorStore, Batch
+from fogactors.features.actors.turn import reply_id
+from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.codec import decode
+from fogactors.wire.messages import ActorBatch, ActorMessage
+from fogactors.wire.work import actor_queue, work_topology
+
+BATCH_TYPE: Final = "actor_batch"
+"""The AMQP `type` of an `ActorBatch`."""
+RETRY_S: Final = 0.2
+
+
+def batch_item(message: ActorMessage, body: bytes) -> tuple[str, str, str]:
+    """Return a message in the form that `Batch.items` requires."""
+    return message.address, body.decode(), reply_id(message) if message.idempotency_key else ""
+
+
+@dataclass(eq=False)
+class FallbackQueue:
+    """One worker's view of a service's fallback queue.
+
+    Attributes:
+        unposted: The number of batches that the worker has received but has not stored yet.
+    """
+
+    service: str
+    bus: Bus
+    unposted: int = 0
+
+    async def has_backlog(self) -> bool:
+        """Return whether any batches may still be on their way to the store."""
+        try:
+            return (await self.bus.inspect(actor_queue(self.service))).ready > 0 or self.unposted > 0
+        except BusError:
+            return True
+
+
+class FallbackConsumer(ConsumerActor):
+    """An actor that moves batches from a service's fallback queue to the mailboxes in the store."""
+
+    def __init__(self, queue: FallbackQueue, store: ActorStore) -> None:
+        super().__init__(queue.bus)
+        self._queue, self._service = queue, queue.service
+        self._store = store
+
+    async def on_start(self) -> None:
+        queue = actor_queue(self._service)
+        await self.bus.declare(work_topology(queue.partition(".")[2], levels=True))
+        self._queue.unposted = 0
+        await self.consume(queue, self._receive, prefetch=16)
+
+    def _receive(self, delivery: Delivery) -> None:
+        self._queue.unposted += 1
+        self.put(delivery)
+
+    async def on_message(self, message: Any) -> None:
+        await self._post(message)
+        self._queue.unposted -= 1
+
+    async def _post(self, delivery: Delivery) -> None:
+        try:
+            batch = self._read(delivery.body)
+        except (WireError, *BAD_VALUE):
+            return await delivery.reject()  # The broker dead-letters it.
+        while not self.ctx.stop_requested:
+            try:
+                await self._store.post_queued(self._service, batch)
+            except StoreError:  # The host reports the outage.
+                await anyio.sleep(RETRY_S)
+            else:
+                return await delivery.ack()
+        return None
+
+    def _read(self, body: bytes) -> Batch:
+        batch = decode(body, ActorBatch)
+        bodies = json.decode(batch.messages, type=list[Raw])
+        items = [batch_item(json.decode(each, type=ActorMessage), bytes(each)) for each in bodies]
+        for address, _, _ in items:
+            if not (address.startswith(f"{self._service}/") and address.count("/") >= 2 and address.isprintable()):
+                raise WireError(f"{address!r} is not the address of an actor of service {self._service}")
+        return Batch(batch.sender, batch.number, batch.after, items)

@@ -1,0 +1,94 @@
+"""Run queries, which are methods that only read an actor's state. They run in the caller's process."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from msgspec import Raw, json
+
+from fogactors.errors import ConfigError, RemoteError
+from fogactors.features.actors.timers import ActorClock
+from fogactors.features.actors.turn import ActorRecord, ActorSnapshot, Turn, running
+from fogactors.wire.binary import keep_unset
+from fogactors.wire.calls import error_info, from_json, to_json
+from fogactors.wire.messages import ActorMessage
+
+if TYPE_CHECKING:
+    from fogactors.features.actors.define import ActorType, Durable, Method
+
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+
+QUERY: Final = "_fogactors_query"
+
+
+def query(method: F) -> F:
+    """Mark a durable actor's method as a query, which only reads the state.
+
+    `ActorRef.ask` runs a query in the caller's process, on the last committed state. The query bypasses the
+    mailbox, so it needs no worker, and works even while the actor is busy or blocked. Queries in Temporal are similar.
+
+    Args:
+        method: An `async` method that does not change the state, send messages, submit tasks, publish events or use
+            resources.
+
+    Returns:
+        The same method.
+
+    Raises:
+        ConfigError: The method is not `async`.
+    """
+    if not inspect.iscoroutinefunction(method):
+        raise ConfigError(f"@query requires a method that is defined with `async def`, not {method!r:.80}")
+    setattr(method, QUERY, True)
+    return method
+
+
+def load(kind: ActorType, snapshot: ActorSnapshot) -> tuple[Durable, ActorRecord] | None:
+    """Decode an actor for a query. Return `None` if that fails, for example because this code is outdated."""
+    if not snapshot.record:
+        return kind.cls(), ActorRecord(kind.version, Raw())
+    with suppress(Exception):  # `upgrade` and validators may raise anything.
+        if (record := json.decode(snapshot.record, type=ActorRecord)).version > kind.version:
+            return None
+        state = record.state
+        if record.version < kind.version:
+            upgraded = to_json(kind.cls.upgrade(record.version, from_json(state)))
+            state = keep_unset(upgraded, bytes(state))
+        # Workers are deployed first, and may have added fields. A query saves nothing, so it can ignore those fields.
+        fields = json.decode(state, type=dict[str, Raw]).items()
+        known = {name: value for name, value in fields if name in kind.cls.__struct_encode_fields__}
+        return kind.state.decode(json.encode(known)), record
+    return None
+
+
+async def run_query(
+    method: Method, message: ActorMessage, actor: Durable, record: ActorRecord, snapshot: ActorSnapshot
+) -> Any:
+    """Run a query on a decoded actor. The result and the errors are the same as if a worker had run it."""
+    clock = ActorClock(lambda: snapshot.now, lambda: snapshot.offset)
+    message.sent_ms = clock.to_ms(snapshot.now)
+    turn, before = Turn(message.address, message, clock, record.timers), to_json(actor)
+    args, kwargs = method.arguments.decode(message.args)
+    token = running.set(turn)
+    try:
+        value = method.result.encode_result(await getattr(actor, method.name)(*args, **kwargs))
+    except Exception as error:
+        info = error_info(error)
+        raise RemoteError(info.type, info.message, traceback=info.traceback) from error
+    finally:
+        turn.is_over = True
+        running.reset(token)
+    check_read_only(method, turn, actor, before)
+    return method.decode_result(value)
+
+
+def check_read_only(method: Method, turn: Turn, actor: Durable, before: bytes) -> None:
+    """Raise `ConfigError` if a query had any effect. `before` is the encoded state from before the query ran."""
+    if turn.tells or turn.timers or turn.forgets or to_json(actor) != before:
+        raise ConfigError(
+            f"{method.function.subject} is a query, but it changed the actor or sent something, which was discarded; "
+            "remove @query from the method"
+        )

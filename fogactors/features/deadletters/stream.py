@@ -1,0 +1,68 @@
+"""The records of the dead-letter stream, and their entries in the index."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from fogactors.bus import Message
+from fogactors.bus.base import Bus, Delivery
+from fogactors.errors import BusUnavailable
+from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
+from fogactors.features.steps.store import StepStore
+from fogactors.store import Store
+from fogactors.tasks.deadletter import DEAD_LETTER_KEY
+from fogactors.wire.calls import brief
+from fogactors.wire.codec import encode
+from fogactors.wire.messages import DeadLetter, DeadLetterUpdate
+from fogactors.wire.topology import DLQ_STREAM
+
+UPDATE_TYPE: Final = "dead_letter_fate"
+"""The AMQP `type` of a `DeadLetterUpdate` message. In the stream, an update follows the dead letter it refers to."""
+ERROR_LIMIT: Final = 300
+"""The maximum length of an error message in the dead-letter index, in characters.
+
+The dead letter itself keeps the full text.
+"""
+
+
+async def publish_update(bus: Bus, update: DeadLetterUpdate, *, timeout: float) -> None:
+    """Publish a state change for a dead letter to the dead-letter stream. Raises `BusError`."""
+    await bus.publish(DLQ_STREAM, DEAD_LETTER_KEY, Message(encode(update), type=UPDATE_TYPE), timeout=timeout)
+
+
+async def mark_purged(store: Store, update: DeadLetterUpdate, result_ttl_s: float) -> None:
+    """Remove a dead letter from the index, and expire the steps that were kept for its replay. Raises `StoreError`."""
+    entry = await DeadLetterIndex(store).get(update.id)
+    await DeadLetterIndex(store).mark(update)
+    # A task that has been replayed may be running, in which case it still needs its steps.
+    if entry is not None and entry.task_id and (entry.state, entry.generation) == ("parked", update.generation):
+        await StepStore(store).expire(entry.task_id, result_ttl_s)
+
+
+def entry_of(dead_letter: DeadLetter, offset: int) -> DeadLetterEntry:
+    """Return the index entry for the dead letter at `offset` in the stream."""
+    return DeadLetterEntry(
+        id=dead_letter.id,
+        offset=offset,
+        reason=dead_letter.reason,
+        name=dead_letter.name,
+        task_id=dead_letter.task_id,
+        generation=dead_letter.generation,
+        revision=dead_letter.revision,
+        queue=dead_letter.origin,
+        error=" ".join(brief(dead_letter.error).split())[:ERROR_LIMIT],
+        attempts=dead_letter.attempts,
+        worker=dead_letter.worker,
+        size=len(dead_letter.body),
+        first=dead_letter.first,
+        last=dead_letter.last,
+        correlation_id=dead_letter.correlation_id,
+        traceparent=dead_letter.traceparent,
+    )
+
+
+def stream_offset(delivery: Delivery) -> int:
+    """Return the offset of a record in the dead-letter stream. Raises `BusUnavailable` if the queue is not a stream."""
+    if delivery.offset is None:
+        raise BusUnavailable(f"{DLQ_STREAM} is not a stream; run `fogactors topology diff`")
+    return delivery.offset

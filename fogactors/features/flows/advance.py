@@ -1,0 +1,334 @@
+"""Advance a flow by publishing the steps and error handlers that are ready, or by recording the flow's outcome.
+
+The submitter advances a flow after adding steps, and an executor advances it after a step finishes. The store also
+marks a flow as due when it needs to be advanced, and the reaper advances all due flows. This allows a flow to recover
+from a crash at any of these points:
+
+- After a step's result is recorded: the flow is already marked as due.
+- After steps are claimed: they are claimed again after `Timings.flow_lease_s`.
+- After steps are published: they are claimed again in the same way, unless they have finished. The duplicates have the
+  same IDs, so each step still has one result. Error handlers are claimed and published in the same way.
+- After the flow's result is recorded: the flow becomes due again after `Timings.flow_lease_s`, and is then closed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Final
+
+import anyio
+from msgspec import Raw
+from msgspec.structs import asdict, replace
+
+from fogactors.bus.base import Message, Publishes
+from fogactors.errors import BusError, FlowNotResumable, FogError, MessageTooLarge, StoreError, WireError
+from fogactors.features.flows.events import FlowDelayed, FlowLost
+from fogactors.features.flows.loss import LOST, finish_if_lost
+from fogactors.features.flows.model import START, FlowHead, FlowWork, HandlerRun, ReadyStep, Resumption, WindowTurn
+from fogactors.features.flows.results import FlowFailure, error_of
+from fogactors.features.flows.store import FlowStore
+from fogactors.store import Store
+from fogactors.store.breaker import is_corrupt
+from fogactors.tasks.history import HistoryWriter
+from fogactors.util.timings import Timings
+from fogactors.wire.calls import error_info, from_json, to_json
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
+from fogactors.wire.topology import DLQ_RETENTION_S, TASK_QUEUES, TASKS, WORK_PREFIX
+
+if TYPE_CHECKING:
+    from fogactors.tasks.executor.config import ExecutorConfig
+
+PUBLISH_S: Final = 5.0
+_ABANDONED: Final = ErrorInfo(
+    type="PartiallySubmitted", message="the submitter stopped before the flow was complete; submit it again"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Advancer:
+    """A client that advances flows. Any number of advancers can work on the same flow concurrently.
+
+    Args:
+        bus: The connection on which steps are published.
+        store: The store client.
+        now: A function that returns the current time.
+        result_ttl_s: How long a finished flow and its result are kept, in seconds.
+        worker: The name of this advancer in log events.
+        emit: A function that receives log events.
+        history: The writer for history records. The flow is recorded as the parent of its steps.
+        timings: Internal timeouts and intervals.
+        failed_ttl_s: How long a failed flow is kept so that it can be resumed, in seconds.
+    """
+
+    bus: Publishes
+    store: Store
+    now: Callable[[], datetime]
+    result_ttl_s: float
+    worker: str
+    emit: Callable[[FlowDelayed | FlowLost], None]
+    history: HistoryWriter | None
+    timings: Timings
+    failed_ttl_s: float = DLQ_RETENTION_S
+
+    @classmethod
+    def of(
+        cls,
+        bus: Publishes,
+        store: Store,
+        config: ExecutorConfig,
+        emit: Callable[[object], None],
+        history: HistoryWriter | None,
+        failed_ttl_s: float,
+    ) -> Advancer:
+        """Create the advancer of an executor or a reaper."""
+        ttl_s = config.result_ttl_s
+        return cls(bus, store, config.now, ttl_s, config.worker, emit, history, config.timings, failed_ttl_s)
+
+    @property
+    def flows(self) -> FlowStore:
+        return FlowStore(self.store)
+
+    async def advance(
+        self, flow_id: str, turn: WindowTurn | None = None, *, is_cancelled: bool = False, has_step: bool = False
+    ) -> int | None:
+        """Perform a flow's pending work, and return the number of its steps that are in flight.
+
+        If an error occurs, log it and return `None`. The flow will become due again later.
+
+        If the store has lost the flow, it is recorded as failed, or as cancelled if `is_cancelled` is true. Pass
+        `has_step=True` if the caller has received one of the flow's steps, which proves that the flow existed.
+        """
+        try:
+            if not self.store.clock.is_shared:
+                await self.store.read_clock()
+            published, window = 0, self.timings.flow_window
+            while True:
+                taken, turn = await self.flows.take(flow_id, window, self.timings.flow_lease_s, turn), None
+                if taken.is_finished:
+                    await self._finish(flow_id, taken)
+                elif taken.handlers:
+                    await self._publish_handlers(flow_id, taken.handlers)
+                elif taken.steps:
+                    await self._publish_all(flow_id, taken.steps)
+                elif not taken.in_flight:
+                    store, now, ttl_s = self.store, self.now(), self.result_ttl_s
+                    await finish_if_lost(
+                        store, flow_id, now, ttl_s, self.worker, self.emit, is_cancelled=is_cancelled, has_step=has_step
+                    )
+                published += len(taken.steps)
+                # Stop after publishing one window, so that the caller does not keep serving a fast flow. The flow
+                # remains due, and the executors that run those steps will continue to advance it.
+                if not taken.has_more or published >= window:
+                    return taken.in_flight
+        except Exception as error:  # A corrupt flow can raise any exception, which must not affect other flows.
+            if is_corrupt(error):
+                await self._fail_corrupt(flow_id, error)
+            else:
+                text = str(error) if isinstance(error, FogError) else repr(error)
+                self.emit(FlowDelayed(at=self.now(), worker=self.worker, flow_id=flow_id, error=text))
+            return None
+
+    async def resume(self, flow_id: str) -> bool:
+        """Resume a failed flow, as `FlowHandle.resume` does."""
+        reply = await self._resume(flow_id)
+        if reply == "gone":
+            raise FlowNotResumable(
+                f"cannot resume flow {flow_id}: it has expired or was evicted from the store, or it never existed; "
+                "submit it again, or run `fogactors dlq list` to find the dead letters of its failed steps"
+            )
+        if reply == "incomplete":
+            raise FlowNotResumable(
+                f"cannot resume flow {flow_id}: it was not submitted completely, its data is corrupt, or an earlier "
+                "version of fogactors handled its failure; submit it again"
+            )
+        return reply == "resumed"
+
+    async def replay(self, flow_id: str, number: int, message: bytes, generation: int) -> Resumption:
+        """Resume a flow because a failed step is replayed. `message` is the replay, whose arguments may be edited.
+
+        The flow runs the step if the reply is `resumed` or `unchanged`. Raises `StoreError`.
+        """
+        await self.flows.edit(flow_id, number, generation - 1, message)
+        return await self._resume(flow_id, number, generation)
+
+    async def _resume(self, flow_id: str, number: int = START, generation: int = 0) -> Resumption:
+        reply = await self.flows.resume(flow_id, number, generation)
+        if reply == "resumed" and self.history is not None:
+            with suppress(StoreError):
+                if (state := await self.flows.state(flow_id)) is not None:
+                    flow = as_task(state.head, state.generation)
+                    self.history.add(flow, None, "running", self.now(), flow.created)
+        if reply in ("resumed", "unchanged"):
+            await self.advance(flow_id)
+        return reply
+
+    async def _fail_corrupt(self, flow_id: str, error: Exception) -> None:
+        info = replace(LOST, message=f"the flow's data in the store is corrupt: {error}")
+        self.emit(FlowLost(at=self.now(), worker=self.worker, flow_id=flow_id, error=info.message))
+        result = TaskResult(task_id=flow_id, name="", state="failed", error=info, finished=self.now())
+        try:
+            result.generation = await self.flows.generation(flow_id, START)
+            await self.store.record(result, ttl_s=self.result_ttl_s)
+        except StoreError as failure:
+            if not is_corrupt(failure):  # The script stores the result before it reaches the corrupt data.
+                return
+        with suppress(StoreError):
+            await self.flows.close(flow_id, self.result_ttl_s)
+
+    async def _publish_all(self, flow_id: str, steps: Sequence[ReadyStep]) -> None:
+        now, published, errors = self.now(), list[int](), dict[int, FogError]()
+
+        async def publish(position: int, step: ReadyStep) -> None:
+            try:
+                # Give each step a distinct timestamp, because tasks waiting for a permit are ordered by creation time.
+                await self._publish(_task_of(step, now + timedelta(microseconds=position), self.store.clock.offset))
+                published.append(step.number)
+            except (BusError, WireError) as error:
+                errors[step.number] = error
+
+        async with anyio.create_task_group() as group:
+            for position, step in enumerate(steps):
+                group.start_soon(publish, position, step)
+        if published:
+            await self.flows.confirm(flow_id, published)
+        for number, error in errors.items():
+            if not isinstance(error, (MessageTooLarge, WireError)):  # These errors are permanent and fail the step.
+                raise error
+            step_id, info = f"{flow_id}.{number}", error_info(error)
+            failed = TaskResult(task_id=step_id, name="", state="failed", error=info, finished=now)
+            failed.generation = next(step.generation for step in steps if step.number == number)
+            await self.store.record(failed, ttl_s=self.result_ttl_s)
+
+    async def _publish_handlers(self, flow_id: str, runs: Sequence[HandlerRun]) -> None:
+        now, done, errors = self.now(), list[str](), list[FogError]()
+
+        async def publish(name: str, task: TaskMessage) -> None:
+            try:
+                await self._publish(task)
+            except MessageTooLarge as error:  # This error is permanent, and must not keep the flow from finishing.
+                done.append(name)
+                errors.append(MessageTooLarge(f"error handler {task.name} will not run: {error}"))
+            except BusError as error:
+                errors.append(error)
+            else:
+                done.append(name)
+
+        tasks = {run.name: _handler_of(flow_id, run, now, self.store.clock.offset) for run in runs}
+        async with anyio.create_task_group() as group:
+            for name, task in tasks.items():
+                group.start_soon(publish, name, task)
+        if done:
+            await self.flows.confirm_handlers(flow_id, done)
+        for error in errors:
+            if not isinstance(error, MessageTooLarge):
+                raise error
+            self.emit(FlowDelayed(at=now, worker=self.worker, flow_id=flow_id, error=str(error)))
+
+    async def _publish(self, task: TaskMessage) -> None:
+        # The exchange is not stored with the step. Otherwise, a submitter could use the reaper's permissions to publish
+        # to any exchange.
+        queue = task.origin or ""
+        exchange, key = (TASK_QUEUES, queue) if queue.startswith(WORK_PREFIX) else (TASKS, queue.removeprefix("tasks."))
+        message = Message(encode(task), type="task", correlation_id=task.correlation_id)
+        await self.bus.publish(exchange, key, message, mandatory=True, timeout=PUBLISH_S)
+        if self.history is not None:
+            self.history.add(task, queue, "queued", task.created)
+
+    async def _finish(self, flow_id: str, taken: FlowWork) -> None:
+        flows, state, page = self.flows, taken.state, taken.last_results
+        if state is None or state.end is None:
+            return
+        last = page.items[0] if page is not None else None
+        result = replace(failure_of(state.head, _ABANDONED, self.now()), generation=state.generation)
+        if state.end < START:
+            note = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
+            result = replace(result, state="succeeded", error=None, code="gathered", note=note)
+        elif isinstance(last, TaskResult):
+            if state.end == START or last.state == "succeeded":
+                result = replace(result, state=last.state, error=last.error, value=last.value, note=last.note)
+                result.skipped, result.code, result.see = last.skipped, last.code, last.see
+            elif last.code == "flow_cancelled":
+                result = replace(result, state="cancelled", error=None)
+            else:
+                result = replace(result, error=error_of(last))
+            if result.state == "succeeded":  # The last step may be in a returned flow that is newer than the head.
+                result.result_ttl = state.head.result_ttl or last.result_ttl
+            elif result.state == "cancelled":  # Use the default TTL, as `cancel` does.
+                result.result_ttl = None
+        is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
+        if self.history is not None and (is_new or state.end == START):
+            flow = as_task(state.head, state.generation)
+            # Record the value only under the last step. The console redacts values by task name, so a copy recorded
+            # under the flow would not be redacted.
+            self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
+        await flows.close(flow_id, result.result_ttl or self.result_ttl_s, state.generation, self.failed_ttl_s)
+
+
+def as_task(head: FlowHead, generation: int = 0) -> TaskMessage:
+    """Represent a flow as a task message, for the history and for traces."""
+    return TaskMessage(**asdict(head), generation=generation)
+
+
+def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
+    """Build the `TaskResult` for a failed flow."""
+    return TaskResult(
+        task_id=head.id,
+        name=head.name,
+        state="failed",
+        error=error,
+        created=head.created,
+        finished=now,
+        correlation_id=head.correlation_id,
+        traceparent=head.traceparent,
+        result_ttl=head.result_ttl,
+    )
+
+
+def _handler_of(flow_id: str, run: HandlerRun, now: datetime, clock_offset: float | None) -> TaskMessage:
+    """Return the task message for a run of an error handler.
+
+    The handler is an ordinary task with a separate ID, so it runs even though the flow has finished.
+    """
+    task = _task_of(ReadyStep(START, run.task, run.is_repeat), now, clock_offset)
+    task.not_before = task.not_before or now  # As after a gather, only one of several duplicates can start.
+    if task.parameter is not None:
+        failure = FlowFailure(flow_id=flow_id, error=_ABANDONED)
+        if run.failure:
+            result = decode(run.failure, TaskResult)
+            step_id = None if result.task_id in ("", flow_id) else result.task_id
+            error, name = error_of(result) or _ABANDONED, result.name if step_id else ""
+            failure = FlowFailure(flow_id=flow_id, step_id=step_id, name=name, state=result.state, error=error)
+        task.args = Raw(to_json(from_json(task.args, dict[str, Raw]) | {task.parameter: failure}))
+    return replace(task, id=f"{flow_id}.error{run.name}", after=None, parameter=None, is_optional=False)
+
+
+def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> TaskMessage:
+    """Return the task message for a step, with its delay and deadline measured from `now`.
+
+    The message is published immediately, and the executor enforces the delay.
+    """
+    task = decode(bytes(step.task), TaskMessage)
+    if step.generation > task.flow_generation:  # The flow was resumed, so the step starts over.
+        if task.hops:  # This is a copy of a published message, and its delay has already elapsed.
+            task.not_before = task.wait_s = task.deadline = None
+        task.generation = task.flow_generation = step.generation
+        task.attempt, task.crashes, task.unknown_s, task.sequence = 1, 0, 0.0, None
+    was_deferred, task.sequence = task.sequence is not None, step.sequence or None
+    if was_deferred:  # The times were set when the step was first published.
+        return task
+    if task.deadline is not None:
+        task.deadline += now - task.created
+    if task.wait_s:
+        task.not_before = now + timedelta(seconds=task.wait_s)
+    elif task.after is not None and task.after < START:
+        # Give each duplicate message a different start time, so that only one of them can start (see `AttemptStart`).
+        # This prevents the step that follows a `gather` from running twice.
+        task.not_before = task.not_before + timedelta(microseconds=now.microsecond) if task.not_before else now
+    task.created, task.clock_offset = now, clock_offset
+    # A nonzero hop count makes the executor check for an existing result before it runs a duplicate.
+    task.hops = int(step.is_repeat)
+    return task

@@ -1,0 +1,443 @@
+"""The `chain` and `gather` functions, and the plan that converts a flow into nodes for the store.
+
+`chain`, `gather` and `on_error` correspond to Celery's chain, chord and `link_error`. `errors="return"` works like
+`return_exceptions` in `asyncio.gather`.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, cast, overload
+
+from fogactors.errors import FlowDefinitionError
+from fogactors.features.flows.handle import FlowClient, FlowHandle, empty_flow_id
+from fogactors.features.flows.model import END, START, FlowNode
+from fogactors.features.flows.results import FlowFailure, Outcome, paged_type
+from fogactors.features.flows.typecheck import fits, type_name
+from fogactors.tasks.context import step_decoder
+from fogactors.tasks.task import PartialCall, TaskCall, TaskDef, Work
+from fogactors.wire.calls import from_json, to_json
+
+R = TypeVar("R")
+
+MAX_DEPTH: Final = 100
+"""The maximum nesting depth of `gather` and `on_error`. It is limited because flows are traversed recursively."""
+
+
+class Flow(Work[R]):
+    """A group of tasks that run in sequence or in parallel. Create one with `chain` or `gather`.
+
+    Nothing runs until the flow is submitted::
+
+        flow = chain(fetch.call(url), resize.partial(width=64), upload)
+        handle = await flow.submit()
+        location = await handle.result(timeout=60)
+
+    A flow can also be a step of another flow, and a step can return a flow to run in its place. The type parameter `R`
+    is the type of the flow's result.
+
+    Args:
+        kind: `chain` or `gather`, which is used in the flow's name.
+        steps: The steps of the flow. The constructor reads them only as far as the first step that contains a task.
+
+    Attributes:
+        first: The task of the first step, or `None` if the flow consists of empty gathers.
+        name: The name shown in the flow's result and status, such as `chain(shop.fetch)`.
+    """
+
+    def __init__(self, kind: str, steps: Iterable[object]) -> None:
+        tasks = (step.first if isinstance(step, Flow) else step.task for step in map(_checked, steps))
+        self.first: TaskDef[..., Any] | None = next(filter(None, tasks), None)
+        self.name = f"{kind}({self.first.name if self.first else ''})"
+
+    def __repr__(self) -> str:
+        return f"<flow {self.name}>"
+
+    def on_error(self, handler: TaskDef[..., Any] | TaskCall[Any] | PartialCall[Any]) -> Flow[R]:
+        """Return a flow that submits an error handler if this flow fails.
+
+        The new flow can be submitted, or used as a step of another flow::
+
+            flow = chain(fetch.call(url), upload).on_error(alert)
+
+        The handler is submitted once, even if several steps fail, and once more if the flow fails again after it was
+        resumed. It does not change the flow's outcome, and does not run if the flow is cancelled.
+
+        Args:
+            handler: A task, a `task.partial(...)` or a `task.call(...)`. For a task or a partial call, the first
+                unbound parameter receives a `FlowFailure`.
+
+        Returns:
+            A flow with the same steps and the same result.
+
+        Raises:
+            FlowDefinitionError: The handler is not a task, a call or a partial call.
+        """
+        if isinstance(checked := _checked(handler), Flow):
+            raise FlowDefinitionError(
+                f"an error handler must be a single task, not {checked.name}; use a task that submits that flow"
+            )
+        return _Guarded(self, checked)
+
+    @step_decoder(
+        lambda self, stored, _: self.restore_handle(from_json(stored, str), self.first and self.first.service)
+    )
+    async def submit(self) -> FlowHandle[R]:
+        """Submit the flow to the service that its tasks belong to.
+
+        This method returns once the whole flow is in the store, and does not wait for the steps to finish. Large flows
+        are stored in batches, so the first steps may start before the method returns. If an error occurs after the
+        first batch has been stored, but before the last, the flow fails.
+
+        Returns:
+            A handle for getting the flow's result, checking its status or cancelling it.
+
+        Raises:
+            FlowDefinitionError: A step's parameters do not match its inputs, or the tasks do not all belong to the
+                same service.
+            StoreUnavailable: The store is unavailable. If it failed while the flow was being stored, and did not
+                recover within 20 seconds, the flow may still run. The message then contains the flow's ID.
+            MessageTooLarge: The arguments of a step exceed the size limit of the payload store.
+            Exception: Any exception that a generator of `gather` members raises is propagated.
+        """
+        if self.first is None:
+            return empty_handle(self)
+        return cast("FlowHandle[R]", await self.first.service.submit(self))
+
+    def restore_handle(self, flow_id: str, service: FlowClient | None) -> FlowHandle[R]:
+        """Rebuild the handle of an earlier submission of this flow. `Context.step` uses this method internally.
+
+        Args:
+            flow_id: The ID of the submitted flow.
+            service: The service to which the flow was submitted.
+
+        Returns:
+            A handle that decodes the result according to this flow's result type.
+        """
+        plan = Plan(self, is_trial=True)
+        for _ in plan:  # The plan determines the result type as a side effect of iteration.
+            pass
+        return FlowHandle(flow_id, service, name=self.name, returns=plan.returns)
+
+
+Step: TypeAlias = TaskDef[..., R] | TaskCall[R] | PartialCall[R] | Flow[R]
+
+
+class _Chain(Flow[R]):
+    def __init__(self, kind: str, steps: tuple[object, ...]) -> None:
+        super().__init__(kind, steps)
+        self.steps: list[object] = []
+        # Flatten nested chains, so that extending a chain in a loop does not increase its depth.
+        for step in map(_checked, steps):
+            self.steps += step.steps if isinstance(step, _Chain) else [step]
+
+
+class _Gather(Flow[R]):
+    """The parallel part of a `gather` flow, excluding its `into` step.
+
+    `known` holds the members that can be read without consuming a generator.
+    """
+
+    def __init__(self, members: Iterable[object], returns_errors: bool) -> None:
+        self.returns_errors = returns_errors
+        self.known: Sequence[object]
+        self._rest: Iterator[object] | None = None
+        if isinstance(members, Sequence):
+            self.known = members
+            super().__init__("gather", members)
+        else:  # An iterable that is not a sequence, such as a progress bar, may wrap a generator.
+            self.known, rest = (known := list[object]()), iter(members)
+            super().__init__("gather", (known.append(member) or member for member in rest))
+            self._rest = rest if self.first else None
+        self._is_read = False
+
+    def read(self) -> Iterable[object]:
+        """Return all members."""
+        if self._rest is None:
+            return self.known
+        if self._is_read:
+            raise FlowDefinitionError(
+                f"the generator passed to {self.name} has already been consumed; "
+                "call gather() again with a new generator, or pass a list"
+            )
+        self._is_read = True
+        return itertools.chain(self.known, self._rest)
+
+
+class _Guarded(Flow[R]):
+    """A flow with an error handler."""
+
+    def __init__(self, flow: Flow[R], handler: TaskCall[Any] | PartialCall[Any]) -> None:
+        self.first, self.name = flow.first, flow.name
+        self.flow = flow
+        self.handler = handler
+
+
+class Outlined(Flow[Any]):
+    """A flow that a task has returned. It is already planned, and its nodes have the messages from `draft`."""
+
+    def __init__(self, name: str, nodes: list[FlowNode]) -> None:
+        self.first, self.name = None, name
+        self.nodes = nodes
+
+
+def empty_handle(flow: Flow[R]) -> FlowHandle[R]:
+    """Return the handle of a flow that has nothing to run."""
+    return flow.restore_handle(empty_flow_id(to_json(empty_result(flow))), None)
+
+
+def empty_result(flow: object) -> object:
+    """Return the result of a flow that consists of empty gathers, and therefore has nothing to run."""
+    part = _checked(flow)
+    if isinstance(part, _Gather):
+        return [Outcome(each) if part.returns_errors else each for each in map(empty_result, part.known)]
+    return empty_result(part.steps[-1] if isinstance(part, _Chain) else cast("_Guarded[Any]", part).flow)
+
+
+def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
+    """Create a flow that runs its steps in sequence.
+
+    Each step starts after the previous step succeeds, and can receive that step's result::
+
+        handle = await chain(fetch.call(url), resize.partial(width=64), upload).submit()
+
+    Args:
+        *steps: The steps to run, in order. A task or a `task.partial(...)` receives the previous result in its first
+            unbound parameter. A `task.call(...)` already has all its arguments, so it ignores the previous result.
+            A nested flow passes the previous result to its own first steps.
+
+    Returns:
+        A flow whose result is the result of the last step. If a step raises `Skip`, the remaining steps do not run, and
+        the result is `None`.
+
+    Raises:
+        FlowDefinitionError: There are no steps, or a step is not a task, a call, a partial call or a flow.
+    """
+    if not steps:
+        raise FlowDefinitionError("cannot create an empty chain; pass at least one step")
+    return _Chain("chain", steps)
+
+
+@overload
+def gather(members: Iterable[Step[Any]], *, into: Step[R], errors: Literal["raise", "return"] = "raise") -> Flow[R]: ...
+@overload
+def gather(members: Iterable[Step[R]], *, errors: Literal["raise"] = "raise") -> Flow[list[R]]: ...
+@overload
+def gather(members: Iterable[Step[R]], *, errors: Literal["return"]) -> Flow[list[Outcome[R]]]: ...
+def gather(members: object, *extra: object, into: Step[Any] | None = None, errors: str = "raise") -> Flow[Any]:
+    """Create a flow that runs its members in parallel and collects their results.
+
+    For example, this measures each URL and then passes the list of sizes to `total`::
+
+        handle = await gather((measure.call(url) for url in urls), into=total).submit()
+
+    Args:
+        members: The steps to run, in any form that `chain` accepts. A generator is read immediately up to the first
+            member that contains a task, and the rest is read when the flow is submitted. The iterable may be empty.
+        into: An optional step that runs after all members have finished. It receives their results in member order,
+            as a list or as `Results`, depending on its annotation. Members that raised `Skip` are left out, unless
+            `errors` is `"return"`.
+        errors: How to handle a failed member. With `"raise"` (the default), the whole flow fails. With `"return"`,
+            the flow continues, and each result is an `Outcome` that holds either a value or an error.
+
+    Returns:
+        A flow whose result is the result of `into`, or the list of member results if `into` is omitted.
+
+    Raises:
+        FlowDefinitionError: An argument is invalid.
+    """
+    if extra:
+        raise FlowDefinitionError("gather takes a single list or generator of steps; use gather([a, b], into=c)")
+    if errors not in ("raise", "return"):
+        raise FlowDefinitionError(f"errors must be 'raise' or 'return', not {errors!r}")
+    if not isinstance(members, Iterable):
+        raise FlowDefinitionError(f"cannot gather {members!r:.80}; pass a list or a generator of steps")
+    gathered = _Gather[Any](cast("Iterable[object]", members), errors == "return")
+    return gathered if into is None else _Chain("gather", (gathered, into))
+
+
+def _checked(step: object) -> TaskCall[Any] | PartialCall[Any] | _Chain[Any] | _Gather[Any] | _Guarded[Any]:
+    if isinstance(step, TaskDef):
+        return cast("TaskDef[..., Any]", step).partial()
+    if isinstance(step, (list, Iterator)):
+        raise FlowDefinitionError(
+            "a list or a generator is not a valid flow step; "
+            "use chain(*steps) to run its steps in sequence, or gather(steps) to run them in parallel"
+        )
+    if not isinstance(step, (TaskCall, PartialCall, _Chain, _Gather, _Guarded)):
+        raise FlowDefinitionError(f"{step!r:.80} is not a valid flow step; use a task, a task.call(...) or a flow")
+    return cast("Any", step)
+
+
+# -- the plan
+
+
+class Planned(NamedTuple):
+    """A flow node whose message has not been built yet.
+
+    If the node is a step or a handler, `call` is its task call, and `parameter` is the parameter that receives the
+    previous result or the failure, if any.
+    """
+
+    node: FlowNode
+    call: TaskCall[Any] | PartialCall[Any] | None = None
+    parameter: str | None = None
+
+
+class _Output(NamedTuple):
+    """The final node of a subflow.
+
+    `types` maps each possible result type to the name of a step that returns that type. `may_be_gather` is true for
+    a gather, and for a step that may return one.
+    """
+
+    node: int
+    types: dict[Any, str]
+    may_be_gather: bool = False
+
+
+class _Exits(NamedTuple):
+    """The slots that a subflow fills for each outcome, and its error handler. The fields match those of `FlowNode`."""
+
+    slot: str = END
+    error_slot: str = END
+    skip_slot: str = END
+    handler: int = 0
+
+
+class Plan:
+    """An iterable over the nodes of a flow, in the order that `FlowStore.add` expects.
+
+    Iteration consumes the flow's generators and does not keep the nodes in memory.
+
+    Args:
+        flow: The flow to plan.
+        is_trial: Whether to read only the first member of each generator. This finds errors before any step runs.
+
+    Attributes:
+        types: The possible types of the flow's result, each with the name of a step that returns it. They are set once
+            the iteration is complete.
+
+    Raises:
+        FlowDefinitionError: The iteration reached an invalid step.
+    """
+
+    def __init__(self, flow: Flow[Any], *, is_trial: bool = False) -> None:
+        self.types: dict[Any, str] = {}
+        self._flow = flow
+        self._is_dry_run = is_trial
+        self._steps = itertools.count(1)
+        self._gathers = itertools.count(-1, -1)
+        self._inside: list[Flow[Any]] = []
+
+    @property
+    def returns(self) -> Any:
+        """The type of the flow's result, or `Any` if several types are possible or the iteration is incomplete."""
+        return next(iter(self.types)) if len(self.types) == 1 else Any
+
+    def __iter__(self) -> Iterator[Planned]:
+        if isinstance(self._flow, Outlined):
+            yield from map(Planned, self._flow.nodes)
+        else:
+            self.types = (yield from self._part(self._flow, _Output(START, {}), _Exits())).types
+
+    def _part(self, part: object, before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
+        step = _checked(part)
+        if isinstance(step, _Chain):
+            for each in step.steps[:-1]:
+                before = yield from self._part(each, before, exits._replace(slot=""))
+            return (yield from self._part(step.steps[-1], before, exits))
+        if isinstance(step, Flow):
+            if step in self._inside:
+                raise FlowDefinitionError(f"{step.name} contains itself, so it would never finish; remove the cycle")
+            if len(self._inside) == MAX_DEPTH:
+                raise FlowDefinitionError(f"{step.name} is nested inside {MAX_DEPTH} other flows; flatten the flow")
+            self._inside.append(step)
+            nested = (
+                self._gather(step, before, exits) if isinstance(step, _Gather) else self._guard(step, before, exits)
+            )
+            output = yield from nested
+            self._inside.pop()
+            return output
+        node = FlowNode(
+            number=next(self._steps),
+            slot=exits.slot,
+            error_slot=exits.error_slot,
+            skip_slot="" if exits.skip_slot == exits.slot else exits.skip_slot,
+            after=before.node,
+            handler=exits.handler,
+            name=step.task.name,
+        )
+        yield self._planned(node, step, before)
+        return _Output(node.number, {step.task.returns: node.name}, step.task.returns_flow)
+
+    def _guard(self, flow: _Guarded[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
+        node = FlowNode(
+            number=next(self._gathers),
+            error_slot=exits.error_slot,
+            handler=exits.handler,
+            name=flow.handler.task.name,
+            handles="flow" if (before.node, exits.slot) == (START, END) else "part",
+        )
+        yield self._planned(node, flow.handler, _Output(node.number, {FlowFailure: "on_error"}))
+        return (yield from self._part(flow.flow, before, exits._replace(handler=node.number)))
+
+    def _gather(self, flow: _Gather[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
+        number, members, types = next(self._gathers), 0, dict[Any, str]()
+        for member in flow.known if self._is_dry_run else flow.read():
+            own = f"{number}:{members}"
+            # A failure that the gather returns as a value does not reach the enclosing handlers.
+            inner = _Exits(own, own, own) if flow.returns_errors else exits._replace(slot=own, skip_slot=own)
+            types |= (yield from self._part(member, before, inner)).types
+            members += 1
+        after, returns_errors = START if members else before.node, flow.returns_errors
+        yield Planned(
+            FlowNode(number=number, slot=exits.slot, after=after, members=members, returns_errors=returns_errors)
+        )
+        if returns_errors:
+            types = {Outcome[kind]: name for kind, name in types.items()}
+        return _Output(number, {list[kind]: f"gather({name})" for kind, name in types.items()}, may_be_gather=True)
+
+    def _planned(self, node: FlowNode, call: TaskCall[Any] | PartialCall[Any], before: _Output) -> Planned:
+        task, first = call.task, self._flow.first or call.task
+        if task.service is not first.service:
+            raise FlowDefinitionError(f"a flow cannot mix tasks from different services: {first.name}, {task.name}")
+        if task.settings.id is not None:
+            raise FlowDefinitionError(f"step {task.name} cannot use the id option, because it gets its flow's ID")
+        if task.settings.unique or task.settings.idempotency_key is not None:
+            raise FlowDefinitionError(
+                f"step {task.name} cannot use an idempotency key or the unique option; "
+                "use .options() to set idempotency_key and unique to None"
+            )
+        return Planned(node, call, _parameter(call, before) if isinstance(call, PartialCall) else None)
+
+
+def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
+    """Return the name of the parameter that receives the previous step's result, or `None` if there is none.
+
+    Raises `FlowDefinitionError` if a required argument is missing or the types are incompatible.
+    """
+    task = step.task
+    receiver = step.open[0] if step.open and before.node != START else None
+    for name in step.open:
+        if name != receiver and task.parameters[name].is_required:
+            how = "call" if receiver is None else "partial"
+            raise FlowDefinitionError(f"step {task.name} is missing argument {name!r}; pass it with .{how}({name}=...)")
+    if receiver is None:
+        return None
+    declared = wanted = task.parameters[receiver].type
+    if (item := paged_type(declared)) is not None:
+        if not before.may_be_gather or task.mode != "async":
+            raise FlowDefinitionError(
+                f"step {task.name}: a Results parameter requires an async task that directly follows a gather; "
+                f"annotate {receiver!r} as a list instead"
+            )
+        wanted = list[item]
+    for given, source in before.types.items():
+        if not fits(given, wanted):
+            raise FlowDefinitionError(
+                f"{source} returns {type_name(given)}, but the next step {task.name} takes "
+                f"{receiver}: {type_name(declared)}; change one of the annotations"
+            )
+    return receiver

@@ -1,0 +1,308 @@
+"""The executor's support for flows.
+
+The executor reads a step's input before the step runs, stores any flow that the step returns, and advances the flow
+afterward.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, cast
+
+import anyio
+from msgspec import Raw, structs
+from msgspec.structs import replace
+
+from fogactors.errors import FogError, StoreError, StoreUnavailable, TaskResultError, WireError
+from fogactors.features.flows.advance import Advancer
+from fogactors.features.flows.model import ResultPage, WindowTurn
+from fogactors.features.flows.results import current_results, paged_type, read_items, read_value
+from fogactors.features.flows.returned import Replacer
+from fogactors.features.flows.store import FlowStore
+from fogactors.tasks import slot
+from fogactors.tasks.client.hooks import ClientHooks
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
+from fogactors.tasks.executor.outcomes import (
+    AttemptOutcome,
+    Cancelled,
+    Duplicate,
+    FailedPermanently,
+    Mismatch,
+    NotRun,
+    Outcome,
+    Postponed,
+    Returned,
+    Succeeded,
+)
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.values import decode_value
+from fogactors.tasks.retry import backoff_for_hops
+from fogactors.tasks.task import Outline, TaskDef
+from fogactors.tasks.times import longest_s
+from fogactors.util.clock import loop_time
+from fogactors.util.latency import REMOTE_S
+from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
+from fogactors.wire.codec import amend, encode
+from fogactors.wire.ids import FLOW, flow_of, is_replay, node_of
+from fogactors.wire.messages import TaskMessage
+
+COLLECT_S: Final = 0.1
+"""The delay in seconds before advancing a flow that has a full window in flight. Larger batches are cheaper."""
+HEAD_START_S: Final = 0.003
+"""The delay in seconds between sending a step's result and advancing its flow early. See `settling`."""
+TURNS: Final = 8
+"""The maximum number of waiting flows per queue that an executor advances concurrently."""
+_PAST_END: Final = 2**32
+"""A position after the last result of any gather. Reading from there transfers no results."""
+_REPLACED: Final = "it returned a flow, whose result goes to the next step or to the enclosing flow"
+
+
+class FlowHooks(ExecutorHooks):
+    """The hooks that prepare flow steps and advance their flows."""
+
+    def __init__(self, executor: ExecutorContext) -> None:
+        super().__init__(executor)
+        config, store = executor.config, executor.store
+        self._advancer = Advancer.of(executor.bus, store, config, executor.emit, executor.history, config.step_ttl_s)
+        longest = longest_s(config.consumer_timeout_s)
+        options: dict[str, Any] = {"max_time_limit_s": longest, "routes": config.routes, "timings": config.timings}
+        direct = Submitter(executor.bus, store, executor.tiers, ClientHooks(), **options).direct
+        self._replacer = Replacer(structs.replace(direct, payloads=executor.payloads))
+        self._flows = FlowStore(store)
+        self._window = config.timings.flow_window
+        self._store = executor.guarded
+        self._jobs = executor.jobs
+        self._readers: dict[HeldTask, Callable[[], AsyncIterator[Any]]] = {}
+        """The function that reads the input of each step that takes a `Results` argument."""
+        self._finished_cache: dict[str, asyncio.Future[Cancelled | None]] = {}
+        self._advanced_early_at = -math.inf
+        self._advancing: dict[str, bool] = {}
+        """Maps each flow that is being advanced to whether another of its steps has finished in the meantime."""
+        self._received: dict[str, int] = {}
+        """Maps each queue whose window is being released to the highest sequence number received from that queue."""
+
+    def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
+        return FLOW in task.id
+
+    async def prepare(self, held: HeldTask) -> Outcome | None:
+        """Add the previous step's result to a step's arguments. A limit's key may depend on that result."""
+        prepared = await self._with_input(held)
+        if not isinstance(prepared, TaskMessage):
+            return prepared
+        held.task = prepared
+        reason = held.definition.mismatch(prepared.args)
+        return Mismatch(reason) if reason else None
+
+    def enter(self, held: HeldTask) -> None:
+        if held in self._readers:
+            current_results.set(self._readers[held])
+
+    def forget(self, held: HeldTask) -> None:
+        self._readers.pop(held, None)
+
+    async def _with_input(self, held: HeldTask) -> TaskMessage | Outcome:
+        """Return a step with the previous result added to its arguments, or its outcome if it must not run."""
+        task = held.task
+        if (flow_id := flow_of(task)) is None:
+            return task
+        self._on_received(task)
+        if is_replay(task):
+            return await self._hand_over(task) or await self._add_input(held, flow_id)
+        if task.parameter is None:
+            return await self._check_flow(task, flow_id) or task
+        # The two requests share one round trip. An error must not cancel the check, which other steps may await.
+        outcome, prepared = await asyncio.gather(self._check_flow(task, flow_id), self._add_input(held, flow_id))
+        return outcome or prepared
+
+    async def _add_input(self, held: HeldTask, flow_id: str) -> TaskMessage | Outcome:
+        task = held.task
+        if task.after is None or task.parameter is None:
+            return task
+        parameter = held.definition.parameters.get(task.parameter)
+        try:
+            args = from_json(task.args, dict[str, Raw])
+            if parameter is not None and (item := paged_type(parameter.type)) is not None:
+                if await self._is_ahead(task, flow_id, task.after):
+                    return Postponed(backoff_for_hops(task.hops))
+                self._readers[held] = partial(self._read_with_retry, flow_id, task.after, item)
+                value = b"{}"
+            elif task.parameter in args:  # The step is a replay, or has already waited here for a permit.
+                return task
+            elif self._store.is_unavailable:
+                raise StoreUnavailable
+            else:
+                read = partial(self._flows.results, flow_id)
+                try:
+                    value = await read_value(read, task.after)
+                except TaskResultError:
+                    if await self._is_ahead(task, flow_id, task.after):
+                        return Postponed(backoff_for_hops(task.hops))
+                    value = await read_value(read, task.after)  # The input may have arrived since the first read.
+            return replace(task, args=Raw(to_json(args | {task.parameter: Raw(value)})))
+        except StoreError as error:
+            return NotRun(f"the previous step's result cannot be read: {error}")
+        except (TaskResultError, WireError, *BAD_VALUE) as error:
+            return FailedPermanently("bad_arguments", error_info(error))
+
+    async def replace(self, task: TaskMessage, returned: Outline) -> AttemptOutcome:
+        """Replace a step with the flow that it returned, and return the outcome of the step's attempt.
+
+        For any other task, submit the flow. An error is then raised as if the task had called `Flow.submit` itself.
+        """
+        if (node := node_of(task.id)) is None or node[0] != task.causation_id or is_replay(task):
+            flow_id = await self._replacer.submit(task, returned, self._advancer)
+            return Succeeded(Raw(b"null"), f"it is the result of the flow {flow_id}", flow_id=flow_id)
+        try:
+            reply = await self._replacer.replace(*node, task, returned)
+        except FogError as error:  # A retry would return the same flow.
+            return FailedPermanently("failed", error_info(error))
+        if reply == "wait":
+            return NotRun("its flow is still being submitted, or the store is unavailable or low on memory")
+        return Succeeded(Raw(b"null"), _REPLACED) if reply == "replaced" else Cancelled()
+
+    def cancelled(self, task_id: str) -> None:
+        """Discard a flow's cached state, so that its next step reads the state from the store."""
+        self._finished_cache.pop(task_id, None)
+
+    async def settling(self, held: HeldTask, outcome: Outcome) -> None:
+        """On a remote worker, advance a step's flow while its result is still in transit, which saves a round trip.
+
+        Advancing a flow is always safe. If this request overtakes the result, it finds no work, and `settled`
+        advances the flow as usual. To limit the extra load, this happens at most once per round trip.
+        """
+
+        async def advance(flow_id: str) -> None:
+            await asyncio.sleep(HEAD_START_S)
+            await self._advancer.advance(flow_id, is_cancelled=self._executor.is_cancelled(flow_id), has_step=True)
+
+        now, round_trip_s = loop_time(), self._advancer.store.round_trip.seconds
+        is_due = isinstance(outcome, Succeeded) and REMOTE_S <= round_trip_s <= now - self._advanced_early_at
+        if is_due and (flow_id := flow_of(held.task)) is not None and not self._store.is_unavailable:
+            self._advanced_early_at = now
+            self._jobs.start(advance(flow_id))
+
+    def settled(self, held: HeldTask, outcome: Outcome) -> None:
+        if not isinstance(outcome, Returned):
+            self._advance_after(held.task)
+
+    def rejected(self, task: TaskMessage) -> None:
+        self._advance_after(task)
+
+    def _advance_after(self, task: TaskMessage) -> None:
+        """Advance a step's flow. If the store is unavailable, the reaper advances the flow later."""
+        if (flow_id := flow_of(task)) is not None and not self._store.is_unavailable:
+            self._on_received(task)
+            if flow_id not in self._advancing:
+                self._jobs.start(self._advance(flow_id))
+            self._advancing[flow_id] = True
+
+    async def _advance(self, flow_id: str) -> None:
+        while self._advancing[flow_id]:
+            self._advancing[flow_id] = False
+            is_cancelled = self._executor.is_cancelled(flow_id)
+            in_flight = await self._advancer.advance(flow_id, is_cancelled=is_cancelled, has_step=True) or 0
+            await asyncio.sleep(COLLECT_S * min(1, in_flight / self._window))
+        del self._advancing[flow_id]
+
+    async def defer(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> bool:
+        """Try to defer an updated copy of a step in the store. Return `False` if it must use a delay queue instead."""
+        # The start time of a deferred step can only be checked with the store's clock.
+        if not held.task.sequence or (node := node_of(held.task.id)) is None or not self._store.clock.is_shared:
+            return False
+        copy = amend(held.delivery.body, changes | {"wait_s": None}, held.delivery.content_type)
+        return bool(await self._store.read(partial(self._flows.defer, *node, copy, delay_s, self._window)))
+
+    def _on_received(self, task: TaskMessage) -> None:
+        """Release the window up to a step's sequence number. Do not call this for a step that may be requeued."""
+        if task.sequence and task.origin:
+            if task.origin not in self._received:
+                self._jobs.start(self._release(task.origin))
+            self._received[task.origin] = max(task.sequence, self._received.get(task.origin, 0))
+
+    async def _release(self, queue: str) -> None:
+        """Report a queue's progress to the store, and advance the flows that are waiting for its window."""
+        advancer, timings, reported, turns = self._advancer, self._advancer.timings, 0, list[WindowTurn]()
+        while turns or reported < self._received[queue]:
+            sequence = self._received[queue]
+            release = partial(self._flows.release, queue, sequence, self._window, timings.flow_lease_s, TURNS)
+            if (reply := await self._store.read(release)) is None:
+                if self._store.is_draining:  # The next report or a probe replaces this one.
+                    break
+                await asyncio.sleep(timings.retry_s)
+                continue
+            reported, turns = sequence, reply
+            async with anyio.create_task_group() as group:
+                for turn in turns:
+                    group.start_soon(advancer.advance, turn.flow_id, turn)
+            if len(turns) < TURNS:
+                await asyncio.sleep(COLLECT_S)
+        del self._received[queue]
+
+    async def _is_ahead(self, task: TaskMessage, flow_id: str, after: int) -> bool:
+        """Return whether a step's input is missing because the store was restored to a time before it was recorded.
+
+        The step must then wait for the earlier steps to run again.
+        """
+
+        async def ask() -> bool:
+            return await self._flows.results(flow_id, after, _PAST_END) is None
+
+        return not is_replay(task) and bool(await self._store.read(ask))
+
+    async def _hand_over(self, replay: TaskMessage) -> Duplicate | NotRun | None:
+        """Resume a replayed step's flow, which republishes the step. Return `None` if the step must run without it.
+
+        `fogactors dlq replay` resumes flows itself, so this applies to the automatic replays of the reaper.
+        """
+        flow_id, number = cast("tuple[str, int]", node_of(replay.id))
+        try:
+            reply = await self._advancer.replay(flow_id, number, encode(replay), replay.generation)
+        except StoreError as error:
+            return NotRun(f"its flow cannot be resumed: {error}")
+        return Duplicate() if reply in ("resumed", "unchanged") else None
+
+    async def _check_flow(self, task: TaskMessage, flow_id: str) -> Cancelled | None:
+        """Return a step's outcome if its flow has finished or expired. Return `None` if the store does not reply."""
+        if (reply := self._finished_cache.get(flow_id)) is not None:
+            outcome = await asyncio.shield(reply)
+            if outcome is None or not task.flow_generation:  # The flow may have been resumed since it was cached.
+                return outcome
+
+        async def ask() -> Cancelled | None:
+            state = await self._flows.state(flow_id)
+            if state is None:
+                return Cancelled()
+            return None if state.end is None else Cancelled(may_resume=state.has_failed)
+
+        reply = self._finished_cache[flow_id] = self._jobs.loop.create_future()
+        reply.set_result(await self._store.read(ask))
+        self._jobs.loop.call_later(self._advancer.timings.flow_cache_s, self.cancelled, flow_id)
+        return reply.result()
+
+    async def _read_with_retry(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
+        """Yield a gather's results to a running task.
+
+        If the store is unavailable, the task releases its slot and retries until it reaches its time limit.
+        """
+
+        async def read(node: int, start: int) -> ResultPage | None:
+            with suppress(StoreUnavailable):
+                return await self._flows.results(flow_id, node, start)
+            return await slot.waiting(partial(retry, node, start))
+
+        async def retry(node: int, start: int) -> ResultPage | None:
+            while True:
+                with suppress(StoreUnavailable):
+                    return await self._flows.results(flow_id, node, start)
+                await anyio.sleep(self._advancer.timings.retry_s)
+
+        payloads = self._executor.payloads
+        async for each in read_items(read, gather, payloads):
+            _pins = has_references(each) and await payloads.retry_transfer(partial(payloads.fetch, each))
+            yield decode_value(each, item)

@@ -1,0 +1,17 @@
+-- The outbox of a flow's error handlers.
+
+--- @include flows/_flow
+--- @import fogactors.features.flows.model: PAGE, PAGE_BYTES
+
+-- Returns a page of `HandlerRun`, and the time at which the first lease expires if the outbox is not empty.
+local function take_handlers(now, expires)
+  local found, runs, size = redis.call('ZRANGE', handlers, 0, PAGE - 1, 'WITHSCORES'), {}, 0
+  for i = 1, #found, 2 do
+    local run, lease = found[i], tonumber(found[i + 1])
+    if lease > now or size >= PAGE_BYTES then break end
+    local task, failure = unpack(redis.call('HMGET', flow, 'task:-' .. string.match(run, '^%d+'), 'failure:' .. run))
+    redis.call('ZADD', handlers, expires, run)
+    runs[#runs + 1], size = {run, task, failure, lease > 0 and 1 or 0}, size + #task + #failure
+  end
+  return runs, tonumber(found[2])
+end

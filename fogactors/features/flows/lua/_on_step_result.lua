@@ -1,0 +1,47 @@
+-- The function that advances a flow when one of its steps has finished.
+
+--- @include flows/_advancing
+--- @import fogactors.features.flows.model: END
+
+local function on_step_result(flow, id, node, result)
+  local number, state, generation = node.number, state_of(result)
+  if generation < number_at(flow, 'generation:' .. number) then return end
+  local is_running, slot = not has(flow, END), slot_of(node, result)
+  if is_running and was_cancelled(result, 'flow_failed') then -- The flow was resumed in the meantime.
+    return restart(flow, number, generation + 1)
+  end
+  local function halt(kept)
+    put_result(flow, number, kept)
+    redis.call('HSET', flow, 'halted:' .. redis.call('HINCRBY', flow, 'halted', 1), number)
+  end
+  if not is_running then
+    if not is_resumable(flow, id) then -- Only the state is needed.
+      redis.call('HDEL', flow, 'task:' .. number)
+      return put_result(flow, number, growth_of(flow, number, result) > 0 and stub(state) or result)
+    end
+    if state == 'cancelled' then return halt(stub(state)) end
+    revive(flow, id)
+  end
+  discard_staged(flow, number)
+  local is_halted = slot == END and state ~= 'succeeded'
+  local growth = growth_of(flow, number, result, is_halted)
+  local reason = growth > 0 and size_error(size_of(flow) + growth, measure().flow_memory)
+  if state ~= 'succeeded' and not was_cancelled(result, 'flow_cancelled') then fire(flow, node.handler, result) end
+  if reason then
+    halt(stub(state))
+    if not is_running then return end
+    local failure = stub('failed', string.format('{"type":"StoreFull","message":"%s"}', reason))
+    redis.call('HSET', flow, 'result:0', failure)
+    fire(flow, node.handler, failure)
+    return fill(flow, END, 0)
+  end
+  if growth > 0 then grow(flow, growth) end
+  if is_halted then
+    halt(result)
+    return fill(flow, END, number)
+  end
+  put_result(flow, number, result)
+  redis.call('HDEL', flow, 'task:' .. number)
+  if slot then return complete(flow, slot, number) end
+  release(flow, number)
+end

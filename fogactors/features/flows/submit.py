@@ -1,0 +1,263 @@
+"""Submit a flow in batches, so that its first steps can run while later steps are still being generated."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+import anyio
+from msgspec import Raw
+from msgspec.structs import replace
+
+from fogactors.core.scopes import background
+from fogactors.errors import MessageTooLarge, StoreError, StoreFull, StoreUnavailable
+from fogactors.features.flows.advance import Advancer, as_task, failure_of
+from fogactors.features.flows.define import Flow, Plan, Planned
+from fogactors.features.flows.handle import FlowClient, FlowHandle
+from fogactors.features.flows.model import END, PAGE, PAGE_BYTES, FlowHead, FlowNode
+from fogactors.features.flows.store import FlowStore
+from fogactors.store.loss import marked_flow_id
+from fogactors.tasks.interception import Sending, sending
+from fogactors.tasks.logs.events import log_event
+from fogactors.tasks.middleware import installed
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.values import shrink
+from fogactors.util.clock import loop_time, monotonic
+from fogactors.util.tracing import causation_id, correlation_id
+from fogactors.wire.calls import error_info
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.ids import flow_key
+from fogactors.wire.messages import Headers, TaskMessage
+
+if TYPE_CHECKING:
+    from fogactors.tasks.client.submitter import DirectRoute, Submitter
+
+R = TypeVar("R")
+
+ABORT_S: Final = 3.0
+MAX_STEP_BYTES: Final = 512 * 1024
+"""The maximum size of a step, in bytes. This limit ensures that a batch fits in one request to the embedded store."""
+
+
+class FlowSubmitter:
+    """A client that submits, resumes and reads flows over the connections of a task submitter."""
+
+    def __init__(self, submitter: Submitter) -> None:
+        self._direct = direct = submitter.direct
+        self._new_id = submitter.new_id
+        bus, store, now, ttl_s = direct.bus, direct.store, direct.now, direct.result_ttl_s
+        self.advancer = Advancer(bus, store, now, ttl_s, "submitter", log_event, direct.history, direct.timings)
+
+    async def new_id(self) -> str:
+        """Return an unused flow ID. Raises `StoreUnavailable`."""
+        return marked_flow_id(self._new_id(), await self._direct.store.loss.mark())
+
+    async def submission(self, flow: Flow[R], flow_id: str = "") -> Submission[R]:
+        """Prepare a flow for submission, without storing it or publishing anything. Raises `StoreUnavailable`."""
+        return Submission(flow, flow_id or await self.new_id(), self._direct, self.advancer)
+
+
+class Submission(Generic[R]):
+    """A flow submission that is in progress.
+
+    Inside `with submission.hooks`, call `add` for each batch that `batches` yields, and `abort` if an error occurs.
+
+    `batches` does not need an event loop, so a blocking caller can consume the flow's generators in its own thread.
+
+    Args:
+        flow: The flow to submit.
+        id_: The flow's ID.
+        direct: The route to the steps' queues.
+        advancer: The advancer that publishes the first steps.
+    """
+
+    def __init__(self, flow: Flow[R], id_: str, direct: DirectRoute, advancer: Advancer) -> None:
+        head = FlowHead(
+            id=id_,
+            name=flow.name,
+            created=advancer.now(),
+            correlation_id=correlation_id() or id_,
+            causation_id=causation_id(),
+        )
+        self._head, self._whole = head, as_task(head)
+        self.hooks = sending(self._whole, flow.name, is_flow=True)
+        """The submit middleware. It wraps the whole flow, and `add` also runs it for each step."""
+        self._flow = flow
+        self._plan = Plan(flow)
+        self._nodes: Iterable[Planned] = self._plan
+        self._direct = direct
+        self._new_placements: set[str] = set()
+        self._advancer = advancer
+        self._last_batch: list[FlowNode] = []
+        self._has_started = False
+        self._is_finished = False
+
+    @property
+    def stamp(self) -> tuple[Headers | None, str | None]:
+        """The headers and the `traceparent` that `hooks` has set."""
+        return self._whole.headers, self._whole.traceparent
+
+    async def run(self, batch_size: int = PAGE) -> None:
+        """Submit the whole flow. Raises the same errors as `Flow.submit`."""
+        async with self.hooks:
+            try:
+                for batch in self.batches(batch_size):
+                    await self.add(batch)
+            except BaseException as error:
+                await self.abort(error)
+                raise
+
+    def load(self) -> None:
+        """Read the whole flow into memory and check every step now, instead of during the submission."""
+        self._nodes = list(self._plan)
+        for planned in self._nodes:
+            self._with_task(planned)
+
+    def batches(self, batch_size: int = PAGE) -> Iterator[list[FlowNode]]:
+        """Yield the flow's nodes in batches. Stop early if the flow has finished and cannot be resumed."""
+        self._head = replace(self._head, traceparent=self._whole.traceparent, headers=self._whole.headers)
+        for _ in Plan(self._flow, is_trial=True):
+            pass
+        batch, size, until = list[FlowNode](), 0, monotonic() + self._advancer.timings.flow_batch_s
+        has_step = False  # The first step creates the flow.
+        for node in map(self._with_task, self._nodes):
+            has_step = has_step or node.number > 0
+            batch.append(node)
+            # A step with payloads ends its batch, so that it can run while the payloads of later steps are uploaded.
+            size += PAGE_BYTES if has_references(node.task) else len(node.task)
+            if has_step and (len(batch) >= batch_size or size >= PAGE_BYTES or monotonic() > until):
+                yield batch
+                if self._is_finished:
+                    return
+                batch, size, until = list[FlowNode](), 0, monotonic() + self._advancer.timings.flow_batch_s
+        if batch:
+            yield batch
+
+    async def add(self, batch: list[FlowNode]) -> None:
+        """Store a batch of nodes, and publish the steps that are ready. Raises `StoreError` if the store fails."""
+        advancer, head = self._advancer, self._head
+        while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
+            await self._direct.prepare(self._new_placements.pop())
+        if uploads := [node for node in batch if has_references(node.task)]:
+            async with background(self._renew):
+                await store_payloads(self._direct, head.id, uploads)
+        self._last_batch = batch
+        async with announcing(batch):
+            is_first, self._has_started = not self._has_started, True
+            self._is_finished = not await self._store(batch)
+        if is_first and advancer.history is not None:
+            advancer.history.add(as_task(head), None, "running", head.created, head.created)
+        await advancer.advance(head.id)
+
+    async def _renew(self) -> None:
+        """Resend the last batch periodically, so that the flow does not appear abandoned during a long upload."""
+        abandoned_s = self._advancer.timings.flow_abandoned_s
+        while self._last_batch:
+            await anyio.sleep(abandoned_s / 4)
+            with suppress(StoreError):
+                await FlowStore(self._advancer.store).add(self._head, self._last_batch, abandoned_s)
+
+    async def _store(self, batch: list[FlowNode]) -> bool:
+        """Call `FlowStore.add`, and retry while it is unknown whether the store has the batch.
+
+        The caller cannot retry safely, because a new submission has a new ID. An outage that started before the
+        submission causes no retries here, because creating the flow's ID requires the store and fails first.
+        """
+        head, timings = self._head, self._advancer.timings
+        deadline, is_in_doubt = loop_time() + timings.flow_submit_s, False
+        while True:
+            try:
+                return await FlowStore(self._advancer.store).add(head, batch, timings.flow_abandoned_s)
+            except StoreError as error:
+                is_rejected = isinstance(error, StoreFull) or not isinstance(error, StoreUnavailable)
+                if is_rejected and not is_in_doubt:
+                    raise
+                if is_rejected or loop_time() >= deadline:
+                    raise StoreUnavailable(
+                        f"the store did not confirm flow {head.id}, but the flow may run; "
+                        f"check its status or cancel it before you submit it again ({error})"
+                    ) from error
+            is_in_doubt = True
+            await anyio.sleep(timings.retry_s)
+
+    async def abort(self, error: BaseException) -> None:
+        """Mark the flow as failed.
+
+        If the store is unavailable, an incomplete flow fails later, when it is detected as abandoned. A complete flow
+        runs.
+        """
+        advancer = self._advancer
+        if self._has_started:
+            with anyio.move_on_after(ABORT_S, shield=True), suppress(StoreError):
+                failure = failure_of(self._head, error_info(error), advancer.now())
+                await advancer.store.record(failure, ttl_s=advancer.result_ttl_s)
+
+    def handle(self, service: FlowClient) -> FlowHandle[R]:
+        """Return the handle of the submitted flow."""
+        return FlowHandle(self._head.id, service, name=self._head.name, returns=self._plan.returns)
+
+    def _with_task(self, planned: Planned) -> FlowNode:
+        if (task := draft(planned, self._advancer.now())) is None:
+            return planned.node
+        self._new_placements.add(self._direct.route(task).tier)
+        if planned.node.slot == END:
+            self._head = replace(self._head, result_ttl=task.result_ttl)
+        return with_task(planned.node, task, self._head)
+
+
+@asynccontextmanager
+async def announcing(nodes: Iterable[FlowNode]) -> AsyncGenerator[None]:
+    """Run each step's submit hooks around the block that stores it. Omit error handlers, because they rarely run."""
+    async with AsyncExitStack() as hooks:
+        for node in nodes if installed else ():
+            if node.name and not node.handles:
+                task = decode(bytes(node.task), TaskMessage)
+                await hooks.enter_async_context(Sending(task, node.queue, flow_id=task.causation_id))
+        yield
+
+
+def draft(planned: Planned, now: datetime) -> TaskMessage | None:
+    """Return the part of a node's message that does not depend on its flow or its queue, or `None` for a gather."""
+    if planned.call is None:
+        return decode(bytes(planned.node.task), TaskMessage) if planned.node.name else None
+    settings = planned.call.task.settings
+    fields = settings.message_fields()
+    fields["tier"] = settings.placement or ""
+    return TaskMessage(
+        id="",
+        name=planned.call.task.name,
+        args=planned.call.args,
+        created=now,
+        not_before=settings.not_before,
+        wait_s=settings.delay_s,
+        deadline=now + timedelta(seconds=settings.deadline_s) if settings.deadline_s else None,
+        after=planned.node.after or None,
+        parameter=planned.parameter,
+        binary=planned.call.task.binary,
+        **fields,
+    )
+
+
+def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
+    """Complete a node's message, and add it to the node. `Advancer` publishes the message when the node is ready."""
+    task.id, task.causation_id = f"{head.id}.{node.number}", head.id
+    task.correlation_id, task.traceparent, task.headers = head.correlation_id, head.traceparent, head.headers
+    task.is_optional = node.error_slot != END
+    body = encode(task)
+    if len(body) > MAX_STEP_BYTES:
+        task.args = Raw(shrink(bytes(task.args), MAX_STEP_BYTES - (len(body) - len(task.args))))
+        if len(body := encode(task)) > MAX_STEP_BYTES:
+            raise MessageTooLarge(f"the headers of step {task.name} exceed the limit of {MAX_STEP_BYTES} bytes")
+    return replace(node, queue=task.origin or "", task=Raw(body))
+
+
+async def store_payloads(direct: DirectRoute, flow_id: str, nodes: Iterable[FlowNode], prefix: str = "") -> None:
+    """Upload the payloads of steps and error handlers. Their holders are named after their task IDs and `prefix`."""
+    for node in nodes:
+        # The flow keeps the payloads once it is stored. A part's handler may be queued after the flow has expired.
+        ttl_s = None if node.handles == "part" else 2 * direct.timings.flow_abandoned_s
+        holder = Holder(f"{prefix}{flow_id}.{node.number}", keys=[flow_key(flow_id)], ttl_s=ttl_s)
+        await direct.payloads.store_references(node.task, holder)

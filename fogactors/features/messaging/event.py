@@ -1,0 +1,124 @@
+"""The `Event` class, and validation of event types, patterns and group names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from datetime import datetime
+from typing import Any, Final, Generic, TypeVar
+
+from fogactors.errors import ConfigError
+from fogactors.util.clock import utc_now
+from fogactors.util.entropy import random_uuid
+from fogactors.wire.messages import EventMessage
+from fogactors.wire.topology import EVENTS_PREFIX
+
+T = TypeVar("T")
+
+_TYPE: Final = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
+_PATTERN: Final = re.compile(r"([A-Za-z0-9_-]+|\*|#)(\.([A-Za-z0-9_-]+|\*|#))*")
+_GROUP: Final = re.compile(r"[A-Za-z0-9_-]+")
+NAME_LIMIT: Final = 200
+"""The maximum length of an event type or pattern, in bytes.
+
+This limit ensures that queue names, which include the pattern, do not exceed the AMQP limit of 255 bytes.
+"""
+GROUP_LIMIT: Final = 50
+
+
+@dataclass(frozen=True, slots=True)
+class Event(Generic[T]):
+    """A published event, as passed to its handlers.
+
+    Attributes:
+        event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
+        data: The payload, decoded according to the handler's annotation, such as `Event[Payment]`.
+        event_id: The unique ID, which subscribers use to detect duplicates.
+        timestamp: The time of publication, in UTC.
+        source: The name of the publisher.
+        correlation_id: The ID that related messages share. Defaults to the `event_id` of the first event in the chain.
+        causation_id: The ID of the message whose handler published this event, if any.
+        attempt: The number of the current attempt to handle the event, starting at 1.
+        origin: The verified name of the edge site that published the event, or `None` for a local event.
+    """
+
+    event_type: str
+    data: T
+    event_id: str = field(default_factory=random_uuid)
+    timestamp: datetime = field(default_factory=utc_now)
+    source: str = ""
+    correlation_id: str | None = None
+    causation_id: str | None = None
+    attempt: int = 1
+    origin: str | None = None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the attributes as a dictionary, with the timestamp in ISO 8601 format."""
+        return {each.name: getattr(self, each.name) for each in fields(self)} | {
+            "timestamp": self.timestamp.isoformat()
+        }
+
+    @staticmethod
+    def from_dict(data: Mapping[str, Any]) -> Event[Any]:
+        """Create an event from the output of `to_dict`, ignoring unknown keys.
+
+        Args:
+            data: The event's attributes by name.
+
+        Returns:
+            The event.
+
+        Raises:
+            TypeError: `event_type` or `data` is missing.
+            ValueError: The timestamp is invalid.
+        """
+        values = {each.name: data[each.name] for each in fields(Event) if each.name in data}
+        if "timestamp" in values:
+            values["timestamp"] = datetime.fromisoformat(values["timestamp"])
+        return Event(**values)
+
+
+def event_of(wire: EventMessage, data: Any) -> Event[Any]:
+    """Return the `Event` for a message and its decoded data."""
+    return Event(
+        wire.event_type,
+        data,
+        wire.event_id,
+        wire.timestamp,
+        wire.source,
+        wire.correlation_id,
+        wire.causation_id,
+        wire.attempt,
+        wire.site,
+    )
+
+
+def check_event_type(event_type: str) -> None:
+    """Raise `ConfigError` if an event type is invalid."""
+    _check_name("event type", event_type, _TYPE, NAME_LIMIT, "dot-separated words, up to {} characters in total")
+
+
+def check_pattern(pattern: str) -> None:
+    """Raise `ConfigError` if a subscription pattern is invalid."""
+    rule = "dot-separated words or wildcards (* and #), up to {} characters in total"
+    _check_name("pattern", pattern, _PATTERN, NAME_LIMIT, rule)
+
+
+def check_group(group: str) -> None:
+    """Raise `ConfigError` if a group name is invalid."""
+    _check_name("group", group, _GROUP, GROUP_LIMIT, "1 to {} letters, digits, - and _")
+
+
+def _check_name(kind: str, name: object, syntax: re.Pattern[str], limit: int, rule: str) -> None:
+    """Raise `ConfigError` if a name is invalid. `rule` describes the valid names, with `{}` in place of `limit`."""
+    if not isinstance(name, str) or not syntax.fullmatch(name) or len(name) > limit:
+        raise ConfigError(f"invalid {kind} {name!r:.60}: use {rule.format(limit)}", code="invalid_name")
+
+
+def group_queue(group: str, pattern: str) -> str:
+    """Return the name of a consumer group's queue, in the form `events.<group>.<pattern>`.
+
+    Each `*` in the pattern is replaced with `+`, because queue names cannot contain `*`.
+    """
+    return f"{EVENTS_PREFIX}{group}.{pattern.replace('*', '+')}"

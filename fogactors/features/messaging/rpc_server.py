@@ -1,0 +1,545 @@
+"""The server side of remote procedure calls (RPC).
+
+For example::
+
+    async with RPCServer("amqp://shop@rabbitmq1/%2Ffog", "math.rpc") as server:
+
+        @server.handler
+        async def add(a: int, b: int) -> int:
+            return a + b
+
+        await server.run()
+
+Requests wait in a quorum queue, `rpc.<service>`, which the broker deletes one minute after the last server disconnects.
+A request is acknowledged after its reply is sent. If a server crashes, another server therefore runs the request,
+provided that the caller is still waiting. Replies go to the caller's dedicated queue through `replies.topic`.
+RabbitMQ's direct reply-to is not used, because it requires write access to the default exchange, and thus to every
+queue.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, nullcontext, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Literal, TypeVar
+
+import anyio
+from msgspec import Raw, Struct
+from msgspec.structs import replace
+
+from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
+from fogactors.bus.consuming import CLOSE_S
+from fogactors.core import ChildSpec
+from fogactors.core.signals import stop_signal
+from fogactors.errors import (
+    BusError,
+    ConfigError,
+    MessageTooLarge,
+    NoSuchChild,
+    StoreError,
+    TimeLimitExceeded,
+    WireError,
+)
+from fogactors.features.messaging.consumer import ConcurrentConsumer
+from fogactors.features.messaging.log_events import RequestDropped, RequestFailed
+from fogactors.features.messaging.session import Connected, Session
+from fogactors.tasks.interception import intercept
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.local import private_directory
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.retries import PERMANENT
+from fogactors.tasks.payloads.values import decode_arguments, decode_value
+from fogactors.tasks.resources import Use
+from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
+from fogactors.util.clock import utc_now
+from fogactors.util.durations import convert_durations
+from fogactors.util.tracing import join
+from fogactors.wire.calls import BAD_VALUE, Arguments, Decoder, Function, brief, error_info, reason
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import ErrorInfo, RpcReply, RpcRequest
+from fogactors.wire.topology import REPLIES, RPC, RPC_PREFIX, Binding, Queue, Topology
+
+BAD_REQUEST: Final = "BadRequest"
+"""The `RemoteError` type for a request that does not match the handler's signature."""
+BAD_REPLY: Final = "BadAnswer"
+"""The `RemoteError` type for a request that was handled but whose reply cannot be sent."""
+TICK_S: Final = 0.25
+"""The interval, in seconds, between checks that the event loop is responsive."""
+STALL_S: Final = 1.5 * TICK_S
+"""The stall threshold in seconds. A longer gap between responsiveness checks means that the event loop stalled."""
+UNREAD_S: Final = 1.0
+"""Requests that arrive within this many seconds after an event loop stall are treated as delayed.
+
+These requests may have been waiting in the socket buffer during the stall.
+"""
+MIN_REPLY_S: Final = 1.0
+"""The minimum timeout for publishing a reply."""
+
+_LATE: Final = ErrorInfo(type="TimeLimitExceeded", message="the caller's timeout expired")
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_SERVICE: Final = re.compile(r"[A-Za-z0-9][\w.:-]{0,199}", re.ASCII)
+
+
+def check_service(name: str) -> str:
+    """Return a service name unchanged, or raise `ConfigError` if it is invalid."""
+    if not isinstance(name, str) or not _SERVICE.fullmatch(name):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise ConfigError(
+            f"invalid service name {name!r}: use 1 to 200 letters, digits and . _ : -, starting with a letter or digit",
+            code="invalid_name",
+        )
+    return name
+
+
+def service_queue(service: str) -> str:
+    """Return the name of a service's request queue."""
+    return f"{RPC_PREFIX}{service}"
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
+class RPCServerOptions:
+    """The options that the asynchronous and blocking `RPCServer` classes share.
+
+    Attributes:
+        concurrency: The number of requests to handle concurrently. Defaults to 100. A synchronous handler runs in a
+            thread, which occupies its slot until it returns, even if the caller has timed out.
+        prefetch: The maximum number of unacknowledged requests that the server holds. Defaults to `concurrency`. A
+            higher value saves a round trip to the broker, but other servers cannot take the prefetched requests.
+        drain_s: Seconds to wait for running requests when the server stops. Defaults to 10.
+        name: The connection name, which also identifies the server in its replies. Defaults to the service name.
+        exchange: An existing direct or topic exchange for requests. Clients must use the same exchange. Defaults to
+            `calls.topic`.
+        connect_timeout_s: Seconds to wait for the broker when connecting. Defaults to 10.
+    """
+
+    concurrency: int = 100
+    prefetch: int | None = None
+    drain_s: float = 10.0
+    name: str = ""
+    exchange: str = RPC
+    connect_timeout_s: float = CONNECT_TIMEOUT_S
+
+
+@dataclass(eq=False, repr=False)
+class RPCServer(Connected, RPCServerOptions):
+    """A server that exposes one function for other programs to call.
+
+    Connect with `async with`, register a handler, and then call `run` or `start`. The constructor also accepts the
+    keyword arguments in `RPCServerOptions`::
+
+        async with RPCServer("amqp://shop@rabbitmq1/%2Ffog", "math.rpc") as server:
+
+            @server.handler
+            async def add(a: int, b: int) -> int:
+                return a + b
+
+            await server.run()
+
+    Attributes:
+        broker: A broker URL (see `Session.open`), or an open session to share.
+        service: The service name that clients call, such as `math.rpc`.
+
+    Raises:
+        ConfigError: An option is invalid.
+    """
+
+    broker: str | Session
+    service: str
+
+    def __post_init__(self) -> None:
+        convert_durations(self)
+        check_service(self.service)
+        self._prefetch = self.concurrency if self.prefetch is None else self.prefetch
+        if not 1 <= self.concurrency <= self._prefetch <= 65_535:
+            text = f"expected 1 <= concurrency <= prefetch <= 65535, got {self.concurrency} and {self._prefetch}"
+            raise ConfigError(f"{self.service}: {text}")
+        if not 0 <= self.drain_s < math.inf:
+            raise ConfigError(f"{self.service}: drain_s must be finite and at least 0, not {self.drain_s}")
+        self._threads = ThreadLimiter(self.concurrency)
+        self._handler: RequestHandler | None = None
+
+    def __repr__(self) -> str:
+        return f"<RPCServer of {self.service}>"
+
+    def with_concurrency(self, concurrency: int) -> RPCServer:
+        """Return an unconnected copy of the server with a different concurrency.
+
+        Args:
+            concurrency: The number of requests to handle concurrently. The copy's `prefetch` has the same value.
+
+        Returns:
+            The copy, which has the same handler.
+
+        Raises:
+            ConfigError: `concurrency` is not between 1 and 65,535.
+        """
+        server = dataclasses.replace(self, concurrency=concurrency, prefetch=None)
+        server._handler = self._handler
+        return server
+
+    def register_handler(self, fn: F, *, by_name: bool = False) -> F:
+        """Register the function that handles requests.
+
+        A handler with one parameter receives the whole request. A handler with several parameters, or with keyword-only
+        parameters, receives the request's fields by name. See docs/reference/messaging.md for the supported types.
+
+        Args:
+            fn: The handler. A synchronous function runs in a thread.
+            by_name: Whether to pass the request's fields by name even if the handler has only one parameter or none.
+                The return value must then survive a round trip through JSON as the annotated return type.
+
+        Returns:
+            `fn`, so that this method can be used as a decorator.
+
+        Raises:
+            ConfigError: The function is not a valid handler, or the server already has a handler.
+        """
+        if self._handler is not None:
+            raise ConfigError(
+                f"{self.service} already has a handler ({self._handler.name}); only one is allowed", code="duplicate"
+            )
+        self._handler = RequestHandler(fn, by_name=by_name)
+        return fn
+
+    handler = register_handler
+    """An alias of `register_handler`, for use as the decorator `@server.handler`."""
+
+    async def _open(self, stack: AsyncExitStack) -> Session:
+        opened = Session.open(self.broker, self.name or self.service, timeout=self.connect_timeout_s)
+        return await stack.enter_async_context(opened)
+
+    async def _close(self) -> None:
+        await self.stop()
+
+    async def start(self) -> None:
+        """Start serving in the background, and return once the broker has registered the consumer.
+
+        Raises:
+            ConfigError: No handler is registered.
+            TopologyMismatch: The exchange does not exist.
+            BusUnavailable: The broker is unavailable.
+            AccessRefused: The broker user lacks a required permission.
+        """
+        handler, session = self._handler, self.session
+        if handler is None:
+            raise ConfigError(f"{self.service} has no handler; register one with @server.handler")
+        handler.ready()
+        await session.start(
+            ChildSpec(
+                id=self._id,
+                factory=lambda: _ServerActor(session, self, handler, self._threads, self._prefetch),
+                shutdown_s=self.drain_s + CLOSE_S,
+                mailbox=self._prefetch + 1,
+            )
+        )
+
+    async def stop(self) -> None:
+        """Stop serving. Running requests have `drain_s` seconds to finish, and waiting requests are requeued.
+
+        Raises:
+            ActorError: The server is not running.
+        """
+        await self.session.stop(self._id, drain_s=self.drain_s)
+
+    async def run(self) -> None:
+        """Serve until SIGTERM or Ctrl-C, then give running requests `drain_s` seconds to finish.
+
+        See `EventBus.run_forever` for details of signal handling.
+
+        Raises:
+            ConfigError: No handler is registered.
+            TopologyMismatch: The exchange does not exist.
+            BusUnavailable: The broker is unavailable at startup.
+            AccessRefused: The broker user lacks a required permission.
+        """
+        with stop_signal() as stopped:
+            await self.start()
+            await stopped.wait()
+            with suppress(NoSuchChild):  # Another task may already have called `stop`.
+                await self.stop()
+
+    @property
+    def _id(self) -> str:
+        return f"rpc-server-{self.service}"
+
+
+class RequestHandler:
+    """A wrapper that decodes requests for an RPC handler and encodes the replies.
+
+    A single parameter receives the whole request, decoded as its annotated type: `def area(shape: Rectangle) -> float`.
+    Several parameters, or keyword-only parameters, receive the request's fields: `def add(a: int, b: int) -> int`.
+
+    Raises:
+        ConfigError: The function is not a valid handler.
+    """
+
+    def __init__(self, fn: Callable[..., Any], *, by_name: bool) -> None:
+        function = Function(fn)
+        function.subject = f"{function.name} is not a valid RPC handler"
+        self.name = function.name
+        self.is_async = function.is_async
+        self.uses = function.pop_injected(Use)
+        self._fn = fn
+        self._takes: Arguments | Decoder
+        first = next(iter(function.parameters.values()), None)
+        if by_name or len(function.parameters) > 1 or (first and first.kind is first.KEYWORD_ONLY):
+            self._takes = Arguments(function)
+        elif first is None or first.kind in (first.VAR_POSITIONAL, first.VAR_KEYWORD):
+            raise function.definition_error("the handler must take one request parameter, or one parameter per field")
+        else:
+            self._takes = Decoder(function, lambda: function.typed("request", function.hint(first.annotation)))
+        # The server never decodes replies, so the return type need not be defined at run time.
+        with suppress(NameError):
+            function.typed("return value", function.hint(function.returns))
+        # `RemoteFunction.call` decodes the reply as the annotated return type. Other callers specify their own reply
+        # type.
+        self.result_codec = Decoder(
+            function, lambda: function.typed("return value", function.hint(function.returns)) if by_name else Any
+        )
+
+    def ready(self) -> None:
+        """Resolve the handler's parameter annotations. Raises `ConfigError` if they are invalid."""
+        self._takes.ready()
+
+    def decode(self, args: Raw) -> Callable[[], Any]:
+        """Bind the handler to a request's arguments. Raises `WireError` if they do not match its signature."""
+        try:
+            if isinstance(self._takes, Decoder):
+                return partial(self._fn, decode_value(args, self._takes.ready(), self._takes.decode))
+            given, named = decode_arguments(self._takes, args)
+            return partial(self._fn, *given, **named)
+        except BAD_VALUE as error:
+            raise WireError(f"the request does not match {self.name}: {reason(error)}") from error
+
+
+class _Received(Struct, frozen=True):
+    """A request that the server has received.
+
+    Attributes:
+        at: The arrival time, on the event loop's clock.
+        unread_s: How long the request may have been buffered in the socket before it was read.
+    """
+
+    delivery: Delivery
+    at: float
+    unread_s: float
+
+
+class _ServerActor(ConcurrentConsumer):
+    """The actor that consumes requests, calls the handler and publishes the replies."""
+
+    def __init__(
+        self, session: Session, server: RPCServer, handler: RequestHandler, threads: ThreadLimiter, prefetch: int
+    ) -> None:
+        super().__init__(session.bus, server.drain_s)
+        self._session = session
+        self._server = server
+        self._handler = handler
+        self._threads = threads
+        self._prefetch = prefetch
+        self._slots = anyio.Semaphore(server.concurrency, fast_acquire=True)
+        self._last_tick = 0.0
+        self._stall = (0.0, 0.0)
+
+    async def on_start(self) -> None:
+        self._last_tick = self.ctx.now()
+        service, exchange = self._server.service, self._server.exchange
+        queue = service_queue(service)
+        await self._session.require_exchanges(exchange, REPLIES)
+        await self.bus.declare(Topology(queues=(Queue(queue),), bindings=(Binding(exchange, service, queue),)))
+        await self.consume(queue, self._take, self._prefetch)
+
+    async def on_message(self, message: _Received) -> None:
+        self.start_job(self._serve, message)
+
+    def _take(self, delivery: Delivery) -> None:
+        now = self.ctx.now()
+        self.put(_Received(delivery, now, self._unread_s(now)))
+
+    async def monitor(self) -> None:
+        """Detect when the event loop is blocked or the whole process is suspended."""
+        while True:
+            self._last_tick = self.ctx.now()
+            await anyio.sleep(TICK_S)
+            if (stall_s := self.ctx.now() - self._last_tick) > STALL_S:
+                self._stall = (stall_s, self.ctx.now() + UNREAD_S)
+
+    def _unread_s(self, now: float) -> float:
+        if (stall_s := now - self._last_tick) > STALL_S:
+            return stall_s
+        stall_s, until = self._stall
+        return stall_s if now < until else 0.0
+
+    # -- one request
+
+    async def _serve(self, received: _Received) -> None:
+        delivery = received.delivery
+        if not await self._take_slot():
+            return await delivery.requeue()
+        try:
+            async with private_directory():
+                has_started = await self._execute(received)
+            if not has_started:
+                return await delivery.requeue()
+        except Exception as error:  # An internal error fails this request but must not stop the server.
+            with suppress(Exception):
+                await self._reject(delivery, error)
+        finally:
+            self._slots.release()
+        return await delivery.ack()
+
+    async def _take_slot(self) -> bool:
+        """Wait for a free slot. Return `False` if the server stops first."""
+        if self.is_stopping:
+            return False
+        try:
+            self._slots.acquire_nowait()
+        except anyio.WouldBlock:
+            with self.waiting() as waiting:
+                await self._slots.acquire()
+            return not waiting.cancelled_caught
+        return True
+
+    async def _execute(self, received: _Received) -> bool:
+        """Run a request and send the reply. Return `False` if the request did not start and should be requeued.
+
+        The broker expires a request that waits in the queue for longer than its timeout. After delivery, the timeout is
+        measured on this event loop's clock. The request's creation time is ignored, because it comes from another
+        machine's clock.
+        """
+        delivery, handler = received.delivery, self._handler
+        try:
+            request = decode(delivery.body, RpcRequest, delivery.content_type)
+        except WireError as error:
+            await self._reject(delivery, error)
+            return True
+        if received.unread_s >= request.timeout_s and not delivery.redelivered:
+            return False  # Requeue the request. The broker will drop it if it has expired.
+        deadline = received.at + request.timeout_s
+        left = deadline - self.ctx.now()
+        if left <= 0:
+            self._dropped(request, "expired")
+            return True
+        try:
+            with anyio.fail_after(left) if has_references(request.args) else nullcontext():
+                _pins = has_references(request.args) and await self._session.fetch(request.args)
+            call = handler.decode(request.args)
+        except TimeoutError:
+            self._dropped(request, "expired")
+            return True
+        except (StoreError, *PERMANENT) as error:
+            await self._reply(request, error_info(error), left)
+            return True
+        except WireError as error:
+            await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=str(error), code="mismatch"), left)
+            return True
+        slot: ThreadSlot | None = None
+        if not handler.is_async:
+            with self.waiting(left) as waiting:  # A timed-out handler may still be occupying the thread.
+                slot = await self._threads.acquire(self.pool)
+            if waiting.cancelled_caught:
+                if not self.is_stopping:
+                    self._dropped(request, "expired")
+                return not self.is_stopping
+        join(request.correlation_id or request.id, request.id, request.traceparent)
+        interceptor = intercept(request, delivery.queue, mode="async" if handler.is_async else "thread")
+        called = self.call_handler(call, handler.name, deadline - self.ctx.now(), interceptor, slot, handler.uses)
+        outcome = await self._run(request, called, deadline)
+        if interceptor is not None and not isinstance(outcome, Raw):
+            await interceptor.report(outcome or _LATE, "failed" if outcome else "time_limit", is_final=True)
+        if outcome is None:
+            self._dropped(request, "late")
+        elif (rejected := await self._reply(request, outcome, deadline - self.ctx.now())) and interceptor is not None:
+            await interceptor.report(rejected, "failed", is_final=True)
+        return True
+
+    async def _run(self, request: RpcRequest, call: Awaitable[Any], deadline: float) -> Raw | ErrorInfo | None:
+        """Return the handler's encoded result or its error, or `None` if it timed out."""
+        try:
+            value = await call
+        except BaseException as error:
+            if isinstance(error, TimeLimitExceeded) and self.ctx.now() > deadline - 0.001:  # The caller has left.
+                return None
+            failure = self.failure_of(error)
+            if failure is None:
+                raise
+            info = error_info(failure)
+            del failure  # Break the reference cycle between the exception and this frame.
+            self._failed(request, brief(info), info.traceback)
+            return info
+        try:
+            return Raw(self._handler.result_codec.encode_result(value))
+        except BAD_VALUE as error:
+            text = f"{self._handler.name} ran, but its reply cannot be encoded: {reason(error)}"
+            self._failed(request, text)
+            return ErrorInfo(type=BAD_REPLY, message=text)
+
+    async def _reject(self, delivery: Delivery, error: Exception) -> None:
+        """Send an error reply for a request that cannot be decoded.
+
+        The reply address is taken from the request's AMQP properties. If there is none, no reply is sent.
+        """
+        request = RpcRequest(
+            id=delivery.correlation_id or "",
+            service=self._server.service,
+            created=utc_now(),
+            timeout_s=MIN_REPLY_S,
+            reply_to=delivery.reply_to or "",
+        )
+        await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=error_info(error).message), MIN_REPLY_S)
+
+    async def _reply(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> ErrorInfo | None:
+        """Send a reply. If it is too large, send an error instead, and return that error."""
+        if not request.reply_to:
+            return self._dropped(request, "malformed")
+        try:
+            await self._send(request, outcome, left)
+        except (StoreError, *PERMANENT) as error:
+            self._failed(request, f"{type(error).__name__}: {error}")
+            problem = "is too large" if isinstance(error, MessageTooLarge) else "cannot be stored"
+            text = f"{self._handler.name} ran, but its reply {problem}: {error}"
+            rejected = ErrorInfo(type=BAD_REPLY, message=text)
+            with suppress(BusError):
+                await self._send(request, rejected, left)
+            return rejected
+        except BusError:
+            self._dropped(request, "unsent")
+        return None
+
+    async def _send(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> None:
+        is_error = isinstance(outcome, ErrorInfo)
+        reply = RpcReply(
+            id=request.id,
+            value=None if is_error else outcome,
+            error=replace(outcome, traceback=None) if is_error else None,  # Hide tracebacks from untrusted callers.
+            server=self._session.name,
+            correlation_id=request.correlation_id,
+            traceparent=request.traceparent,
+        )
+        if not is_error:
+            await self._session.attach(reply, "value", Holder(f"call {request.id}", "result", ttl_s=request.timeout_s))
+        message = Message(encode(reply), type="rpc_reply", correlation_id=request.id, persistent=False)
+        timeout = max(left, MIN_REPLY_S)
+        # Publish without the `mandatory` flag, because the caller may already have disconnected.
+        await self._session.publish(REPLIES, request.reply_to, message, mandatory=False, timeout=timeout)
+
+    def _failed(self, request: RpcRequest, error: str, traceback: str | None = None) -> None:
+        self.ctx.emit(RequestFailed(**self._event_fields(request), error=error, traceback=traceback))
+
+    def _dropped(self, request: RpcRequest, reason: Literal["expired", "late", "malformed", "unsent"]) -> None:
+        self.ctx.emit(RequestDropped(**self._event_fields(request), reason=reason))
+
+    def _event_fields(self, request: RpcRequest) -> dict[str, Any]:
+        return {
+            "at": utc_now(),
+            "path": self.ctx.path,
+            "service": self._server.service,
+            "request_id": request.id,
+            "traceparent": request.traceparent,
+        }

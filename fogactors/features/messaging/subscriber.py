@@ -1,0 +1,620 @@
+"""The actor that consumes a subscription's queue and calls the handler for each event.
+
+Each event is settled exactly once, as follows:
+
+- If the handler returns, the event is recorded as handled and acknowledged.
+- If the event was already handled, it is counted as a duplicate and acknowledged.
+- If the handler raises an exception or times out, the event is published to a delay queue that returns it to this group
+  only, and is then acknowledged. After the last attempt, it is dead-lettered.
+- If the data does not match the handler, the event is delayed so that another process in the group can take it. It is
+  dead-lettered after `unknown_for_s`.
+- If the message is malformed, it is dead-lettered immediately.
+- If lost connections have caused many redeliveries, the event is replaced by a copy, which resets its delivery count.
+- If processes have crashed too often while holding the event, it is dead-lettered without calling the handler.
+
+If the process is killed between any two steps, the broker redelivers the event. Retries wait in the broker, so that a
+failing event does not occupy a slot. A subscription without a group is an exception, because its queue is deleted when
+the connection closes. Its retries wait in this process, and events that fail permanently are dropped.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+from msgspec.structs import replace
+
+from fogactors.bus.base import Bus, Delivery, Message
+from fogactors.bus.consuming import CLOSE_S, retry_publish
+from fogactors.core import ChildSpec
+from fogactors.errors import BusError, StoreError, TimeLimitExceeded, WireError
+from fogactors.features.messaging.consumer import ConcurrentConsumer
+from fogactors.features.messaging.event import Event, event_of
+from fogactors.features.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
+from fogactors.store import Store
+from fogactors.store.breaker import CircuitBreaker
+from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
+from fogactors.tasks.interception import Interceptor, intercept, reason_of, report_unreadable
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.local import private_directory
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.retries import PERMANENT
+from fogactors.tasks.payloads.values import decode_value
+from fogactors.tasks.resources import Use
+from fogactors.tasks.retry import RetryPolicy, Skip, delay_after, retry_traceback, step_for
+from fogactors.tasks.threads import ThreadLimiter, ThreadSlot
+from fogactors.tasks.times import longest_s
+from fogactors.tasks.unknown import next_delay_s, unmatched
+from fogactors.util.clock import loop_time, utc_now
+from fogactors.util.entropy import random_hex
+from fogactors.util.latency import RoundTrip
+from fogactors.util.timings import DEFAULT_TIMINGS
+from fogactors.util.tracing import join
+from fogactors.wire.calls import BAD_VALUE, Function, brief, error_info, is_json, reason
+from fogactors.wire.codec import amend, decode
+from fogactors.wire.messages import DeadLetter, ErrorInfo, EventMessage, Reason
+from fogactors.wire.topology import (
+    DLX,
+    LIVE_PREFIX,
+    RABBITMQ_CONSUMER_TIMEOUT_S,
+    RETRY_STEPS_S,
+    Binding,
+    Queue,
+    Topology,
+    retry_exchange,
+)
+
+if TYPE_CHECKING:
+    from fogactors.features.messaging.events import EventBus
+
+SUSPECT: Final = 2
+"""The number of unacknowledged deliveries after which an event is suspected of crashing its consumers.
+
+A suspect event is handled in isolation, with no other events running.
+"""
+CRASH_LIMIT: Final = 10
+"""The number of unacknowledged deliveries after which an event is dead-lettered.
+
+This limit must be below the broker's default delivery limit of 20, at which the broker would discard the event.
+"""
+RECYCLE_AFTER: Final = CRASH_LIMIT // 2
+"""The number of unacknowledged deliveries after which an event is replaced by a copy, if it has not caused a crash.
+
+The broker cannot distinguish a crash from a lost connection. A process can do so if it receives the same event again.
+"""
+MAX_SURVIVED: Final = 100
+"""The number of redeliveries after which an event is no longer replaced, because it may be causing disconnects."""
+MAX_REDELIVERED: Final = 10_000
+"""The maximum number of redelivered events that a subscription remembers."""
+MISMATCH_REPORT_S: Final = 60.0
+"""The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
+DOWNLOAD_RETRY_S: Final = step_for(4, RETRY_STEPS_S)
+"""The delay in seconds for an event whose payload cannot be downloaded."""
+MAX_SEEN: Final = 100_000
+"""The maximum number of event IDs in memory (about 10 MiB). Above this limit, the oldest IDs are evicted early."""
+STORE_TIMEOUT_S: Final = 0.5
+"""The timeout for a duplicate check. It is short because the handler cannot start until the check finishes."""
+
+
+class Deduplicator:
+    """A record of the events that a subscription has handled, used to drop duplicates.
+
+    An in-memory record is sufficient for a group with one process. Multiple processes share their records through the
+    store, which costs two store calls per event. If the store is unavailable, handling continues and duplicates may get
+    through.
+
+    An event is marked as handled only after its handler returns, so that a crash cannot lose the event. As a result,
+    two copies that reach different processes at the same time are both handled.
+
+    Args:
+        name: The name that identifies the subscription in the store.
+        window_s: Seconds to remember an event. Use 0 to disable deduplication.
+        store: The shared store, or `None` to use only memory.
+        clock: A function that returns the current time in seconds.
+        max_ids: The maximum number of event IDs to keep in memory.
+        until: The in-memory record, which maps event IDs to expiry times. Defaults to an empty one.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        window_s: float,
+        store: Store | None = None,
+        *,
+        clock: Callable[[], float] = loop_time,
+        max_ids: int = MAX_SEEN,
+        until: OrderedDict[str, float] | None = None,
+    ) -> None:
+        self._name = name
+        self._window_s = window_s
+        self._store = store if window_s > 0 else None
+        self._clock = clock
+        self._max_ids = max_ids
+        self._me = random_hex(8)
+        self._until = OrderedDict[str, float]() if until is None else until
+        self._holder: dict[str, str] = {}
+        round_trip = store.round_trip if store else RoundTrip()
+        self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s, round_trip=round_trip)
+
+    async def handled(self, event_id: str) -> bool:
+        """Return whether an event was already handled by this process or is recorded as handled in the store."""
+        self._forget()
+        if event_id in self._until:
+            return True
+        store = self._store
+        if store is None:
+            return False
+        claim = await self._breaker.try_call(lambda: store.claim(self._key(event_id), self._me, ttl_s=self._window_s))
+        if claim is None:
+            return False
+        if claim.confirmed:
+            self._remember(event_id)
+            return True
+        # The claim may belong to a crashed process. Save the claim's owner, which `mark` needs to confirm the claim.
+        self._holder[event_id] = claim.task_id
+        return False
+
+    async def mark(self, event_id: str) -> None:
+        """Record an event as handled."""
+        self._remember(event_id)
+        store, holder = self._store, self._holder.pop(event_id, None)
+        if store is not None and holder is not None:
+            await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
+
+    def leave(self, event_id: str) -> None:
+        """Discard the local copy of the claim for an event that was not handled. The store keeps the claim."""
+        self._holder.pop(event_id, None)
+
+    def _key(self, event_id: str) -> str:
+        return f"{self._name} {event_id}"
+
+    def _remember(self, event_id: str) -> None:
+        if self._window_s > 0:
+            self._until[event_id] = self._clock() + self._window_s
+            self._until.move_to_end(event_id)
+            self._forget()
+
+    def _forget(self) -> None:
+        now = self._clock()
+        while self._until and (next(iter(self._until.values())) <= now or len(self._until) > self._max_ids):
+            self._until.popitem(last=False)
+
+
+@dataclass(slots=True)
+class EventStats:
+    """The counters for a subscription. They cover only this process, starting from the `subscribe` call.
+
+    Attributes:
+        handled: The number of events that were handled successfully.
+        duplicates: The number of duplicates that were dropped.
+        retried: The number of retries that were scheduled.
+        dead_lettered: The number of events that were dead-lettered.
+        abandoned: The number of events that failed permanently and were dropped without a dead letter.
+        full: The number of times that the queue was found full. It is checked every `depth_poll_s` seconds.
+        retries_until: The time, on the event loop's clock, by which all of this process's retries are due.
+    """
+
+    handled: int = 0
+    duplicates: int = 0
+    retried: int = 0
+    dead_lettered: int = 0
+    abandoned: int = 0
+    full: int = 0
+    retries_until: float = -math.inf
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class Subscription:
+    """A subscription created by `EventBus.subscribe`.
+
+    This object stays valid across reconnects, although the actor that consumes the queue is restarted.
+
+    Attributes:
+        bus: The event bus that created the subscription.
+        id: The ID of the subscription's actor.
+        pattern: The pattern that selects the event types.
+        group: The consumer group, or `None` if there is no group.
+        queue: The name of the durable queue. If it is empty, the actor opens an exclusive queue.
+        is_ours: Whether the bus declares the durable queue.
+        handler: The function that handles each event.
+        data_type: The type of the event's data, or `None` to use the handler's annotation.
+        retry: The retry policy.
+        concurrency: The number of events to handle concurrently.
+        prefetch: The maximum number of events that this process holds.
+        time_limit: The time limit for each handler call, in seconds.
+        seen: The record of handled events, which is used to drop duplicates.
+        stats: The subscription's counters for this process.
+
+    Raises:
+        ConfigError: The handler does not accept exactly one event, or its data type is not JSON serializable.
+    """
+
+    bus: EventBus
+    id: str
+    pattern: str
+    group: str | None
+    queue: str
+    is_ours: bool
+    handler: Callable[[Any], Any]
+    data_type: Any
+    retry: RetryPolicy
+    concurrency: int
+    prefetch: int
+    time_limit: float
+    seen: Deduplicator
+    stats: EventStats = field(default_factory=EventStats)
+
+    def __post_init__(self) -> None:
+        self.function = Function(self.handler)
+        self.function.subject = f"{self.function.name} cannot handle events"
+        self.uses = self.function.pop_injected(Use)
+        self.threads = ThreadLimiter(self.concurrency)
+        self._data = self.function.data_decoder(Event, self.data_type)
+        self._data.ready()
+        self._redelivered: OrderedDict[int, int] = OrderedDict()
+
+    def __repr__(self) -> str:
+        return f"Subscription(pattern={self.pattern!r}, group={self.group!r})"
+
+    async def unsubscribe(self, *, forget: bool = False) -> None:
+        """Stop the subscription. See `EventBus.unsubscribe`.
+
+        Args:
+            forget: Whether to delete the group's queue and the events in it.
+        """
+        await self.bus.unsubscribe(self, forget=forget)
+
+    def count_survived(self, delivery: Delivery) -> int:
+        """Record a redelivery, and return how many earlier redeliveries of that message this process has survived."""
+        count = self._redelivered.get(key := hash(delivery.body), 0)
+        self._redelivered[key] = count + 1
+        if len(self._redelivered) > MAX_REDELIVERED:
+            self._redelivered.popitem(last=False)
+        return count
+
+    def decode(self, wire: EventMessage) -> Event[Any]:
+        """Convert a message to the event that the handler receives.
+
+        Args:
+            wire: The message from the broker.
+
+        Returns:
+            The event, with its data decoded as the handler's data type.
+
+        Raises:
+            WireError: The data does not match that type.
+        """
+        try:
+            data = decode_value(wire.data, self._data.ready(), self._data.decode)
+        except BAD_VALUE as error:
+            text = f"event {wire.event_type}: the data does not match handler {self.function.name}: {reason(error)}"
+            raise WireError(text) from error
+        return event_of(wire, data)
+
+
+class Subscriber(ConcurrentConsumer):
+    """The actor that consumes a subscription's queue for the lifetime of one connection."""
+
+    def __init__(self, bus: Bus, spec: Subscription, drain_s: float) -> None:
+        super().__init__(bus, drain_s)
+        self._options = spec.bus
+        self._spec = spec
+        self._queue = spec.queue
+        self._slots = anyio.Semaphore(spec.concurrency)
+        self._isolation = anyio.Lock()
+        self._has_dead_lettered = False
+        self._has_received = False
+        self._next_mismatch_report = -math.inf
+        self._in_progress: dict[str, anyio.Event] = {}
+
+    async def on_start(self) -> None:
+        spec, exchange = self._spec, self._options.exchange
+        if spec.is_ours:
+            binding = Binding(exchange, spec.pattern, spec.queue)
+            await self.bus.declare(Topology(queues=(Queue(spec.queue),), bindings=(binding,)))
+        elif not spec.queue:
+            # Limit the queue length, so that a slow subscriber cannot exhaust the broker's memory.
+            name, limit = f"{LIVE_PREFIX}{random_hex(8)}", self._options.max_length
+            self._queue = await self.bus.open_exclusive(name, ((exchange, spec.pattern),), max_length=limit)
+        await self.consume(self._queue, self.put, spec.prefetch)
+
+    async def on_message(self, message: Delivery) -> None:
+        self._has_received = True
+        self.start_job(self._work, message)
+
+    async def monitor(self) -> None:
+        """Emit a warning when the subscription's queue is full.
+
+        Queues that the application declared itself are not monitored, because their length limits are unknown.
+        """
+        spec, limit = self._spec, self._options.max_length
+        while limit and (spec.is_ours or not spec.queue):
+            await anyio.sleep(self._options.depth_poll_s)
+            if not (self._has_received or self._slots.value < spec.concurrency):
+                continue  # The subscriber would not be idle if the queue had messages.
+            self._has_received = False
+            with suppress(BusError):
+                if (ready := (await self.bus.inspect(self._queue)).ready) >= limit:
+                    spec.stats.full = total = spec.stats.full + 1
+                    if total & (total - 1) == 0:
+                        self.ctx.emit(EventGroupFull(at=utc_now(), queue=self._queue, ready=ready, total=total))
+
+    # -- one event
+
+    async def _work(self, delivery: Delivery) -> None:
+        start_by, failed = self._start_deadline(), delivery.delivery_count or 0
+        try:
+            if failed and 0 < self._spec.count_survived(delivery) < MAX_SURVIVED and failed >= RECYCLE_AFTER:
+                return await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])
+            if failed < SUSPECT:
+                async with self._slots:
+                    return await self._handle(delivery, start_by)
+            # This event may crash the process, so handle it in isolation.
+            async with self._isolation, AsyncExitStack() as slots:
+                for _ in range(self._spec.concurrency):
+                    await slots.enter_async_context(self._slots)
+                await self._handle(delivery, start_by)
+        except BusError:
+            pass  # The connection was lost, so the broker will redeliver the event.
+
+    async def _handle(self, delivery: Delivery, start_by: float) -> None:
+        """Handle an event and settle its delivery. Raises `BusError` if the delivery cannot be settled."""
+        if self.is_stopping:
+            return None
+        if not self._spec.queue:
+            # Acknowledge now. The queue is exclusive, and local retries must not count toward the prefetch limit.
+            await delivery.ack()
+        try:
+            wire = decode(delivery.body, EventMessage, delivery.content_type)
+        except WireError:
+            return await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._options.source))
+        try:
+            await self._handle_once(delivery, wire, start_by)
+        except BusError:
+            raise
+        except Exception as error:  # An internal error fails this event but must not stop the subscription.
+            await self._reject(delivery, unhandled(delivery, error, utc_now(), self._options.source))
+        return None
+
+    async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
+        while (other := self._in_progress.get(wire.event_id)) is not None:
+            # Another copy of the event is being handled. Wait for it, because this copy is a duplicate if the other one
+            # succeeds.
+            await other.wait()
+        done = self._in_progress[wire.event_id] = anyio.Event()
+        try:
+            if await self._spec.seen.handled(wire.event_id):
+                self._spec.stats.duplicates += 1
+                return await self._ack(delivery)
+            if (crashes := delivery.delivery_count or 0) >= CRASH_LIMIT and not self._has_dead_lettered:
+                # Dead-letter only the first event that reaches the limit. The others may not have caused the crashes.
+                self._has_dead_lettered = True
+                error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
+                return await self._fail_permanently(delivery, wire, "worker_lost", error)
+            return await self._attempt(delivery, wire, start_by)
+        finally:
+            self._spec.seen.leave(wire.event_id)
+            del self._in_progress[wire.event_id]
+            done.set()
+
+    def _start_deadline(self) -> float:
+        """Return the latest time at which an attempt can start and still finish before the consumer timeout."""
+        return loop_time() + longest_s(RABBITMQ_CONSUMER_TIMEOUT_S) - self._spec.time_limit
+
+    async def _attempt(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
+        async with private_directory():
+            await self._run_handler(delivery, wire, start_by)
+
+    async def _run_handler(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
+        spec = self._spec
+        try:
+            _pins = has_references(wire.data) and await self._options.session.fetch(wire.data)
+            event = spec.decode(wire)
+        except PERMANENT as error:
+            return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
+        except StoreError as error:
+            return await self._postpone(delivery, wire, error, "failed", DOWNLOAD_RETRY_S)
+        except WireError as error:
+            return await self._republish_unknown(delivery, wire, str(error))
+        slot: ThreadSlot | None = None
+        if not spec.function.is_async:
+            # A handler that timed out may still occupy the thread. Time spent waiting for the thread does not count
+            # toward the time limit.
+            with self.waiting(start_by - loop_time()) as waiting:
+                slot = await spec.threads.acquire(self.pool, wire.event_id)
+            if waiting.cancelled_caught:
+                error = TimeLimitExceeded(f"no thread is free: earlier calls to {spec.function.name} have not returned")
+                return (
+                    None
+                    if self.is_stopping
+                    else await self._postpone(delivery, wire, error, "time_limit", RETRY_STEPS_S[0])
+                )
+        join(event.correlation_id or event.event_id, event.event_id, wire.traceparent)
+        interceptor = self._intercept(wire, is_started=True)
+        try:
+            await self.call_handler(
+                partial(spec.handler, event), spec.function.name, spec.time_limit, interceptor, slot, spec.uses
+            )
+        except Skip:
+            pass
+        except BaseException as error:
+            failure = self.failure_of(error)
+            if failure is None:
+                raise
+            try:
+                return await self._failed(delivery, wire, failure, interceptor)
+            finally:
+                del failure  # Break the reference cycle between the exception and this frame.
+        self._spec.stats.handled += 1
+        await self._spec.seen.mark(wire.event_id)
+        return await self._ack(delivery)
+
+    def _intercept(self, wire: EventMessage, *, is_started: bool) -> Interceptor | None:
+        mode = "async" if self._spec.function.is_async else "thread"
+        return intercept(wire, self._queue, self._spec.retry, is_started=is_started, mode=mode)
+
+    async def _ack(self, delivery: Delivery) -> None:
+        if self._spec.queue:  # Deliveries from an exclusive queue were already acknowledged on arrival.
+            await delivery.ack()
+
+    async def _failed(
+        self, delivery: Delivery, wire: EventMessage, error: BaseException, interceptor: Interceptor | None
+    ) -> None:
+        if (wait_s := delay_after(error, self._spec.retry, wire.attempt, self.ctx.system.rng)) is None:
+            reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "failed"
+            return await self._fail_permanently(delivery, wire, reason, error_info(error), interceptor)
+        if interceptor is not None:
+            await interceptor.report(error_info(error), reason_of(type(error).__name__), is_final=False)
+        if self._spec.queue:
+            wait_s = step_for(wait_s, RETRY_STEPS_S)
+            await self._retry_later(delivery, wire, wait_s, wire.attempt + 1)
+        else:
+            self.start_job(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
+        return self._retried(wire, error, wait_s)
+
+    async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
+        """Requeue an event with a delay, so that a process with a compatible handler can receive it.
+
+        This does not count as an attempt.
+        """
+        timeout_s = self._options.unknown_for_s or 0.0
+        if not self._spec.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
+            error = WireError(unmatched(mismatch, wire.unknown_s))
+            return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
+        if (now := self.ctx.now()) >= self._next_mismatch_report:
+            self._next_mismatch_report = now + MISMATCH_REPORT_S
+            about = self._event_fields(wire.event_id, wire.event_type, wire)
+            self.ctx.emit(EventUnknown(**about, mismatch=mismatch, timeout_s=timeout_s))
+        step = step_for(min(timeout_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
+        return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
+
+    async def _postpone(
+        self, delivery: Delivery, wire: EventMessage, error: Exception, reason: Reason, step: int
+    ) -> None:
+        """Delay an event whose handler cannot start, without using an attempt."""
+        if not self._spec.queue:
+            return await self._fail_permanently(delivery, wire, reason, error_info(error))
+        await self._retry_later(delivery, wire, step, wire.attempt)
+        return self._retried(wire, error, step)
+
+    def _retried(self, wire: EventMessage, error: BaseException, wait_s: float) -> None:
+        self._spec.stats.retried += 1
+        info = error_info(error)
+        self.ctx.emit(
+            EventRetried(
+                **self._event_fields(wire.event_id, wire.event_type, wire),
+                attempt=wire.attempt,
+                error=brief(info),
+                delay_s=wait_s,
+                traceback=retry_traceback(info, wire.attempt),
+            )
+        )
+
+    async def _retry_later(
+        self, delivery: Delivery, wire: EventMessage, step: int, attempt: int, unknown_s: float = 0
+    ) -> None:
+        body = amend(delivery.body, {"attempt": attempt, "unknown_s": unknown_s}, delivery.content_type)
+        await self._delay(delivery, body, wire.correlation_id, step)
+
+    async def _delay(self, delivery: Delivery, body: bytes, correlation_id: str | None, step: int) -> None:
+        """Replace a delivery with a message that returns to the queue after `step` seconds."""
+        message = Message(body, type=delivery.type, content_type=delivery.content_type, correlation_id=correlation_id)
+        # The routing key is the queue name, so that the event returns to this group only.
+        await self._publish(self.bus.publish, retry_exchange(step), self._queue, message)
+        stats = self._spec.stats
+        stats.retries_until = max(stats.retries_until, loop_time() + step)
+        await delivery.ack()
+
+    async def _retry_here(self, delivery: Delivery, wire: EventMessage, wait_s: float) -> None:
+        with self.waiting():
+            await anyio.sleep(wait_s)
+        if self.is_stopping:
+            return
+        start_by = self._start_deadline()
+        async with self._slots:
+            await self._attempt(delivery, wire, start_by)
+
+    async def _reject(self, delivery: Delivery, dead_letter: DeadLetter) -> None:
+        """Dead-letter an event that could not be decoded or that caused an internal error."""
+        dead_letter.id = f"{dead_letter.id}@{self._queue}"
+        await report_unreadable("event", dead_letter, self._queue)
+        await self._dead_letter(delivery, dead_letter, delivery.message_id, "")
+
+    async def _fail_permanently(
+        self,
+        delivery: Delivery,
+        wire: EventMessage,
+        reason: Reason,
+        error: ErrorInfo,
+        interceptor: Interceptor | None = None,
+    ) -> None:
+        if interceptor := interceptor or self._intercept(wire, is_started=False):
+            await interceptor.report(error, reason, is_final=True)
+        dead_letter = DeadLetter(
+            id=f"{wire.event_id}@{self._queue}",  # Each group gets a separate dead letter.
+            reason=reason,
+            # A replay resets the attempt count and the waiting time.
+            body=amend(delivery.body, {"attempt": 1, "unknown_s": 0}, delivery.content_type),
+            content_type=delivery.content_type,
+            error=error,
+            name=wire.event_type,
+            attempts=wire.attempt,
+            worker=self._options.source,
+            origin=self._queue,
+            first=wire.timestamp,
+            last=utc_now(),
+            correlation_id=wire.correlation_id,
+            traceparent=wire.traceparent,
+        )
+        if self._spec.queue and (payloads := self._options.session.payloads) and has_references(wire.data):
+            await payloads.renew(payloads.known(wire.data), Holder(dead_letter.id, "dead", ttl_s=0))
+        await self._dead_letter(delivery, dead_letter, wire.event_id, wire.event_type)
+
+    async def _dead_letter(self, delivery: Delivery, dead_letter: DeadLetter, event_id: str, event_type: str) -> None:
+        kept = bool(self._spec.queue)
+        if kept:
+            await self._publish(publish_dead_letter, self.bus, DLX, dead_letter)
+            self._spec.stats.dead_lettered += 1
+        else:
+            self._spec.stats.abandoned += 1
+        self.ctx.emit(
+            EventDeadLettered(
+                **self._event_fields(event_id, event_type, dead_letter),
+                reason=dead_letter.reason,
+                error=brief(dead_letter.error),
+                kept=kept,
+                traceback=dead_letter.error and dead_letter.error.traceback,
+            )
+        )
+        await self._ack(delivery)
+
+    async def _publish(self, publish: Callable[..., Awaitable[None]], *args: object) -> None:
+        await retry_publish(self.bus, partial(publish, *args, timeout=self._options.publish_timeout_s))
+
+    def _event_fields(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
+        return {
+            "at": utc_now(),
+            "queue": self._queue,
+            "event_id": event_id,
+            "event_type": event_type,
+            "correlation_id": message.correlation_id,
+            "traceparent": message.traceparent,
+        }
+
+
+def child(spec: Subscription) -> ChildSpec:
+    session = spec.bus.session
+    drain_s = session.timings.event_drain_s
+    return ChildSpec(
+        id=spec.id,
+        factory=lambda: Subscriber(session.bus, spec, drain_s),
+        start_s=15.0,
+        shutdown_s=drain_s + CLOSE_S,
+        mailbox=2 * spec.prefetch + 16,
+    )

@@ -1,0 +1,253 @@
+"""List and change schedules. These operations need only the store, not the broker or the application's code."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from copy import copy
+from datetime import datetime
+from typing import Final, TypeVar
+
+from msgspec import Raw, Struct
+
+from fogactors.errors import ScheduleError, StoreError, StoreUnavailable, WireError
+from fogactors.features.schedules.rules import declared_for, define, follow_clock, run_id, wake_time
+from fogactors.features.schedules.store import Definition, Schedule, ScheduleRun, ScheduleStore
+from fogactors.features.schedules.timing import describe, next_due
+from fogactors.store import Store
+from fogactors.store.breaker import is_corrupt
+from fogactors.util.entropy import random_hex
+
+S = TypeVar("S", bound=Schedule | None)
+
+PAGE: Final = 1000
+"""The maximum number of schedule IDs to read per store request."""
+FAILING: Final = 20
+"""The maximum number of schedules that `ScheduleClient.failing` returns."""
+MAX_ATTEMPTS: Final = 50
+"""The maximum number of attempts to update a schedule when other clients are writing to it concurrently."""
+
+
+class ScheduleStatus(Struct, frozen=True, kw_only=True):
+    """The current status of a schedule.
+
+    Attributes:
+        id: The schedule ID, in the form `<service>/<name>`.
+        task: The name of the scheduled task.
+        args: The task's arguments, as a JSON object.
+        when: The cron expression and time zone, or the interval, such as `every 5 minutes`.
+        is_declared: Whether the schedule is defined in code or settings, rather than added at run time.
+        is_paused: Whether the schedule is paused.
+        next_run: The next due time, or `None` while the schedule is paused. It can be in the past if no worker is
+            submitting runs.
+        last_run: The most recent run, or `None` if the schedule has never run.
+        waiting: The number of runs that are waiting for a worker or for the previous run to finish.
+        missed: The number of runs that were dropped because no worker could submit them in time.
+        skipped: The number of runs that were dropped because an earlier run had not finished.
+        error: The reason that runs cannot be submitted or that a worker cannot run them, or an empty string.
+    """
+
+    id: str
+    task: str = ""
+    args: Raw = Raw(b"{}")
+    when: str = ""
+    is_declared: bool = False
+    is_paused: bool = False
+    next_run: datetime | None = None
+    last_run: ScheduleRun | None = None
+    waiting: int = 0
+    missed: int = 0
+    skipped: int = 0
+    error: str
+
+    @classmethod
+    def of(cls, schedule: Schedule) -> ScheduleStatus:
+        """Return the status of a stored schedule."""
+        mismatch = schedule.mismatch.reason if schedule.mismatch else ""
+        return cls(
+            id=schedule.id,
+            task=schedule.definition.task.name,
+            args=schedule.definition.task.args,
+            when=describe(schedule.definition.timing),
+            is_declared=schedule.declared is not None,
+            is_paused=schedule.is_paused,
+            next_run=None if schedule.is_paused else schedule.next_due,
+            last_run=schedule.last,
+            waiting=len(schedule.waiting) + (schedule.requested is not None),
+            missed=schedule.missed,
+            skipped=schedule.skipped,
+            error=f"cannot submit runs: {schedule.error}" if schedule.error else mismatch,
+        )
+
+
+class ScheduleClient:
+    """A client for the schedules of all services. Every method raises `StoreError` if a store request fails.
+
+    Args:
+        store: The store that holds the schedules.
+        now: A function that returns the current time. Defaults to the store's clock.
+    """
+
+    def __init__(self, store: Store, now: Callable[[], datetime] | None = None) -> None:
+        self._store = store
+        self._now = now or store.clock.now
+
+    async def ids(self, service: str = "") -> list[str]:
+        """Return the sorted schedule IDs of one service, or of all services if `service` is empty."""
+        store, found = ScheduleStore(self._store), list[str]()
+        after = prefix = f"{service}/" if service else ""
+        while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix) and each > after]:
+            found += ids
+            after = ids[-1]
+        return found
+
+    async def get(self, ids: Iterable[str]) -> list[ScheduleStatus]:
+        """Return the statuses of the given schedules, omitting those that do not exist.
+
+        If a schedule cannot be decoded, its status contains only `id` and `error`.
+        """
+        found: list[ScheduleStatus] = []
+        for each in ids:
+            try:
+                if schedule := await ScheduleStore(self._store).get(each):
+                    found.append(ScheduleStatus.of(schedule))
+            except (WireError, ScheduleError, StoreError) as error:
+                if isinstance(error, StoreError) and not is_corrupt(error):
+                    raise
+                text = f"the stored schedule cannot be read ({error}); upgrade fogactors if a newer version wrote it"
+                found.append(ScheduleStatus(id=each, error=text))
+        return found
+
+    async def failing(self) -> list[ScheduleStatus]:
+        """Return up to `FAILING` schedules that have an error and are not paused, without reading the others."""
+        return [each for each in await self.get(await ScheduleStore(self._store).failing(FAILING)) if each.error]
+
+    async def list(self, service: str = "") -> list[ScheduleStatus]:
+        """Return the schedules of one service, or of all services if `service` is empty, sorted by ID."""
+        return await self.get(await self.ids(service))
+
+    async def run(self, schedule_id: str) -> str:
+        """Request an extra run, even if the schedule is paused, and return the ID of the run's task.
+
+        A worker submits the run within a second. If an earlier run is unfinished, the extra run waits for it, unless
+        the schedule allows overlapping runs. While the run is waiting, further calls return the same ID.
+
+        Raises:
+            ScheduleError: The schedule does not exist.
+        """
+        due = await self.now()
+        # A nonzero microsecond value distinguishes the ID of a manual run from the IDs of scheduled runs.
+        due = due.replace(microsecond=due.microsecond or 1)
+
+        def request(schedule: Schedule, now: datetime) -> None:
+            # If the last run has this due time, the request already succeeded and only the store's reply was lost.
+            if schedule.last is None or schedule.last.due != due:
+                schedule.requested = schedule.requested or due
+
+        schedule = await self._edit(schedule_id, request)
+        return run_id(schedule, schedule.requested or due)
+
+    async def pause(self, schedule_id: str) -> ScheduleStatus:
+        """Stop submitting runs until `resume` is called. A run that was already submitted continues.
+
+        Raises:
+            ScheduleError: The schedule does not exist.
+        """
+
+        def pause(schedule: Schedule, now: datetime) -> None:
+            schedule.is_paused = True
+
+        return ScheduleStatus.of(await self._edit(schedule_id, pause))
+
+    async def resume(self, schedule_id: str) -> ScheduleStatus:
+        """Resume a paused schedule. Runs that were due during the pause are not submitted.
+
+        Raises:
+            ScheduleError: The schedule does not exist.
+        """
+
+        def resume(schedule: Schedule, now: datetime) -> None:
+            if schedule.is_paused:
+                schedule.is_paused = False
+                schedule.next_due = next_due(schedule.definition.timing, now)
+
+        return ScheduleStatus.of(await self._edit(schedule_id, resume))
+
+    async def add(self, schedule_id: str, definition: Definition) -> None:
+        """Add a schedule, or change the definition of an existing one.
+
+        Raises:
+            ScheduleError: The schedule is declared in a worker's code or settings.
+        """
+
+        async def add(schedule: Schedule | None, now: datetime) -> Schedule:
+            _check_undeclared(schedule, now)
+            added = define(schedule, schedule_id, definition, now)
+            added.declared = None
+            return added
+
+        await self.update(schedule_id, add)
+
+    async def remove(self, schedule_id: str) -> bool:
+        """Remove a schedule, and return whether it existed.
+
+        Raises:
+            ScheduleError: The schedule is declared in a worker's code or settings.
+        """
+        existed = False
+
+        async def remove(schedule: Schedule | None, now: datetime) -> None:
+            nonlocal existed
+            existed = schedule is not None
+            _check_undeclared(schedule, now)
+
+        await self.update(schedule_id, remove)
+        return existed
+
+    async def now(self) -> datetime:
+        """Return the current time from the store's clock, because the local clock may be wrong."""
+        if not self._store.clock.is_shared:
+            await self._store.read_clock()
+        return self._now()
+
+    async def update(self, schedule_id: str, change: Callable[[Schedule | None, datetime], Awaitable[S]]) -> S:
+        """Change a schedule atomically, and return it.
+
+        Args:
+            schedule_id: The ID of the schedule.
+            change: A function that takes a copy of the schedule and the current time, and returns the new state. `None`
+                represents a schedule that does not exist. The function is called again if another client writes first.
+        """
+        for _ in range(MAX_ATTEMPTS):
+            old, clock = await ScheduleStore(self._store).get(schedule_id), self._store.clock
+            if old is not None and old.clock_offset != (clock.offset or 0.0):
+                await self._store.read_clock()  # This client may be the one that has missed a step.
+            now, offset = await self.now(), clock.offset or 0.0
+            new = await change(old and follow_clock(copy(old), offset, now), now)
+            if new == old:
+                return new
+            if new is not None:
+                new.clock_offset = offset
+                new.revision, new.wake = random_hex(8), wake_time(new, now)
+            is_sooner = new is not None and (old is None or new.wake < old.wake)
+            if await ScheduleStore(self._store).swap(schedule_id, old.revision if old else "", new, notify=is_sooner):
+                return new
+        raise StoreUnavailable(f"cannot change schedule {schedule_id}: too many concurrent changes; retry later")
+
+    async def _edit(self, schedule_id: str, edit: Callable[[Schedule, datetime], None]) -> Schedule:
+        async def change(schedule: Schedule | None, now: datetime) -> Schedule:
+            if schedule is None:
+                raise no_schedule(schedule_id)
+            edit(schedule, now)
+            return schedule
+
+        return await self.update(schedule_id, change)
+
+
+def no_schedule(schedule_id: str) -> ScheduleError:
+    """Return the error for an unknown schedule ID."""
+    return ScheduleError(f"there is no schedule {schedule_id!r}; `fogactors schedule list` shows their names")
+
+
+def _check_undeclared(schedule: Schedule | None, now: datetime) -> None:
+    if schedule is not None and schedule.declared is not None and now < schedule.declared + declared_for(schedule):
+        raise ScheduleError(f"schedule {schedule.id} is declared in a worker's code or settings; change it there")

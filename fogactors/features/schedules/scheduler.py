@@ -1,0 +1,580 @@
+"""The scheduler, which runs in every worker of a service.
+
+There is no leader: the first worker to write to the store claims a run. Each worker sleeps until the next schedule is
+due, and the store notifies it if another client makes a schedule due sooner.
+
+During a deploy, workers may have different schedules in their code. Each worker stores its definitions when it starts,
+and submits runs only if the stored definition matches its own. It also confirms its definitions periodically. If no
+worker confirms a definition for a minute, it is replaced by the definition of a running worker, or removed if there is
+none. A definition is also replaced once its schedule has been due for five seconds without being processed. The store
+therefore converges on the schedules of the remaining workers, regardless of the order in which workers start and stop.
+
+A schedule that was added at run time outlives the code that added it, so each worker checks it against its own tasks.
+A mismatch is stored and confirmed like a definition, and therefore expires when the last such worker has stopped.
+
+Each worker also keeps a copy of the service's schedules. If the store loses data, the workers write back the schedules
+that are missing, and skip the due times before the loss was detected, because those may have run already.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Final
+
+import anyio
+from msgspec.structs import asdict, replace
+
+from fogactors.bus.base import Bus
+from fogactors.bus.commands import broadcast
+from fogactors.core import Actor, StopRequested
+from fogactors.core.scopes import move_on_when
+from fogactors.errors import FogError, NoTierFits, ScheduleError, StoreError, StoreUnavailable, UnknownTask, WireError
+from fogactors.features.schedules import rules
+from fogactors.features.schedules.manage import PAGE, ScheduleClient
+from fogactors.features.schedules.rules import (
+    DECLARATION,
+    ON_TIME_S,
+    REPORT_AFTER_LOSS,
+    RunLost,
+    RunSubmitted,
+    ScheduleChanged,
+    ScheduleEvent,
+    ScheduleFailed,
+    ScheduleMismatched,
+)
+from fogactors.features.schedules.store import (
+    Definition,
+    Schedule,
+    ScheduleMismatch,
+    ScheduleRun,
+    SchedulesChanged,
+    ScheduleStore,
+    Template,
+    schedule_channel,
+)
+from fogactors.features.schedules.timing import describe
+from fogactors.store import PAUSED_QUEUES, RESULT_TTL_S, Store
+from fogactors.store.loss import DataLoss
+from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.events import TaskFinished
+from fogactors.tasks.interception import submit_in_worker
+from fogactors.tasks.requests import HeldTaskStatus
+from fogactors.tasks.task import Registry
+from fogactors.util.clock import loop_time
+from fogactors.util.entropy import new_rng
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
+from fogactors.wire.codec import decode
+from fogactors.wire.messages import ErrorInfo, TaskResult
+
+POLL_S: Final = 1.0
+"""How often to poll the store while notifications are unavailable or a schedule is overdue, in seconds."""
+CONFIRM: Final = DECLARATION / 4
+"""The interval at which a worker confirms in the store that its schedule definitions are still in use.
+
+A worker on a metered link confirms them less often, and extends their lifetime by the difference.
+"""
+CONCURRENCY: Final = 8
+"""The maximum number of schedules that a worker advances concurrently."""
+MAX_COPIES: Final = 1000
+"""The maximum number of schedules that a worker can write back after a data loss."""
+GRACE_S: Final = 1.0
+"""The maximum time that a worker waits for the scheduler during startup and shutdown, in seconds."""
+
+
+@dataclass(kw_only=True)
+class Scheduler:
+    """The scheduler for one service in one worker. It has no timer; `SchedulerActor` or a test calls `tick`.
+
+    Attributes:
+        declared: The definitions in this worker's code and settings, by schedule ID.
+        registry: The tasks in this worker's code.
+        client: The client that updates the schedules in `store`.
+        submitter: The submitter that publishes runs to `bus`.
+        emit: A callback that receives log events.
+        time_limit_s: The default time limit for tasks that do not specify one.
+        result_ttl_s: How long to keep the result of a run that the scheduler cancels or fails, in seconds.
+        is_draining: A function that returns whether the worker is shutting down. A draining worker only records the
+            outcomes of its runs.
+        timings: The timings, which specify whether the link is metered.
+    """
+
+    service: str
+    declared: Mapping[str, Definition]
+    registry: Registry
+    store: Store
+    client: ScheduleClient
+    bus: Bus
+    submitter: Submitter
+    emit: Callable[[object], None]
+    time_limit_s: float
+    result_ttl_s: float = RESULT_TTL_S
+    is_draining: Callable[[], bool] = lambda: False
+    timings: Timings = DEFAULT_TIMINGS
+
+    def __post_init__(self) -> None:
+        self._confirm_every = timedelta(seconds=self.timings.idle_s(CONFIRM.total_seconds()))
+        self._clock_offset = 0.0
+        self._unstored = set(self.declared)
+        self._failing: set[str] = set()
+        self._confirmed: datetime | None = None
+        self._watching_since: datetime | None = None
+        self._copies: dict[str, Schedule] = {}
+        self._loss: DataLoss | None = None
+        self._lost: set[str] = set()
+        """The schedules that have a copy and have not been processed since the last data loss."""
+        self._unusable: set[str] = set()
+        """The IDs that stay due in the store, because their schedules are missing or cannot be processed."""
+        self._overdue: dict[str, tuple[datetime, datetime]] = {}
+        """Maps each schedule with another worker's definition to its wake time and the time it was first seen due."""
+        self._publish_errors: dict[str, str] = {}
+        self._listed_until: str | None = f"{self.service}/"
+        """The last ID that was added to `_unchecked`, or `None` once all have been added."""
+        self._unchecked: set[str] = set()
+        """The schedules that this worker has not checked against its tasks since it started."""
+        self._mismatches: dict[str, str] = {}
+        """The schedules that do not match this worker's tasks, each with the reason that was last logged."""
+
+    def reset_timeouts(self) -> None:
+        """Restart the timeouts that detect lost workers and runs.
+
+        Workers and runs cannot report progress during an outage, so they would otherwise be presumed lost.
+        """
+        self._watching_since = None
+        self._overdue.clear()
+
+    async def declare(self) -> None:
+        """Store this worker's schedule definitions without submitting any runs.
+
+        If the store request fails, `tick` retries it later and logs any error.
+        """
+        with suppress(FogError):
+            for schedule_id in sorted(self._unstored):
+                await self._advance(schedule_id, await self.client.now(), may_claim=False)
+
+    async def tick(self, finished: Collection[str] = ()) -> float:
+        """Process the schedules that are due, and return the number of seconds until the next tick.
+
+        Errors are logged rather than raised.
+
+        Args:
+            finished: The IDs of additional schedules to process because one of their runs has finished.
+        """
+        try:
+            now = await self.client.now()
+            self._follow_clock(now)
+            limit = PAGE + len(self._unusable)
+            upcoming = await ScheduleStore(self.store).upcoming(self.service, now.timestamp() + POLL_S, limit)
+            woken = {each for wake, each in upcoming if wake <= now.timestamp()}
+            # A schedule that is due according to its copy has either been changed or been lost.
+            due = {*finished, *self._unstored, *woken, *(id_ for id_, it in self._copies.items() if it.wake <= now)}
+            due |= await self._list_unchecked()
+            if self._confirmed is None or abs(now - self._confirmed) >= self._confirm_every:
+                await self._refresh_copies()
+                self._confirmed = now
+                due.update(self.declared, self._mismatches)
+            elif due:
+                await self._check_loss()
+        except StoreError as error:
+            self.reset_timeouts()
+            self._report(f"{self.service}/*", error)
+            return POLL_S
+        self._report(f"{self.service}/*", None)
+        due |= self._lost
+        self._unusable &= woken
+        since = self._watching_since = self._watching_since or now
+        todo = new_rng().sample(list(due), len(due))  # Shuffle, so that workers compete for different schedules.
+        wakes = [wake for wake, each in upcoming if each not in due]
+
+        async def work() -> None:
+            while todo:
+                schedule_id = todo.pop()
+                try:
+                    if schedule := await self._advance(schedule_id, since):
+                        wakes.append(schedule.wake.timestamp())
+                    self._report(schedule_id, None)
+                except Exception as error:  # No exception from a corrupt schedule may affect the other schedules.
+                    self._unusable.add(schedule_id)
+                    self._report(schedule_id, error)
+                    if not isinstance(error, StoreUnavailable):
+                        self._unchecked.discard(schedule_id)
+
+        async with anyio.create_task_group() as group:
+            for _ in range(min(CONCURRENCY, len(todo))):
+                group.start_soon(work)
+        if woken - self._unusable:
+            with suppress(StoreError):  # Write a mark, so that a restore that undoes these claims is detected.
+                await self.store.loss.mark()
+        await self.submitter.write_history()
+        after = (await self.client.now()).timestamp()
+        return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
+
+    def _follow_clock(self, now: datetime) -> None:
+        """Process all schedules again if the store's clock has been stepped."""
+        if (offset := self.store.clock.offset or 0.0) != self._clock_offset:
+            self._clock_offset, self._listed_until = offset, f"{self.service}/"
+            self.reset_timeouts()
+            for schedule in self._copies.values():
+                rules.follow_clock(schedule, offset, now)
+
+    async def idle_s(self) -> float:
+        """Return the number of seconds until a tick is needed, provided that no other client changes a schedule."""
+        if self._confirmed is None or self._failing or self._listed_until is not None:
+            return POLL_S
+        until = min([self._confirmed + self._confirm_every, *(each.wake for each in self._copies.values())]).timestamp()
+        try:
+            first = await ScheduleStore(self.store).upcoming(self.service, until, 1)
+            rest_s = (first[0][0] if first else until) - (await self.client.now()).timestamp()
+        except StoreError:
+            return POLL_S
+        return min(rest_s, self._confirm_every.total_seconds()) if rest_s > 0 else POLL_S
+
+    async def _list_unchecked(self) -> set[str]:
+        """Return `_unchecked`, after adding one page of IDs. Paging keeps a long list from delaying the due runs."""
+        if self._listed_until is not None:
+            page = await ScheduleStore(self.store).ids(self._listed_until, PAGE)
+            own = [each for each in page if each.startswith(f"{self.service}/") and each > self._listed_until]
+            self._unchecked.update(own)
+            self._listed_until = own[-1] if len(own) == PAGE else None
+        return self._unchecked
+
+    async def _check_loss(self) -> None:
+        if (loss := await self.store.loss.check()) != self._loss:
+            self._loss, self._lost = loss, set(self._copies)
+
+    async def _refresh_copies(self) -> None:
+        """Update the copies of the schedules that other clients have added, changed or removed."""
+        revisions = await ScheduleStore(self.store).revisions(self.service, MAX_COPIES)
+        if not (revisions or self._copies or self.declared):
+            return
+        await self._check_loss()  # Check after reading, so that a lost schedule is not mistaken for a removed one.
+        self._copies = {id_: it for id_, it in self._copies.items() if id_ in revisions or id_ in self._lost}
+        for schedule_id, revision in revisions.items():
+            known = self._copies.get(schedule_id)
+            if schedule_id not in self._lost and (known is None or known.revision != revision):
+                with suppress(WireError):
+                    schedule = await ScheduleStore(self.store).get(schedule_id) or known
+                    self._keep_copy(schedule_id, schedule)
+                    if schedule is not None and self._mismatch(schedule):
+                        self._mismatches.setdefault(schedule_id, "")
+
+    def _keep_copy(self, schedule_id: str, schedule: Schedule | None) -> None:
+        if schedule is None:
+            self._copies.pop(schedule_id, None)
+        elif schedule_id in self._copies or len(self._copies) < MAX_COPIES:
+            self._copies[schedule_id] = schedule
+
+    def _recover(self, schedule_id: str, stored: Schedule | None, events: list[ScheduleEvent]) -> Schedule | None:
+        """Return a schedule's state after a data loss, given what is left of it in the store."""
+        known = self._copies.get(schedule_id) if schedule_id in self._lost else None
+        if known is not None and stored is None:
+            events.append(ScheduleChanged(schedule=schedule_id, change="written back after the store lost it"))
+            return copy(known)
+        if known is not None and stored is not None and known.next_due > stored.next_due:
+            stored.next_due, stored.last, stored.outbox = known.next_due, known.last, ()
+        return stored
+
+    def _lost_until(self, now: datetime) -> datetime | None:
+        """Return when the last data loss was detected, or `None` if there is none or its time is in the future."""
+        loss = self._loss
+        return loss.detected if loss is not None and loss.detected < now + timedelta(seconds=ON_TIME_S) else None
+
+    async def _advance(self, schedule_id: str, since: datetime, *, may_claim: bool = True) -> Schedule | None:
+        """Bring one schedule up to date and publish its runs.
+
+        Args:
+            schedule_id: The ID of the schedule.
+            since: When this worker started polling the store, or resumed after the last outage.
+            may_claim: Whether to claim due times.
+
+        Returns:
+            The schedule if this worker can submit its next run, otherwise `None`.
+        """
+        events: list[ScheduleEvent] = []
+        must_publish, handled, mismatch = False, self._loss, ""
+
+        async def change(schedule: Schedule | None, now: datetime) -> Schedule | None:
+            nonlocal must_publish, handled, mismatch
+            must_publish, mismatch = False, ""
+            events.clear()
+            known = self._copies.get(schedule_id)
+            if known is not None and (schedule is None or schedule.next_due < known.next_due):
+                await self._check_loss()  # The store may have lost data since the start of this tick.
+            schedule, handled = self._recover(schedule_id, schedule, events), self._loss
+            if not self.is_draining():
+                schedule = self._reconcile(schedule_id, schedule, now, since, events)
+            if schedule is None:
+                return None
+            if (until := self._lost_until(now)) is not None:
+                rules.skip_until(schedule, until, events)  # These due times may have run already.
+            await self._check_run(schedule, now, since, events)
+            if may_claim and self._is_mine(schedule):
+                if (mismatch := self._check_task(schedule, now)) and schedule.requested is not None:
+                    if now < schedule.requested + rules.PUBLISH:
+                        return schedule  # During a deploy, a worker with matching code may submit the run.
+                    await self._fail_request(schedule, schedule.requested, mismatch, now)
+                await self._unblock(schedule, now, events)
+                must_publish = rules.advance(schedule, now, events)
+                if schedule.wake <= now:
+                    schedule.wake = rules.wake_time(schedule, now)
+            return schedule
+
+        schedule = await self.client.update(schedule_id, change)
+        self._unstored.discard(schedule_id)
+        self._unchecked.discard(schedule_id)
+        self._report_mismatch(schedule_id, mismatch)
+        if handled == self._loss:
+            self._lost.discard(schedule_id)
+            self._keep_copy(schedule_id, schedule)
+        (self._unusable.add if schedule is None else self._unusable.discard)(schedule_id)
+        for event in events:
+            self.emit(event)
+        if schedule is not None and must_publish:
+            schedule = await self._publish(schedule)
+            if schedule is not None and schedule_id not in self._lost:
+                self._keep_copy(schedule_id, schedule)
+        if schedule is None or (mismatch and schedule.requested):
+            return None
+        return schedule if self._is_mine(schedule) else None
+
+    def _is_mine(self, schedule: Schedule) -> bool:
+        is_known = schedule.declared is None or schedule.definition == self.declared.get(schedule.id)
+        return is_known and not self.is_draining()
+
+    def _reconcile(
+        self, schedule_id: str, stored: Schedule | None, now: datetime, since: datetime, events: list[ScheduleEvent]
+    ) -> Schedule | None:
+        """Reconcile a stored schedule with this worker's definitions. Return its new state, or `None` to remove it."""
+        mine, declared = self.declared.get(schedule_id), stored and stored.declared
+        lifetime = rules.declared_for(stored) if stored else DECLARATION
+        is_abandoned = declared is not None and now >= max(declared, since) + lifetime
+        if mine is None:
+            if stored is None or not is_abandoned:
+                return stored
+            rules.skip_until(stored, now, events)
+            events.append(ScheduleChanged(schedule=schedule_id, change="removed because no worker declares it"))
+            return None
+        applies_since, extension = None, self._confirm_every - CONFIRM
+        if stored is not None and declared is not None:
+            if stored.definition == mine:
+                # Skip the write if it would barely extend the declaration, or would shorten another worker's extension.
+                if now + DECLARATION + extension >= declared + lifetime + CONFIRM:
+                    stored.declared, stored.extension_s = now, extension.total_seconds()
+                return stored
+            if schedule_id not in self._unstored:
+                if not (is_abandoned or self._is_unattended(stored, now)):
+                    return stored
+                applies_since = declared  # The other workers may have stopped at any time since then.
+        change = f"{'changed' if stored else 'added'}: {mine.task.name}, {describe(mine.timing)}"
+        events.append(ScheduleChanged(schedule=schedule_id, change=change))
+        if stored is not None and (reason := self._explain(stored.definition.task)):
+            stored.mismatch = ScheduleMismatch(reason, now)  # This marks an unfinished run as stranded.
+        schedule = rules.define(stored, schedule_id, mine, now, applies_since)
+        schedule.declared, schedule.extension_s, schedule.mismatch = now, extension.total_seconds(), None
+        return schedule
+
+    def _is_unattended(self, schedule: Schedule, now: datetime) -> bool:
+        """Return whether a schedule has been due for so long that no other worker appears to be processing it."""
+        if schedule.wake > now:
+            return False
+        wake, noticed = self._overdue.get(schedule.id, (None, now))
+        if wake != schedule.wake:
+            _, noticed = self._overdue[schedule.id] = schedule.wake, now
+        return now >= noticed + rules.PUBLISH
+
+    def _explain(self, task: Template) -> str | None:
+        """Return why this worker cannot run a task, or `None` if it can."""
+        try:
+            return self.registry.get(task.name).mismatch(task.args)
+        except UnknownTask:
+            return f"no task is named {task.name}"
+
+    def _mismatch(self, schedule: Schedule) -> str:
+        """Return an error if a schedule was added at run time and this worker cannot run its task."""
+        reason = self._explain(schedule.definition.task) if schedule.declared is None else None
+        return f"it does not match a worker's code ({reason:.500}); add it again, or remove it" if reason else ""
+
+    def _check_task(self, schedule: Schedule, now: datetime) -> str:
+        """Store, confirm or clear a schedule's mismatch. Return this worker's error, or an empty string."""
+        reason, known = self._mismatch(schedule), schedule.mismatch
+        if reason:
+            if known is None or now >= known.confirmed + CONFIRM:
+                schedule.mismatch = ScheduleMismatch(reason, now)
+        elif known is not None and (schedule.id in self._unchecked or now >= known.confirmed + DECLARATION):
+            schedule.mismatch = None
+        return reason
+
+    async def _fail_request(self, schedule: Schedule, due: datetime, mismatch: str, now: datetime) -> None:
+        """Fail a requested extra run, so that its caller does not wait an hour for a worker with matching code."""
+        task_id, name = rules.run_id(schedule, due), schedule.definition.task.name
+        error = ErrorInfo(type=ScheduleError.__name__, message=f"schedule {schedule.id}: {mismatch}")
+        result = TaskResult(task_id=task_id, name=name, state="failed", error=error, finished=now)
+        await self.store.record(result, ttl_s=self.result_ttl_s)
+        schedule.requested = None
+
+    async def _unblock(self, schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> None:
+        """Prevent workers and runs from another version of the application from stalling a schedule."""
+        # A worker that cannot publish the runs could otherwise be the first to retry them every time.
+        if schedule.error and schedule.error != self._publish_errors.get(schedule.id):
+            rules.retry_now(schedule, now)
+        if (run := rules.blocking_stranded_run(schedule, now)) is not None:
+            status = await self.store.statuses.get(run.task_id)
+            if status is None or decode(status, HeldTaskStatus).state != "running":
+                rules.replace_run(schedule, run, events)
+
+    async def _check_run(self, schedule: Schedule, now: datetime, since: datetime, events: list[ScheduleEvent]) -> None:
+        """Update the state of the last run if it has finished or is presumed lost."""
+        if (run := rules.unfinished(schedule)) is None:
+            return
+        waited_s = (now - max(run.submitted, since)).total_seconds()
+        # Read the result first, because a worker records a stuck thread before it records the result.
+        result = await self.store.result(run.task_id)
+        state = run.pending_state if result is None else result.state
+        must_wait = schedule.definition.timing.overlap in ("skip", "queue")
+        if must_wait and await ScheduleStore(self.store).has_thread(run.task_id):
+            schedule.last = replace(run, pending_state=state)  # The thread may outlive the result.
+        elif state is not None:
+            rules.finish_run(schedule, run, state)
+        elif await self.store.expired([run.task_id]):
+            rules.finish_run(schedule, run, "unknown")
+        elif await self._is_result_lost(run, now):
+            rules.finish_run(schedule, run, "unknown")
+            events.append(RunLost(schedule=schedule.id, task_id=run.task_id))
+        elif not schedule.outbox and waited_s > ON_TIME_S and await self._is_queue_paused(schedule.definition.task):
+            # Restart the timeout. Otherwise, runs would accumulate in the paused queue and all start when it resumes.
+            schedule.last = replace(run, submitted=now)
+        elif not schedule.outbox and waited_s > rules.longest_run_s(schedule.definition, self.time_limit_s):
+            rules.finish_run(schedule, run, "unknown")
+            events.append(RunLost(schedule=schedule.id, task_id=run.task_id))
+
+    async def _is_result_lost(self, run: ScheduleRun, now: datetime) -> bool:
+        """Return whether a run predates a data loss, and no worker has reported since then that it holds the run."""
+        until = self._lost_until(now)
+        if until is None or run.due > until or now < until + REPORT_AFTER_LOSS:
+            return False
+        return await self.store.statuses.get(run.task_id) is None
+
+    async def _is_queue_paused(self, task: Template) -> bool:
+        try:
+            queue = self.submitter.queue_for(task.priority, task.tier, task.cpu, task.memory_mb)
+        except NoTierFits:  # This error is reported when the next run is published.
+            return False
+        return queue in await self.store.members(PAUSED_QUEUES)
+
+    async def _publish(self, claimed: Schedule) -> Schedule | None:
+        """Publish the runs in the outbox, record which ones were published, and return the updated schedule."""
+        task, published, failure = claimed.definition.task, set[datetime](), ""
+        try:
+            if claimed.replaced:
+                await self._cancel(claimed.replaced, task.name)
+            for due in claimed.outbox:
+                # If a run is published twice, executors tell the copies apart by `not_before` and start only one of
+                # them. See `AttemptStart`.
+                task_id, now = rules.run_id(claimed, due), await self.client.now()
+                fields = asdict(task) | {"task_id": task_id, "due": due, "not_before": now}
+                await submit_in_worker(partial(self.submitter.submit_raw, **fields))
+                published.add(due)
+                self.emit(RunSubmitted(schedule=claimed.id, task_id=task_id, due=due.isoformat()))
+            self._publish_errors.pop(claimed.id, None)
+        except Exception as error:  # Submit middleware may raise any exception.
+            failure = self._publish_errors[claimed.id] = str(error) if isinstance(error, FogError) else repr(error)
+            if failure != claimed.error:
+                self.emit(ScheduleFailed(schedule=claimed.id, error=failure))
+
+        async def confirm(schedule: Schedule | None, now: datetime) -> Schedule | None:
+            if schedule is not None:
+                schedule.error = failure
+                rules.confirm(schedule, published)
+            return schedule
+
+        return await self.client.update(claimed.id, confirm)
+
+    async def _cancel(self, task_id: str, name: str) -> None:
+        result = TaskResult(task_id=task_id, name=name, state="cancelled", finished=await self.client.now())
+        stored = await self.store.cancel(result, ttl_s=self.result_ttl_s)
+        if stored is not None and stored.state == "cancelled":
+            await broadcast(self.bus, "cancel", task_id=task_id)
+
+    def _report_mismatch(self, schedule_id: str, reason: str) -> None:
+        """Emit an event when a schedule stops matching this worker's tasks, or when the reason changes."""
+        if not reason:
+            self._mismatches.pop(schedule_id, None)
+        elif self._mismatches.get(schedule_id) != reason:
+            self._mismatches[schedule_id] = reason
+            self.emit(ScheduleMismatched(schedule=schedule_id, error=reason))
+
+    def _report(self, schedule_id: str, error: Exception | None) -> None:
+        """Emit an event when a schedule starts failing. The event is not repeated on later ticks."""
+        if error is None:
+            self._failing.discard(schedule_id)
+        elif schedule_id not in self._failing:
+            self._failing.add(schedule_id)
+            self.emit(ScheduleFailed(schedule=schedule_id, error=str(error)))
+
+
+class SchedulerActor(Actor[Any]):
+    """An actor that calls `Scheduler.tick` when a schedule is due or the store sends a notification.
+
+    It also calls `tick` when a run finishes on this worker, so that the next run can start without delay.
+    """
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._prefix = f"{scheduler.service}/"
+        self._finished: set[str] = set()
+        self._woken = anyio.Event()
+        self._is_listening = False
+
+    async def on_start(self) -> None:
+        self._scheduler.reset_timeouts()
+        with anyio.move_on_after(GRACE_S):  # Store the schedules before the worker reports that it is ready.
+            await self._scheduler.declare()
+
+    async def run(self) -> None:
+        unsubscribe = self.ctx.system.events.subscribe(self._on_task_finished, lambda kind: kind is TaskFinished)
+        try:
+            async with anyio.create_task_group() as group:
+                group.start_soon(self._tick_forever)
+                async with move_on_when(self.ctx.wait_stop):
+                    await self._listen()
+                self._woken.set()
+                group.cancel_scope.deadline = loop_time() + GRACE_S
+        finally:
+            unsubscribe()
+        raise StopRequested
+
+    async def _tick_forever(self) -> None:
+        # Record finished runs even during shutdown, because their results may expire before another worker starts.
+        while self._finished or not self.ctx.stop_requested:
+            finished, self._finished, self._woken = self._finished, set(), anyio.Event()
+            wait_s = await self._scheduler.tick(finished)
+            if wait_s >= POLL_S and self._is_listening and not self._woken.is_set():
+                wait_s = await self._scheduler.idle_s()
+            with anyio.move_on_after(0 if self.ctx.stop_requested else wait_s):
+                await self._woken.wait()
+
+    async def _listen(self) -> None:
+        def start_listening() -> None:
+            self._is_listening = True
+
+        def fall_back_to_polling() -> None:
+            self._is_listening = False
+            self._woken.set()
+
+        await self._scheduler.store.subscribe(
+            schedule_channel(self._scheduler.service),
+            SchedulesChanged,
+            lambda _: self._woken.set(),
+            retry_s=CONFIRM.total_seconds(),
+            on_subscribed=start_listening,
+            on_lost=fall_back_to_polling,
+        )
+
+    def _on_task_finished(self, event: Any) -> None:
+        if event.task_id.startswith(self._prefix):
+            self._finished.add(event.task_id.rpartition("/")[0])
+            self._woken.set()

@@ -1,0 +1,274 @@
+"""Storage for schedule state.
+
+A client reads a schedule and computes its next state. The new state is written only if no other client has changed the
+schedule in the meantime (compare-and-swap). The scheduling rules are in `fogactors.features.schedules.rules`.
+
+| Key | Type | Content |
+|---|---|---|
+| `fog:schedule:state:<service>/<name>` | hash | `revision`, and the JSON of a `Schedule` in `body` |
+| `fog:schedule:wake:<service>` | sorted set | The service's schedule IDs, scored by `wake` in steady time |
+| `fog:schedule:ids` | sorted set | All schedule IDs, in alphabetical order |
+| `fog:schedule:failing` | sorted set | The IDs of the schedules for which `Schedule.is_failing` is true |
+| `fog:attempt:threads:<task id>` | set | The stuck threads of a run, which keep it unfinished even if it has a result |
+
+Workers sleep until the earliest wake time. A client that sets an earlier wake time notifies them on the channel
+`fog:schedule:wake:<service>`.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from msgspec import Raw, Struct
+
+from fogactors.store.client import FeatureStore
+from fogactors.store.scripts import LuaScript
+from fogactors.store.transport import ttl_ms
+from fogactors.wire.access import RedisGrants
+from fogactors.wire.codec import decode, encode
+from fogactors.wire.messages import UTC, Priority, TaskState
+
+Missed = Literal["once", "all", "skip"]
+Overlap = Literal["skip", "queue", "allow", "replace"]
+
+
+class Timing(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The settings that determine when a schedule runs.
+
+    Exactly one of `cron` and `every_s` is set. See `Service.every` for the other fields.
+    """
+
+    cron: str = ""
+    every_s: int = 0
+    tz: str = "UTC"
+    overlap: Overlap = "skip"
+    missed: Missed = "once"
+    missed_within_s: float = 86_400.0
+    missed_max: int = 100
+
+
+class Template(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The task to submit for each run. The fields are arguments of `Submitter.submit_raw`."""
+
+    name: str
+    args: Raw = Raw(b"{}")
+    priority: Priority = "normal"
+    tier: str | None = None
+    cpu: float | None = None
+    memory_mb: int | None = None
+    max_attempts: int = 1
+    time_limit: float | None = None
+    result_ttl: float | None = None
+    deadline_s: float | None = None
+    offload: bool = False
+
+
+class Definition(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The user-defined part of a schedule. `retry_s` is the maximum delay before a retry, in seconds."""
+
+    timing: Timing
+    task: Template
+    retry_s: float = 0.0
+
+
+class ScheduleRun(Struct, frozen=True, kw_only=True):
+    """One run of a schedule.
+
+    Attributes:
+        task_id: The ID of the run's task.
+        due: The time at which the run was due.
+        submitted: When a worker last started publishing the task, or found that its queue was paused.
+        state: `unfinished` until the task has a result, and then its outcome. `unknown` if no result arrived in time.
+        pending_state: The outcome of a run that has a result, but stays unfinished until its stuck thread exits.
+    """
+
+    task_id: str
+    due: UTC
+    submitted: UTC
+    state: TaskState | Literal["unfinished", "unknown"] = "unfinished"
+    pending_state: TaskState | None = None
+
+
+class ScheduleMismatch(Struct, frozen=True):
+    """The reason that a worker cannot run a schedule's task, and the time at which a worker last confirmed it."""
+
+    reason: str
+    confirmed: UTC
+
+
+class Schedule(Struct, kw_only=True, omit_defaults=True):
+    """A schedule and its state. All times use the store's clock.
+
+    Attributes:
+        id: The schedule ID, in the form `<service>/<name>`.
+        revision: A random string that changes with each write.
+        salt: A random string from which the IDs of the runs are derived.
+        clock_offset: The offset that the store's clock had when the times were set. See `fogactors.util.timeline`.
+        wake: When a worker must next process the schedule.
+        declared: When a worker last confirmed that its code or settings contain this definition, or `None` if the
+            schedule was added at run time.
+        extension_s: The additional time in seconds for which `declared` is valid, if that worker confirms it rarely.
+        next_due: The earliest due time that no worker has claimed. It never expires, so catching up after an outage
+            cannot repeat a run.
+        due_before_setback: The `next_due` from before the clock was set back. It applies if that step is undone.
+        requested: When an extra run was requested. It is reset to `None` when that run is submitted.
+        waiting: Claimed due times that are waiting for the previous run to finish.
+        outbox: Claimed due times whose tasks the broker has not yet confirmed.
+        replaced: The ID of the task to cancel before the outbox is published.
+        last: The most recent run.
+        stranded: The ID of a run that may never start, because its task was renamed, moved or changed after the run was
+            submitted.
+        missed: The number of runs that were dropped because no worker could submit them in time.
+        skipped: The number of runs that were dropped because an earlier run had not finished.
+        error: The reason that the outbox could not be published, if any.
+        mismatch: The reason that a worker cannot run the task, if the schedule was added at run time and does not match
+            that worker's code.
+    """
+
+    id: str
+    revision: str = ""
+    salt: str = ""
+    clock_offset: float = 0.0
+    wake: UTC
+    definition: Definition
+    declared: UTC | None = None
+    extension_s: float = 0.0
+    is_paused: bool = False
+    next_due: UTC
+    due_before_setback: UTC | None = None
+    requested: UTC | None = None
+    waiting: tuple[UTC, ...] = ()
+    outbox: tuple[UTC, ...] = ()
+    replaced: str = ""
+    last: ScheduleRun | None = None
+    stranded: str = ""
+    missed: int = 0
+    skipped: int = 0
+    error: str = ""
+    mismatch: ScheduleMismatch | None = None
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the schedule needs an operator's attention."""
+        return bool(self.error or self.mismatch) and not self.is_paused
+
+
+def service_of(schedule_id: str) -> str:
+    """Return the name of the service that a schedule belongs to."""
+    return schedule_id.partition("/")[0]
+
+
+STATE: Final = "fog:schedule:state:"
+_WAKE: Final = "fog:schedule:wake:"
+_IDS: Final = "fog:schedule:ids"
+_FAILING: Final = "fog:schedule:failing"
+_THREADS: Final = "fog:attempt:threads:"
+
+SCHEDULE_GRANTS: Final[RedisGrants] = {
+    ("task-submitter", "task-worker", "operator"): (
+        "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem &fog:schedule:wake:* +publish",
+    ),
+    ("task-worker",): ("&fog:schedule:wake:* +subscribe",),
+    ("dlq-reaper",): ("~fog:schedule:state:* +pttl",),
+}
+
+_GET: Final = LuaScript("schedules/get")
+_UPCOMING: Final = LuaScript("schedules/upcoming")
+_PAGE: Final = LuaScript("schedules/page")
+_REVISIONS: Final = LuaScript("schedules/revisions")
+_SWAP: Final = LuaScript("schedules/swap")
+_KEEP_THREAD: Final = LuaScript("schedules/keep_thread")
+
+
+class SchedulesChanged(Struct, frozen=True):
+    """The notification that one of a service's schedules may be due earlier than before."""
+
+
+def schedule_channel(service: str) -> str:
+    """Return the channel that notifies a service's workers when a schedule is added or gets an earlier wake time."""
+    return _WAKE + service
+
+
+class ScheduleStore(FeatureStore):
+    """The store operations for schedules, shared by all services."""
+
+    async def get(self, schedule_id: str) -> Schedule | None:
+        """Return a schedule, or `None` if it does not exist. Raises `WireError` if it cannot be decoded."""
+        body = await _GET.run(self.transport, "read a schedule", state=STATE + schedule_id)
+        return decode(body, Schedule) if body else None
+
+    async def swap(self, schedule_id: str, revision: str, new: Schedule | None, *, notify: bool = False) -> bool:
+        """Replace a schedule if it still has the given revision, and return whether the store now holds `new`.
+
+        Pass an empty `revision` to create the schedule, or `None` as `new` to delete it. This method is idempotent.
+        With `notify`, a successful write also notifies the clients that `listen`.
+
+        Raises:
+            StoreFull: The schedule is new, and schedules have reached their share of the memory.
+        """
+        is_written = await _SWAP.run(
+            self.transport,
+            "write a schedule",
+            state=STATE + schedule_id,
+            wake_times=_WAKE + service_of(schedule_id),
+            ids=_IDS,
+            failing=_FAILING,
+            id=schedule_id,
+            old_revision=revision,
+            new_revision=new and new.revision,
+            body=new and encode(new),
+            wake=new and new.wake.timestamp() - new.clock_offset,
+            is_failing=new is not None and new.is_failing,
+            notifies=new is not None and notify,
+        )
+        return bool(is_written)
+
+    async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
+        """Return `(wake, id)` for each schedule in a service that is due by the Unix time `until`, earliest first."""
+        offset = self.transport.clock.offset or 0.0
+        found = await _UPCOMING.run(
+            self.transport,
+            "read the due schedules",
+            wake_times=_WAKE + service,
+            due_by=until - offset,
+            limit=limit,
+            durable=False,
+        )
+        return [(float(wake) + offset, _text(each)) for each, wake in zip(found[::2], found[1::2], strict=True)]
+
+    async def ids(self, after: str, limit: int) -> list[str]:
+        """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
+        return await self._page("list the schedules", _IDS, after, limit)
+
+    async def failing(self, limit: int) -> list[str]:
+        """Return the IDs of up to `limit` failing schedules."""
+        return await self._page("list the failing schedules", _FAILING, "", limit)
+
+    async def _page(self, what: str, key: str, after: str, limit: int) -> list[str]:
+        found = await _PAGE.run(self.transport, what, ids=key, after=after, limit=limit, durable=False)
+        return [_text(each) for each in found]
+
+    async def revisions(self, service: str, limit: int) -> dict[str, str]:
+        """Return the revisions of a service's first `limit` schedules, by ID."""
+        found = await _REVISIONS.run(
+            self.transport, "read the schedule revisions", all_ids=_IDS, service=service, limit=limit, durable=False
+        )
+        return {_text(each): _text(revision) for each, revision in found}
+
+    async def keep_thread(self, task_id: str, thread: str, ttl_s: float) -> None:
+        """Record that a run has a stuck thread. The record expires `ttl_s` seconds after the last call for that run."""
+        await _KEEP_THREAD.run(
+            self.transport, "record a stuck thread", threads=_THREADS + task_id, thread=thread, ttl_ms=ttl_ms(ttl_s)
+        )
+
+    async def remove_thread(self, task_id: str, thread: str) -> None:
+        """Record that a stuck thread has exited."""
+        await self.transport.command("remove a stuck thread", "SREM", _THREADS + task_id, thread)
+
+    async def has_thread(self, task_id: str) -> bool:
+        """Return whether a run has a stuck thread."""
+        return bool(await self.transport.command("count stuck threads", "SCARD", _THREADS + task_id, durable=False))
+
+
+def _text(stored: bytes) -> str:
+    return stored.decode(errors="replace")

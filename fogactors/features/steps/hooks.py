@@ -1,0 +1,218 @@
+"""The executor's support for steps, which stores step results and expires them after their task has finished."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import anyio
+from msgspec import Raw
+
+from fogactors.errors import (
+    StepStoreUnavailable,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+    StoreUnreachable,
+    TaskResultError,
+)
+from fogactors.features.steps.store import StepStore, steps_key
+from fogactors.store.timeouts import RequestTimeout
+from fogactors.tasks import slot
+from fogactors.tasks.executor.admission import UNKNOWN_TASK
+from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
+from fogactors.tasks.executor.outcomes import Cancelled
+from fogactors.tasks.executor.transfers import MAX_WAITING_UPLOADS, SLOW_UPLOAD_S
+from fogactors.tasks.payloads.index import Holder
+from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.payloads.retries import PERMANENT
+from fogactors.tasks.process.relay import current_steps
+from fogactors.tasks.task import TaskDef
+from fogactors.util.bridge import LoopCall
+from fogactors.util.clock import loop_time
+from fogactors.util.timings import Timings
+from fogactors.wire.ids import GENERATED
+from fogactors.wire.messages import TaskMessage
+
+T = TypeVar("T")
+
+RETRY_S: Final = 0.5
+REQUEUE_MARGIN_S: Final = 1.0
+_TASK_ID: Final = re.compile(rf'"({GENERATED}(?:(?:_[0-9a-f]+)?\.flow)?)"')
+"""The JSON of the ID that `Submitter` gives to a task or a flow."""
+
+
+class StepHooks(ExecutorHooks):
+    """The hooks for tasks that take a `Context`, and the store client that all their steps share."""
+
+    prepares = False
+
+    def __init__(self, executor: ExecutorContext) -> None:
+        super().__init__(executor)
+        self._timings = executor.config.timings
+        self._store = executor.store
+        self._ttl_s = executor.config.step_ttl_s
+        self._loop = asyncio.get_running_loop()
+        self._pins = defaultdict[str, list[object]](list)
+        """The pins of the payloads that each task's steps have returned."""
+        self._users: set[str] = set()
+        """The IDs of the tasks that have run steps and are not yet settled."""
+        self._is_writable = True
+        self._writes: set[asyncio.Task[str]] = set()
+        self._uploads: dict[tuple[str, str], asyncio.Task[str]] = {}
+        """The unfinished writes that have payloads, by task ID and step name."""
+        self._deadlines: dict[str, float] = {}
+        """The time at which each running task reaches its time limit."""
+
+    def applies_to(self, task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
+        return bool(definition.contexts) or definition is UNKNOWN_TASK
+
+    def enter(self, held: HeldTask) -> None:
+        current_steps.set(self)
+        self._deadlines[held.task.id] = loop_time() + held.limit_s
+
+    def finished(self, held: HeldTask) -> None:
+        self._deadlines.pop(held.task.id, None)
+
+    def forget(self, held: HeldTask) -> None:
+        self._pins.pop(held.task.id, None)
+        if has_steps := held.task.id in self._users:
+            self._users.remove(held.task.id)
+        if held.result is not None:
+            must_expire = has_steps
+        else:  # A cancelled task may have run steps in an earlier attempt.
+            is_over = isinstance(held.outcome, Cancelled) and not held.outcome.may_resume
+            must_expire = is_over and (has_steps or held.may_have_run)
+        if must_expire:
+            self._executor.jobs.start(self._expire(held.task.id))
+
+    async def get(self, task_id: str, name: str) -> str | None:
+        self._users.add(task_id)
+        if upload := self._uploads.get((task_id, name)):  # An earlier attempt has run the step.
+            return await self._wait_for_upload(task_id, name, upload)
+        value = await _with_retry(name, self._timings, partial(self._get, task_id, name))
+        return value and await self._fetched(task_id, name, value)
+
+    async def put(self, task_id: str, name: str, value: str) -> str:
+        """Store a step's result. The step has had its effects, so the write continues if the caller is cancelled."""
+        write = asyncio.create_task(self._write(task_id, name, value))
+        self._writes.add(write)
+        write.add_done_callback(self._finish_write)
+        raw = value.encode()
+        if len(raw) <= self._executor.config.result_inline_bytes and not has_references(raw):
+            return await asyncio.shield(write)
+        self._uploads[task_id, name] = write
+        write.add_done_callback(lambda _: self._uploads.pop((task_id, name), None))
+        return await self._wait_for_upload(task_id, name, write)
+
+    async def _wait_for_upload(self, task_id: str, name: str, upload: asyncio.Task[str]) -> str:
+        """Wait for a write that has payloads. Just before the task's time limit, requeue the task instead."""
+        await asyncio.wait([upload], timeout=SLOW_UPLOAD_S)
+        if not upload.done():
+            rest_s = self._deadlines.get(task_id, 0.0) - loop_time() - REQUEUE_MARGIN_S
+            wait = partial(asyncio.wait, [upload], timeout=max(0.0, rest_s))
+            await (slot.waiting(wait) if len(self._uploads) <= MAX_WAITING_UPLOADS else wait())
+        if not upload.done():
+            raise StepStoreUnavailable(f"step {name!r} ran, and its result is still being uploaded")
+        return upload.result()
+
+    async def _write(self, task_id: str, name: str, value: str) -> str:
+        config, task_ids = self._executor.config, _TASK_ID.findall(value)
+        holder = Holder(f"steps {task_id}", "result", [steps_key(task_id)], ttl_s=2 * self._timings.step_wait_s)
+        try:
+            value = bytes(await self._executor.payloads.put(Raw(value), config.result_inline_bytes, holder)).decode()
+        except StoreUnreachable as error:
+            raise StepStoreUnavailable(f"step {name!r}: {error}") from error
+        except (StoreError, *PERMANENT) as error:
+            raise TaskResultError(f"step {name!r} ran, but its result cannot be stored: {error}") from error
+        stored = await _with_retry(name, self._timings, partial(self._put, task_id, name, value, task_ids))
+        return await self._fetched(task_id, name, stored)
+
+    async def _fetched(self, task_id: str, name: str, value: str) -> str:
+        """Download the payloads of a step's result, and return the result."""
+        if has_references(raw := value.encode()):
+            try:
+                pins = await self._executor.payloads.fetch(raw, may_borrow=True)
+            except StoreError as error:  # An outage must not use up an attempt.
+                raise StepStoreUnavailable(f"step {name!r}: {error}") from error
+            if task_id in self._users:
+                self._pins[task_id].append(pins)
+        return value
+
+    def _finish_write(self, write: asyncio.Task[str]) -> None:
+        self._writes.remove(write)
+        if not write.cancelled():
+            write.exception()  # If the caller has been cancelled, the next attempt repeats the step.
+
+    async def flush(self) -> None:
+        """Wait briefly for the remaining writes, and then cancel them."""
+        if self._writes:
+            for write in (await asyncio.wait(self._writes, timeout=self._timings.store_timeout_s))[1]:
+                write.cancel()
+
+    async def _get(self, task_id: str, name: str) -> str | None:
+        try:
+            value = await StepStore(self._store).get(task_id, name)
+        except StoreFull as error:
+            # The task has no steps yet, so it can wait in the broker, where the wait does not use up its time limit.
+            raise StepStoreUnavailable(f"step {name!r} cannot start: {error}") from error
+        # A store that is full still allows reads. Without this check, a step would run again after every requeue, but
+        # its result would never be stored.
+        if value is None and not self._is_writable:
+            await self._store.check_writable()
+            self._is_writable = True
+        return value
+
+    async def _put(self, task_id: str, name: str, value: str, task_ids: list[str]) -> str:
+        try:
+            # A later attempt gets these IDs from the step, and may read their results.
+            with suppress(StoreFull):  # `fogactors status` reports this. The results keep their normal retention.
+                await self._store.holds.hold(task_id, task_ids, self._ttl_s)
+            return await StepStore(self._store).put(task_id, name, value, self._ttl_s)
+        except StoreUnavailable:
+            self._is_writable = False
+            raise
+
+    async def _expire(self, task_id: str) -> None:
+        """Apply the result TTL to a finished task's steps, and to the results that they refer to."""
+        with suppress(StoreError):  # If this fails, the steps expire at their original time.
+            await StepStore(self._store).expire(task_id, self._executor.config.result_ttl_s)
+
+    def from_thread(self, method: Callable[..., Awaitable[T]], *args: str) -> T:
+        """Run an async method of this client in the executor's event loop, and wait for its result."""
+        # Avoid `anyio.from_thread`, which rejects calls from a thread that has exceeded its time limit. The result of
+        # that thread's step must still be stored. The call waits at most `step_wait_s` for the store. It then waits for
+        # a slot, but not beyond the task's time limit.
+        return LoopCall(self._loop, method, *args).result()
+
+
+async def _with_retry(name: str, timings: Timings, call: Callable[[], Awaitable[T]]) -> T:
+    """Call the store. If it is unavailable or slow, release the task's slot and retry."""
+    with anyio.move_on_after(timings.store_timeout_s):
+        try:
+            return await call()
+        except StepStoreUnavailable:
+            raise
+        except StoreUnavailable:
+            pass
+    return await slot.waiting(partial(_retry, name, timings.step_wait_s, call))
+
+
+async def _retry(name: str, wait_s: float, call: Callable[[], Awaitable[T]]) -> T:
+    reason = "no reply"
+    with RequestTimeout(wait_s):
+        while True:
+            try:
+                return await call()
+            except StepStoreUnavailable:
+                raise
+            except StoreUnavailable as error:
+                reason = str(error)
+            await anyio.sleep(RETRY_S)
+    raise StepStoreUnavailable(f"step {name!r}: the store was unavailable for {wait_s:g} s: {reason}")

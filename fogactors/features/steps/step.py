@@ -1,0 +1,166 @@
+"""The implementation of `Context.step`, which stores intermediate results so that later attempts can reuse them.
+
+As in Inngest, a step is identified only by its name. No history is replayed, so the code between steps does not have to
+be deterministic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import anyio
+import anyio.to_thread
+
+from fogactors.errors import TaskDefinitionError, TaskResultError
+from fogactors.tasks import slot
+from fogactors.tasks.payloads.values import LARGE_BYTES, decode_value, encode_result, inflate, shrink
+from fogactors.tasks.process import is_child_process
+from fogactors.tasks.process.channel import channel
+from fogactors.tasks.process.frames import GetStep, PutStep
+from fogactors.tasks.process.relay import current_steps
+from fogactors.tasks.task import contains_handle
+from fogactors.tasks.threads import ThreadCall, ThreadScope
+from fogactors.util.bridge import in_event_loop
+from fogactors.wire.calls import BAD_VALUE, Decoder, Function, from_json, reason, to_json
+
+T = TypeVar("T")
+
+NAME_LIMIT: Final = 200
+"""The maximum length of a step name, in characters."""
+
+
+class _RelayedSteps:
+    """The stand-in for `StepHooks` in a child process. It accesses the store through the worker."""
+
+    async def get(self, task_id: str, name: str) -> str | None:
+        return from_json(await asyncio.to_thread(channel.request, GetStep(task_id, name)))
+
+    async def put(self, task_id: str, name: str, value: str) -> str:
+        return from_json(await asyncio.to_thread(channel.request, PutStep(task_id, name, value)))
+
+    def from_thread(self, method: Callable[..., Coroutine[Any, Any, T]], *args: str) -> T:
+        return asyncio.run(method(*args))
+
+
+class Step:
+    """A single call to `Context.step`. See that method for the exceptions that can be raised.
+
+    Args:
+        task_id: The ID of the task. It is empty when the function is called directly, and then nothing is stored.
+        fingerprint: The value of `TaskMessage.fingerprint`. Tasks share a step only if their fingerprints are equal.
+        taken: The step names that this attempt has already used.
+        name: The name of the step.
+        call: The step's function, bound to its arguments.
+    """
+
+    def __init__(self, task_id: str, fingerprint: str | None, taken: set[str], name: str, call: partial[Any]) -> None:
+        if not isinstance(name, str) or not 0 < len(name) <= NAME_LIMIT or not name.isprintable():  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise TaskDefinitionError(f"a step name must be a string of 1 to {NAME_LIMIT} characters, not {name!r:.60}")
+        self._task_id = task_id
+        self._taken = taken if task_id else set[str]()  # All direct calls share the default context.
+        self._name = name
+        self._stored_name = f"{name} #{fingerprint}" if fingerprint else name
+        self._call = call
+        self._store = (_RelayedSteps() if is_child_process() else current_steps.get()) if task_id else None
+        # A built-in function may have no signature.
+        function = Function(
+            (lambda: None) if inspect.isbuiltin(call.func) else call.func, f"step {name!r}", TaskDefinitionError
+        )
+        self._function = function
+        self._encode_result, self._decode_result = _codec_for(function, call)
+
+    async def run(self) -> Any:
+        """Return the stored result, or call the function and store its result."""
+        with self._named():
+            value = await self._store.get(self._task_id, self._stored_name) if self._store else None
+            if value is None:
+                value = self._call() if self._function.is_async else await self._call_in_thread()
+            if not isinstance(value, str):
+                value = self._encode(await value)
+                if self._store is not None:
+                    value = await self._store.put(self._task_id, self._stored_name, value)
+            return self._decode(value)
+
+    async def _call_in_thread(self) -> str | Awaitable[Any]:
+        """Call the function, and return either its stored result or the awaitable that it returned."""
+
+        def call() -> str | Awaitable[Any]:
+            # The thread stores the result itself, because it may outlive the attempt.
+            return returned if inspect.isawaitable(returned := self._call()) else self._save_blocking(returned)
+
+        scope, thread = ThreadScope(), ThreadCall(call)
+        try:
+            await scope.run_sync(thread.run, anyio.to_thread.current_default_thread_limiter())
+        except asyncio.CancelledError:
+            scope.cancel()
+            if (task_slot := slot.current.get()) is not None:
+                thread.abandon(task_slot.abandon_thread)
+            raise
+        return thread.result()
+
+    def run_blocking(self) -> Any:
+        """Run the step like `run`, but synchronously in the task's thread."""
+        store = self._store
+        if self._function.is_async or (store is not None and in_event_loop()):
+            raise self._function.definition_error("blocking_step is for synchronous code; use `await ctx.step(...)`")
+        with self._named():
+            value = store.from_thread(store.get, self._task_id, self._stored_name) if store else None
+            return self._decode(self._save_blocking(self._call()) if value is None else value)
+
+    def _save_blocking(self, returned: object) -> str:
+        store, value = self._store, self._encode(returned)
+        return value if store is None else store.from_thread(store.put, self._task_id, self._stored_name, value)
+
+    @contextmanager
+    def _named(self) -> Generator[None]:
+        """Reserve the step's name for this attempt. If the step fails, release the name so the step can be retried."""
+        if self._name in self._taken:
+            raise self._function.definition_error(
+                "this task already has a step with this name; "
+                "in a loop, make each name unique, for example by including the item's ID"
+            )
+        self._taken.add(self._name)
+        try:
+            yield
+        except BaseException:
+            self._taken.remove(self._name)
+            raise
+
+    def _encode(self, returned: object) -> str:
+        try:
+            value = self._encode_result(returned)
+        except BAD_VALUE as error:
+            text = f"step {self._name!r} ran, but its result cannot be stored: {reason(error)}"
+            raise TaskResultError(text) from error
+        return value.decode()
+
+    def _decode(self, value: str) -> Any:
+        """Decode a step's result.
+
+        A newly computed result is also encoded and decoded, so that every attempt sees the same value.
+        """
+        try:
+            return self._decode_result(value.encode())
+        except BAD_VALUE as error:
+            text = f"step {self._name!r}: the result does not match the return annotation: {reason(error)}"
+            raise TaskResultError(text) from error
+
+
+def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    """Return the encoder and decoder for a step's result. Raises `TaskDefinitionError` for an unsupported type."""
+    if inspect.ismethod(method := call.func) and (decode := getattr(method, "step_decoder", None)):
+        return lambda value: shrink(to_json(value), LARGE_BYTES), lambda stored: decode(
+            method.__self__, inflate(stored), call
+        )
+    decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
+    if contains_handle(decoder.ready()):
+        raise function.definition_error(
+            "the return annotation cannot contain Handle, because only the task ID is stored; "
+            "replace Handle with str, or pass the submit method directly: ctx.step(name, task.submit)"
+        )
+    return partial(encode_result, decoder), partial(decode_value, kind=decoder.ready(), decode=decoder.decode)

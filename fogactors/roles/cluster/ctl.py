@@ -1,0 +1,258 @@
+"""Run RabbitMQ's command-line tools. Only documented commands are used, and each has a timeout.
+
+Each command starts an Erlang VM, which costs up to a second of CPU time. The sentinel therefore queries the
+much cheaper port mappers first (see `fogactors.roles.cluster.peers`), and runs commands only when necessary.
+
+Commands normally run one at a time. Commands that iterate over all queues are an exception: they run concurrently with
+other commands, so that they do not block status checks.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from subprocess import DEVNULL, PIPE, STDOUT
+from typing import Any, Final, Literal
+
+import anyio
+
+from fogactors.errors import FogError
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
+
+CALL_S: Final = 60.0
+LONG_S: Final = 300.0
+"""The timeout in seconds for a command that iterates over all queues."""
+KILLED_S: Final = 5.0
+NAMED: Final = 5
+GROW_TRIES: Final = 5
+_QUEUE: Final = re.compile(r"(?:queue|stream) '([^']+)' in vhost")
+
+
+class CtlFailed(FogError):
+    """One of RabbitMQ's tools failed.
+
+    `kind` is `refused` (wrong cookie), `unavailable` (no such node, or its broker is stopped), `timeout` or `failed`.
+    `output` is the tool's complete output.
+    """
+
+    def __init__(
+        self, message: str, kind: Literal["refused", "unavailable", "timeout", "failed"], output: str = ""
+    ) -> None:
+        super().__init__(message)
+        self.kind = kind
+        self.output = output
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """A node's view of its cluster.
+
+    `partitions` maps each node to the nodes that it cannot reach. `alarms` contains `(node, resource)` pairs.
+    """
+
+    members: frozenset[str]
+    running: frozenset[str]
+    partitions: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, "tuple[str, ...]"])
+    alarms: frozenset[tuple[str, str]] = frozenset()
+
+
+class Ctl:
+    """A wrapper for running RabbitMQ's command-line tools against one node.
+
+    Args:
+        node: The node that commands are sent to by default.
+        command: A prefix for every command, for example to run it in a container.
+        environment: The environment variables for the commands, which include the node name.
+        timings: Internal timeouts and intervals.
+    """
+
+    def __init__(
+        self, node: str, command: tuple[str, ...], environment: Mapping[str, str], timings: Timings = DEFAULT_TIMINGS
+    ) -> None:
+        self._status_s = timings.cluster_status_s
+        self._node = node
+        self._command = command
+        self._environment = environment
+        self._short = anyio.Lock()
+        self._long = anyio.Lock()
+
+    async def status(self, node: str | None = None) -> Status:
+        """Return the cluster status as reported by `node`, which defaults to the local node. Raises `CtlFailed`."""
+        found = await self._list("cluster_status", node=node, timeout=self._status_s)
+        return Status(
+            members=frozenset(found["disk_nodes"]) | frozenset(found.get("ram_nodes", ())),
+            running=frozenset(found["running_nodes"]),
+            partitions={node: tuple(others) for node, others in found.get("partitions", {}).items() if others},
+            alarms=frozenset((each["node"], str(each.get("resource", "?"))) for each in found.get("alarms", ())),
+        )
+
+    async def is_responsive(self) -> bool:
+        """Return whether the local node responds. Unlike `status`, this check does not involve other nodes."""
+        try:
+            await self.run("rabbitmqctl", "-n", self._node, "-q", "list_vhosts", timeout=self._status_s)
+        except CtlFailed:
+            return False
+        return True
+
+    async def forget(self, member: str, *, via: str) -> None:
+        """Remove the stopped node `member` from the cluster that `via` belongs to. This cannot be undone."""
+        await self.run("rabbitmqctl", "-n", via, "-q", "forget_cluster_node", member, timeout=LONG_S, concurrent=True)
+
+    async def grow(self, vhost: str) -> None:
+        """Give the local node a replica of each quorum queue and stream in `vhost`. This method is idempotent.
+
+        Raises `CtlFailed` if a command fails, or if a queue still has no local replica after the last attempt. The
+        replicas are checked explicitly, because RabbitMQ's tool reports success even if some are missing.
+        """
+        lacking: dict[str, str] = {}
+        for attempt in range(GROW_TRIES):
+            await self.run("rabbitmq-queues", "-q", "grow", self._node, "all", timeout=LONG_S, concurrent=True)
+            queues = await self._list("list_queues", "-p", vhost, "name", "type", "members")
+            replicated = [each for each in queues if each["type"] != "classic"]
+            lacking = {
+                each["name"]: each["type"] for each in replicated if self._node not in (each.get("members") or ())
+            }
+            for each in replicated:
+                # After a cluster recovery, streams still list the lost nodes as members. RabbitMQ 4.0 can start a
+                # replica on such a node during boot, and then delete the replica's files when the node joins.
+                # Restarting the stream recreates the files.
+                if attempt == 0 and each["type"] == "stream" and each["name"] not in lacking:
+                    await self.run("rabbitmq-streams", "-q", "restart_stream", each["name"], "--vhost", vhost)
+            if not lacking:
+                return
+            for name, kind in lacking.items():
+                # Add stream replicas explicitly, because the `grow` command skips streams. A stream without replicas
+                # delays node shutdown.
+                if kind == "stream":
+                    await self.run("rabbitmq-streams", "-q", "add_replica", name, self._node, "--vhost", vhost)
+        raise CtlFailed(f"{self._node} has no replica of {', '.join(sorted(lacking)[:NAMED])} yet", "failed")
+
+    async def rebalance(self) -> None:
+        await self.run("rabbitmq-queues", "-q", "rebalance", "quorum", timeout=LONG_S, concurrent=True)
+
+    async def critical(self) -> str:
+        """Return the queues that would lose quorum if this node stopped, or "" if none would. Raises `CtlFailed`."""
+        try:
+            words = ("-n", self._node, "-q", "check_if_node_is_quorum_critical")
+            await self.run("rabbitmq-queues", *words, concurrent=True)
+        except CtlFailed as error:
+            if error.kind != "failed":
+                raise
+            return listed(_QUEUE.findall(error.output)) or str(error)
+        return ""
+
+    async def import_definitions(self, file: Path) -> None:
+        # Use a file, because the RabbitMQ 4.3 tool fails intermittently when its standard input is a pipe.
+        await self.run("rabbitmqctl", "-q", "import_definitions", str(file), timeout=LONG_S, concurrent=True)
+
+    async def parameters(self, node: str) -> dict[str, str]:
+        """Query `node` for the cluster's global parameters, and return their JSON values. Raises `CtlFailed`."""
+        found = await self._list("list_global_parameters", node=node, timeout=self._status_s)
+        return {each["name"]: each["value"] for each in found}
+
+    async def set_parameter(self, name: str, value: str) -> None:
+        """Set a global parameter to a JSON value. Raises `CtlFailed`, for example if the cluster has no majority."""
+        await self.run("rabbitmqctl", "-q", "set_global_parameter", name, value)
+
+    async def users(self) -> dict[str, frozenset[str]]:
+        """Return the tags of each user."""
+        return {each["user"]: frozenset(each.get("tags", ())) for each in await self._list("list_users")}
+
+    async def delete_user(self, name: str) -> None:
+        await self.run("rabbitmqctl", "-q", "delete_user", name)
+
+    async def enable_feature_flags(self) -> None:
+        """Enable all stable feature flags. RabbitMQ does not enable new flags after an upgrade."""
+        await self.run("rabbitmqctl", "-q", "enable_feature_flag", "all", timeout=LONG_S, concurrent=True)
+
+    async def await_quorum_plus_one(self, timeout: float) -> None:
+        """Wait until this node can stop without any queue losing quorum. Raises `CtlFailed` on timeout."""
+        seconds = max(1, int(timeout))
+        await self.run("rabbitmq-upgrade", "-t", str(seconds), "await_online_quorum_plus_one", timeout=seconds + 10.0)
+
+    async def drain(self, timeout: float) -> None:
+        """Put the local node in maintenance mode until its next restart.
+
+        This disconnects the node's clients and transfers its queue leaders to other nodes.
+        """
+        await self.run("rabbitmq-upgrade", "drain", timeout=timeout)
+
+    async def _list(self, *words: str, node: str | None = None, timeout: float = CALL_S) -> Any:
+        """Query `node` (the local node by default) with rabbitmqctl and parse the JSON reply. Raises `CtlFailed`."""
+        asked = ("-n", node or self._node, "-q", *words, "--formatter", "json")
+        text = await self.run("rabbitmqctl", *asked, timeout=timeout)
+        # Skip any warnings that precede the JSON output.
+        start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)
+        try:
+            return json.loads(text[start:])
+        except ValueError:
+            raise CtlFailed(f"expected JSON, got {text.strip()[:200]!r}", "failed") from None
+
+    async def run(self, program: str, *words: str, timeout: float = CALL_S, concurrent: bool = False) -> str:
+        """Run a program and return its output. Raises `CtlFailed`.
+
+        Set `concurrent` for a command that iterates over all queues, so that it does not block short commands.
+        """
+        shown = " ".join((program, *words))
+        async with self._long if concurrent else self._short:
+            done, output = await self._run([*self._command, program, *words], timeout)
+        if done is None:
+            raise CtlFailed(f"{shown}: timed out after {timeout:g} s", "timeout")
+        if done != 0:
+            kind = _kind(output)
+            raise CtlFailed(f"{shown} exited with code {done}: {_reason(output)}", kind, output)
+        return output
+
+    async def _run(self, words: list[str], timeout: float) -> tuple[int | None, str]:
+        process = await anyio.open_process(
+            words,
+            stdin=DEVNULL,
+            stdout=PIPE,
+            stderr=STDOUT,
+            env=self._environment,
+            start_new_session=True,  # A new session lets us kill the tool's child processes too.
+        )
+        output = bytearray()
+        try:
+            with anyio.move_on_after(timeout):
+                if process.stdout is not None:
+                    async for chunk in process.stdout:
+                        output += chunk
+                return await process.wait(), output.decode(errors="replace")
+            return None, ""
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            with anyio.move_on_after(KILLED_S, shield=True):
+                await process.aclose()
+
+
+def listed(queues: Iterable[str]) -> str:
+    """Return the first few queue names in sorted order, followed by the number of the others."""
+    names = sorted(set(queues))
+    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
+
+
+def _kind(output: str) -> Literal["refused", "unavailable", "failed"]:
+    if "Erlang distribution failed" in output or "Authentication failed" in output:
+        return "refused"
+    if "unable to perform an operation on node" in output or "requires the 'rabbit' app" in output:
+        return "unavailable"
+    return "failed"
+
+
+def _reason(output: str) -> str:
+    """Extract the error message from a tool's output.
+
+    The message is the first "Error" line. If that line has no details, the following lines are included too.
+    """
+    lines = [line.strip() for line in output.splitlines() if line.strip()]
+    at = next((number for number, line in enumerate(lines) if line.startswith("Error")), None)
+    count = 3 if at is None or lines[at] == "Error:" else 1
+    return " ".join(lines[at or 0 :][:count])[:300]

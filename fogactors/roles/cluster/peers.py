@@ -1,0 +1,102 @@
+"""Inspect each of the other nodes: check that its Erlang VM is running, and then query its cluster status."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Final
+
+import anyio
+import anyio.to_thread
+
+from fogactors.roles.cluster.ctl import CtlFailed, Status
+from fogactors.roles.cluster.plan import Peer, Reachability
+
+_NAMES_REQ: Final = b"\x00\x01n"
+"""The request that asks the Erlang port mapper for all node names. It includes the length prefix."""
+_NAME: Final = re.compile(r"^name (\S+) at port \d+$", re.MULTILINE)
+
+
+async def inspect_peers(
+    status_of: Callable[[str], Awaitable[Status]], nodes: Iterable[str], port: int
+) -> tuple[Peer, ...]:
+    """Return each peer's reachability and cluster status. Nodes with a running Erlang VM are queried sequentially."""
+    peers: list[Peer] = []
+    for node, how in (await probe_peers(nodes, port)).items():
+        if how != "up":
+            peers.append(Peer(name=node, reachability=how))
+            continue
+        try:
+            status = await status_of(node)
+        except CtlFailed as error:
+            # A broker that is still booting or replies too slowly cannot be relied on, so it counts as down.
+            peers.append(Peer(name=node, reachability="refused" if error.kind == "refused" else "down"))
+        else:
+            peers.append(Peer(name=node, reachability="up", members=status.members, running=status.running))
+    return tuple(peers)
+
+
+async def probe_peers(nodes: Iterable[str], port: int) -> dict[str, Reachability]:
+    """Call `probe_peer` for all nodes concurrently. The result is in the order of `nodes`."""
+    found: dict[str, Reachability] = dict.fromkeys(nodes, "silent")
+
+    async def ask(node: str) -> None:
+        found[node] = await probe_peer(node, port)
+
+    async with anyio.create_task_group() as tasks:
+        for node in found:
+            tasks.start_soon(ask, node)
+    return found
+
+
+async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability:
+    """Look up a node in its host's Erlang port mapper. This takes only milliseconds.
+
+    A result of `up` only means that the node's Erlang VM is running. The broker may still be booting.
+    """
+    name, _, host = node.partition("@")
+    if not (addresses := await _resolve(host, port, timeout)):
+        return "unresolved"
+    reply = bytearray()
+    try:
+        with anyio.fail_after(timeout):
+            async with await anyio.connect_tcp(addresses[0], port) as stream:
+                await stream.send(_NAMES_REQ)
+                async for chunk in stream:
+                    reply += chunk
+    except (OSError, TimeoutError, anyio.BrokenResourceError) as error:
+        return "down" if _is_refusal(error) else "silent"
+    return "up" if name in _NAME.findall(reply[4:].decode(errors="replace")) else "down"
+
+
+async def is_port_closed(host: str, port: int, timeout: float = 2.0) -> bool:
+    """Return whether all of a host's addresses refuse TCP connections on a port. A timeout is not a refusal."""
+    addresses = await _resolve(host, port, timeout)
+    for address in addresses:
+        try:
+            with anyio.fail_after(timeout):
+                async with await anyio.connect_tcp(address, port):
+                    return False
+        except (OSError, TimeoutError) as error:
+            if not _is_refusal(error):
+                return False
+    return bool(addresses)
+
+
+async def _resolve(host: str, port: int, timeout: float) -> list[str]:
+    """Return a host's IP addresses, or an empty list if the lookup fails."""
+    try:
+        with anyio.fail_after(timeout):
+            # Abandon the thread on timeout, because a DNS lookup cannot be canceled.
+            found = await anyio.to_thread.run_sync(
+                partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM), abandon_on_cancel=True
+            )
+    except (OSError, TimeoutError, UnicodeError):
+        return []
+    return [str(address[0]) for *_, address in found]
+
+
+def _is_refusal(error: Exception) -> bool:
+    return isinstance(error, ConnectionRefusedError) or isinstance(error.__cause__, ConnectionRefusedError)

@@ -1,0 +1,103 @@
+"""The table of roles, and the supervision tree that combines several roles in one process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from fogactors.core import SupervisorSpec
+from fogactors.roles import heartbeat, tier_executor
+from fogactors.roles.base import RoleContext, control_tree
+from fogactors.roles.dlq import reaper as dlq_reaper
+from fogactors.roles.metrics import reporter
+from fogactors.roles.metrics import sink as metrics_sink
+from fogactors.roles.metrics.reports import ALL_ROLES
+from fogactors.roles.sentinel import tree as node_sentinel
+from fogactors.tasks.worker import EXECUTOR
+from fogactors.util.entropy import random_hex
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """A named role.
+
+    Attributes:
+        trees: Returns the role's supervision trees on this node. Only `tier-executor` uses the tier names.
+        beats: Whether the role's own tree writes heartbeats. If not, the heartbeat role runs in the same process.
+        runs_broker: Whether the role starts the broker itself. Such a role does not wait for a broker, and
+            `fogactors up` omits it.
+    """
+
+    name: str
+    trees: Callable[[RoleContext, tuple[str, ...]], tuple[SupervisorSpec, ...]]
+    beats: bool = False
+    runs_broker: bool = False
+
+
+CONSOLE: Final = "console"
+"""The name of the console role. The CLI builds this role's tree, because this package cannot import `ops` or `web`."""
+
+ROLES: dict[str, Role] = {
+    role.name: role
+    for role in (
+        Role(node_sentinel.ROLE, lambda context, _: (node_sentinel.tree(context),), beats=True, runs_broker=True),
+        Role("heartbeat", lambda context, _: (heartbeat.tree(context),), beats=True),
+        Role("dlq-reaper", lambda context, _: (dlq_reaper.tree(context),)),
+        Role(metrics_sink.NAME, lambda context, _: metrics_sink.trees(context)),
+        Role(CONSOLE, lambda _, __: ()),
+        Role("tier-executor", lambda context, tiers: tuple(tier_executor.tree(context, tier) for tier in tiers)),
+    )
+}
+"""All roles, in the order in which they start. Executors start last, so that they are the first to stop."""
+
+WORK: Final = ("heartbeat", "dlq-reaper", "tier-executor")
+"""The roles needed to run tasks. The `submit` command can run these roles in its own process."""
+UP: Final = ("heartbeat", "dlq-reaper", metrics_sink.NAME, "tier-executor")
+"""The roles that `fogactors up` runs. The executors run in its worker processes."""
+ROOT: Final = "fogactors"
+"""The name of the root supervisor, which supervises all roles in a process."""
+
+
+def up_tree(
+    context: RoleContext, names: tuple[str, ...], tiers: tuple[str, ...], added_later: tuple[str, ...] = ()
+) -> SupervisorSpec:
+    """Combine several roles into one supervision tree. Each role pauses independently during a broker outage.
+
+    The metrics reporter is the first child, so that it stops last and its final report is complete.
+
+    Args:
+        context: The context passed to each role.
+        names: The names of the roles.
+        tiers: The size of each executor, as a tier name. An empty name stands for the size of the machine.
+        added_later: The services whose executors will be added after startup. Heartbeats and reports cover them too.
+    """
+    running = [tier_executor.name_of(tier, context.service) for tier in tiers if "tier-executor" in names]
+    running += [tier_executor.name_of(tier, service) for service in added_later for tier in tiers]
+    executors = tuple(f"{ROOT}/{name}/{EXECUTOR}" for name in running)
+    services = (context.service, *added_later) if context.service and "tier-executor" in names else added_later
+    process = _process(names, running, context.service)
+    # A process ID would not be unique, because processes in different containers on a node can have the same ID.
+    instance = context.part.instance or (random_hex(4) if executors or context.service else "")
+    context = replace(context, executors=executors, services=services, process=process, instance=instance)
+    children = (
+        *reporter.trees(context, names, tiers if executors else ()),
+        # The heartbeat role has no control actor, because the other roles in its process usually reply to commands.
+        *([control_tree(context)] if names == ("heartbeat",) else []),
+        *(tree for name, role in ROLES.items() if name in names for tree in role.trees(context, tiers)),
+    )
+    return SupervisorSpec(id=ROOT, children=children, intensity=context.intensity, backoff=context.backoff)
+
+
+def _process(names: tuple[str, ...], executors: list[str], service: str) -> str:
+    """Return a name for this process.
+
+    A service's worker is named `worker-<service>`, unless it has the size of a tier. Any other process with a single
+    role is named after that role. A process with several executors is named `workers`, or `up` if it has other roles.
+    """
+    roles = executors + [name for name in names if name not in ("tier-executor", "heartbeat")]
+    if service and roles == [tier_executor.name_of("", service)]:
+        return f"worker-{service}"
+    if len(roles) <= 1 and (roles or not service):
+        return (roles or ["heartbeat"])[0]
+    return f"worker-{service}" if service else "workers" if roles == executors else ALL_ROLES

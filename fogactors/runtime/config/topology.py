@@ -1,0 +1,352 @@
+"""The application topology, as configured in `[exchanges]`, `[queues]` and `[policies]`.
+
+The application topology is added to the system topology, which all commands and roles use. Queue limits are applied as
+policies because, unlike queue arguments, policies can be changed later. Only the queue type is set as an argument.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from msgspec.structs import fields, replace
+
+from fogactors.runtime.config.load import dotted, env_name
+from fogactors.runtime.config.tables import PolicySettings, QueueSettings, Tables
+from fogactors.wire.cycles import dead_letter_cycles
+from fogactors.wire.messages import PRIORITIES
+from fogactors.wire.topology import (
+    CONSUMER_TIMEOUT_S,
+    EVENTS_PREFIX,
+    LIVE_PREFIX,
+    RPC_PREFIX,
+    TASK_QUEUES,
+    TIER_MAX_LENGTH,
+    WORK_PREFIX,
+    Binding,
+    Exchange,
+    Policy,
+    Queue,
+    QueueFamily,
+    Topology,
+    delay_policy,
+    fog_topology,
+)
+from fogactors.wire.work import declared_work, work_queue
+
+Conflict = tuple[tuple[str, ...], str]
+"""A configuration conflict, as a tuple of the dotted keys involved and a description.
+
+The error message refers to the first of those keys.
+"""
+
+
+RESERVED_PREFIXES: Final = ("tasks.", WORK_PREFIX, "due.", EVENTS_PREFIX, LIVE_PREFIX, RPC_PREFIX, "ctl.", "amq.")
+"""Name prefixes reserved for queues created by fogactors, its clients or the broker."""
+MAX_NESTED: Final = 3
+"""The maximum nesting depth of policy prefixes. Each level requires a separate RabbitMQ policy priority."""
+
+
+_DEFAULTS: Final[dict[str, Any]] = {each.name: each.default for each in fields(PolicySettings) if not each.required}
+
+
+def topology_of(settings: Tables, *, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:
+    """Return the combined system and application topology."""
+    system, timeout_s = _system(settings, tier_max_length), settings.bus.consumer_timeout_s
+    queues = [_queue_topology(_with_policy(each, settings.policies), timeout_s) for each in settings.queues]
+    declared = Topology(
+        exchanges=tuple(Exchange(each.name, each.type) for each in settings.exchanges),
+        queues=tuple(queue for part in queues for queue in part.queues),
+        bindings=tuple(binding for part in queues for binding in part.bindings),
+        families=tuple(_family(each, system) for each in settings.policies),
+    )
+    return system + declared
+
+
+def queue_limit(settings: Tables, service: str) -> int:
+    """Return the maximum number of tasks in each queue of a service."""
+    policies = [each for each in settings.policies if each.max_length and work_queue(service).startswith(each.name)]
+    return max(policies, key=lambda each: len(each.name)).max_length if policies else settings.tasks.max_queued
+
+
+def _system(settings: Tables, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:
+    return fog_topology(
+        tuple(tier.name for tier in settings.tiers),
+        retention_s=settings.dlq.retention_s,
+        events_max_length=settings.events.max_length,
+        work_max_length=settings.tasks.max_queued,
+        work_max_mb=settings.tasks.max_queued_mb,
+        tier_max_length=tier_max_length,
+        consumer_timeout_s=settings.bus.consumer_timeout_s,
+    )
+
+
+def _family(row: PolicySettings, system: Topology) -> QueueFamily:
+    """Return a policy's queue family.
+
+    RabbitMQ applies only one policy to a queue, so a policy for lossless queues must repeat the one that it overrides.
+    """
+    if (base := _lossless_policy(row.name, system)) is None:
+        return QueueFamily(row.name, _policy(row))
+    return QueueFamily(row.name, replace(base, max_length=row.max_length or base.max_length))
+
+
+def _lossless_policy(prefix: str, system: Topology) -> Policy | None:
+    """Return the system's policy for the queues with this prefix, if they must never drop a message."""
+    families = [each for each in system.families if prefix.startswith(each.prefix)]
+    policy = max(families, key=lambda each: len(each.prefix)).policy if families else None
+    return policy if policy and policy.overflow == "reject-publish" else None
+
+
+def _queue_topology(queue: QueueSettings, consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> Topology:
+    bindings = tuple(_binding(text, queue.name) for text in queue.bindings)
+    if queue.priority:
+        exchange = bindings[0].exchange if bindings else TASK_QUEUES
+        return declared_work(
+            queue.name,
+            exchange,
+            max_length=queue.max_length or None,
+            levels=queue.priority == "levels",
+            consumer_timeout_s=consumer_timeout_s,
+        )
+    if queue.type == "stream":
+        policy = Policy(max_age_s=queue.max_age_s or None)
+    elif queue.retry_to:
+        policy = replace(delay_policy(_ms(queue.message_ttl_s), queue.retry_to), max_length=queue.max_length or None)
+    else:
+        policy = _policy(queue)
+    return Topology(queues=(Queue(queue.name, queue.type, policy),), bindings=bindings)
+
+
+def _policy(row: PolicySettings) -> Policy:
+    exchange = row.dead_letter_exchange or None
+    # At-least-once dead-lettering requires `reject-publish`, even if the queue has no length limit.
+    overflow = row.overflow or ("drop-head" if row.max_length else "reject-publish" if exchange else None)
+    reliable = "at-least-once" if exchange and overflow == "reject-publish" else None
+    return Policy(
+        max_length=row.max_length or None,
+        overflow=overflow,
+        delivery_limit=row.delivery_limit,
+        message_ttl_ms=_ms(row.message_ttl_s),
+        expires_ms=_ms(row.expires_s),
+        dead_letter_exchange=exchange,
+        dead_letter_routing_key=row.dead_letter_key or None,
+        dead_letter_strategy=row.dead_letter_strategy or reliable,
+    )
+
+
+def _ms(seconds: float) -> int | None:
+    return math.ceil(seconds * 1000) or None
+
+
+def task_queues(queue: QueueSettings) -> tuple[str, ...]:
+    """Return the names of the underlying broker queues. A queue with priorities may have several."""
+    priorities = PRIORITIES if queue.priority == "bands" else ("normal",)
+    return tuple(work_queue(queue.name, priority, declared=True) for priority in priorities)
+
+
+def _with_policy(queue: QueueSettings, policies: Sequence[PolicySettings]) -> QueueSettings:
+    """Return the queue settings, with any unset limits filled in from the matching policy."""
+    matching = [each for each in policies if queue.name.startswith(each.name)]
+    if not matching or queue.type == "stream":
+        return queue
+    policy = max(matching, key=lambda each: len(each.name))
+    keys = ("max_length",) if queue.priority else ("max_length", "message_ttl_s") if queue.retry_to else _DEFAULTS
+    return replace(queue, **{key: getattr(policy, key) for key in keys if getattr(queue, key) == _DEFAULTS[key]})
+
+
+def _binding(text: str, queue: str) -> Binding:
+    exchange, _, key = text.strip().partition(" ")
+    return Binding(exchange, key.strip(), queue)
+
+
+# -- conflicts
+
+
+def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
+    """Yield a `Conflict` for each setting that the broker would reject or would not apply as configured."""
+    if not (settings.exchanges or settings.queues or settings.policies):
+        return
+    problems = [*_reserved_names(settings), *_invalid_limits(settings), *_unknown_users(settings)]
+    yield from problems or _cycles(settings)  # Cycle detection requires a valid topology.
+
+
+def _reserved_names(settings: Tables) -> Iterator[Conflict]:
+    """Find names that are reserved by fogactors or the broker, and names that map to the same environment variable."""
+    system = _system(settings)
+    kinds = {each.name: each.type for each in system.exchanges}
+    for each in settings.exchanges:
+        if kinds.get(each.name, each.type) != each.type:
+            text = f"{each.name} is a system exchange of type {kinds[each.name]}, not {each.type}"
+            yield (dotted("exchanges", each.name, "type"),), f"{text}; choose another name"
+        elif each.name.startswith("amq."):
+            yield (dotted("exchanges", each.name),), "names that begin with amq. are reserved by the broker"
+    queues = {each.name for each in system.queues}
+    for each in settings.queues:
+        prefix = next((prefix for prefix in RESERVED_PREFIXES if each.name.startswith(prefix)), None)
+        if prefix:
+            reason = f"names that begin with {prefix} are reserved by the system"
+            yield (dotted("queues", each.name),), f"{reason}; choose another name"
+        elif each.name in queues:
+            yield (dotted("queues", each.name),), "this is the name of a system queue; choose another name"
+    prefixes = {each.prefix for each in system.families}
+    for each in settings.policies:
+        around = [other for other in settings.policies if other is not each and each.name.startswith(other.name)]
+        if each.name in prefixes:
+            text = "the system already has a policy for this prefix; use a longer prefix"
+            yield (dotted("policies", each.name),), text
+        elif covered := _covered_queue(each.name, system):
+            text = f"this prefix matches the system queue {covered}, whose limits cannot be changed"
+            yield (dotted("policies", each.name),), text
+        elif len(around) >= MAX_NESTED:
+            text = f"this prefix is nested under {len(around)} other policies; the limit is {MAX_NESTED - 1}"
+            yield (dotted("policies", each.name),), text
+    for table in ("exchanges", "queues", "policies"):
+        keys = [dotted(table, row.name) for row in getattr(settings, table)]
+        variables = Counter(map(env_name, keys))
+        if key := next((key for key in keys if variables[env_name(key)] > 1), None):
+            yield (key,), f"another name maps to the same environment variables, {env_name(key)}__...; rename one"
+
+
+def _covered_queue(prefix: str, system: Topology) -> str | None:
+    """Return a system queue that a policy with this prefix would change, or is evidently meant to change."""
+    is_reserved = prefix.startswith(("tasks.", "due."))
+    names = (each.name for each in system.queues if is_reserved or each.policy == Policy())
+    return next((name for name in names if name.startswith(prefix)), None)
+
+
+def _unknown_users(settings: Tables) -> Iterator[Conflict]:
+    known = [user.name for user in settings.users]
+    for table, key in (("exchanges", "publishers"), ("exchanges", "subscribers"), ("queues", "readers")):
+        for row in getattr(settings, table):
+            for user in getattr(row, key):
+                if user not in known:
+                    text = f"there is no [users.{user}]; known users: {', '.join(known)}"
+                    yield (dotted(table, row.name, key),), text
+
+
+def _invalid_limits(settings: Tables) -> Iterator[Conflict]:
+    system = _system(settings)
+    kinds: dict[str, str] = {each.name: each.type for each in system.exchanges}
+    kinds |= {each.name: each.type for each in settings.exchanges}
+    for policy in settings.policies:
+        base = _lossless_policy(policy.name, system)
+        for key, text in _policy_problems(policy, kinds) if base is None else _lossless_problems(policy, base):
+            yield (dotted("policies", policy.name, key),), text
+    for queue in settings.queues:
+        effective = _with_policy(queue, settings.policies)
+        problems = (
+            _policy_problems(effective, kinds),
+            _queue_problems(queue, effective, settings.queues),
+            _binding_problems(queue, kinds),
+        )
+        for each in problems:
+            for key, text in each:
+                yield (dotted("queues", queue.name, key),), text
+
+
+def _lossless_problems(row: PolicySettings, base: Policy) -> Iterator[tuple[str, str]]:
+    """Validate a policy that overrides `base`, the system's policy for task, delay or call queues."""
+    for key, default in _DEFAULTS.items():
+        if getattr(row, key) == default or (key, row.overflow) == ("overflow", base.overflow):
+            continue
+        if base.max_length is None:
+            yield key, "the limits of delay queues cannot be changed; remove this policy"
+        elif key != "max_length":
+            yield key, "task and call queues must not drop messages; set only max_length"
+
+
+def _policy_problems(row: PolicySettings, kinds: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    exchange = row.dead_letter_exchange
+    if exchange and exchange not in kinds:
+        yield "dead_letter_exchange", _unknown_exchange(exchange, kinds)
+    if row.dead_letter_key and not exchange:
+        yield "dead_letter_key", "requires dead_letter_exchange"
+    if row.dead_letter_strategy and not exchange:
+        yield "dead_letter_strategy", "requires dead_letter_exchange"
+    elif row.dead_letter_strategy == "at-least-once" and _policy(row).overflow != "reject-publish":
+        text = 'at-least-once needs overflow = "reject-publish"; otherwise the broker silently uses at-most-once'
+        yield "dead_letter_strategy", text
+    if row.overflow and not row.max_length and not exchange:
+        yield "overflow", "requires max_length"
+    if row.delivery_limit >= 0 and not exchange:
+        yield "delivery_limit", "without a dead_letter_exchange, messages that exceed the limit are discarded silently"
+
+
+def _queue_problems(
+    queue: QueueSettings, effective: QueueSettings, queues: Sequence[QueueSettings]
+) -> Iterator[tuple[str, str]]:
+    """Validate a queue's settings. `effective` contains the same settings with the policy's limits filled in."""
+    if queue.type == "stream":
+        for key in (*_DEFAULTS, "retry_to", "priority"):
+            if getattr(queue, key) != _DEFAULTS.get(key, ""):
+                yield key, "a stream supports only max_age_s; remove this key or use a quorum queue"
+        return
+    if queue.priority:
+        yield from _priority_problems(queue, queues)
+        return
+    if queue.max_age_s:
+        yield "max_age_s", "only streams support this key; use message_ttl_s for a quorum queue"
+    if not queue.retry_to:
+        return
+    if queue.retry_to not in {each.name for each in queues if each.type == "quorum" and not each.retry_to}:
+        yield "retry_to", f'there is no quorum queue [queues."{queue.retry_to}"] that can receive the retries'
+    if not effective.message_ttl_s:
+        yield "message_ttl_s", "missing; a queue with retry_to uses it as the retry delay"
+    for key in ("overflow", "expires_s", "dead_letter_exchange", "delivery_limit"):
+        if getattr(queue, key) != _DEFAULTS[key]:
+            yield key, "a queue with retry_to forwards every message after the delay; remove this key"
+
+
+def _priority_problems(queue: QueueSettings, queues: Sequence[QueueSettings]) -> Iterator[tuple[str, str]]:
+    for key in (*(key for key in _DEFAULTS if key != "max_length"), "retry_to", "max_age_s"):
+        if getattr(queue, key) != _DEFAULTS.get(key, type(getattr(queue, key))()):
+            yield key, "a queue with priority has its own limits; set only max_length"
+    if len(queue.bindings) > 1 or any(_binding(text, "").key != queue.name for text in queue.bindings):
+        yield "bindings", f'a queue with priority has one binding, "<direct exchange> {queue.name}"'
+    names = {each.name for each in _queue_topology(replace(queue, bindings=())).queues} - {queue.name}
+    if other := next((each.name for each in queues if each.name in names), None):
+        yield "priority", f"this creates the queue {other}, which is also declared separately; rename that queue"
+
+
+def _binding_problems(queue: QueueSettings, kinds: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    for text in queue.bindings:
+        binding = _binding(text, queue.name)
+        kind = kinds.get(binding.exchange)
+        words = binding.key.split(".")
+        if kind is None:
+            yield "bindings", f'"{text}": {_unknown_exchange(binding.exchange, kinds)}'
+        elif kind == "fanout" and binding.key:
+            yield "bindings", f'"{text}": {binding.exchange} is a fanout exchange, which has no keys'
+        elif queue.priority and kind != "direct":
+            yield "bindings", f'"{text}": {binding.exchange} is a {kind} exchange; a queue of tasks needs a direct one'
+        elif kind != "fanout" and (not binding.key or " " in binding.key):
+            yield "bindings", f'"{text}": expected "<exchange> <key>", because {binding.exchange} is a {kind} exchange'
+        elif kind == "direct" and {"*", "#"} & set(words):
+            yield "bindings", f'"{text}": {binding.exchange} is a direct exchange, which treats * and # literally'
+        elif kind == "topic" and any(len(word) > 1 and {"*", "#"} & set(word) for word in words):
+            yield "bindings", f'"{text}": * and # must be whole words, separated by dots'
+
+
+def _unknown_exchange(name: str, kinds: Mapping[str, str]) -> str:
+    import difflib  # Imported lazily so that clients start faster.
+
+    near = difflib.get_close_matches(name, kinds, n=1)
+    existing = f"did you mean {near[0]}?" if near else "declare it in [exchanges]"
+    return f'there is no exchange "{name}"; {existing}'
+
+
+def _cycles(settings: Tables) -> Iterator[Conflict]:
+    queues = {queue.name: queue for queue in settings.queues}
+    for way in dead_letter_cycles(topology_of(settings)):
+        queue = queues.get(way[0])
+        key = "priority" if queue is not None and queue.priority else "dead_letter_exchange"
+        if queue is None or not getattr(_with_policy(queue, settings.policies), key):
+            continue  # The cycle is reported for the consumer's queue instead.
+        text = (
+            f"dead-lettering forms a cycle ({' -> '.join(way)}); the broker silently drops messages in such a "
+            "cycle, unless a consumer has rejected them"
+        )
+        yield (dotted("queues", queue.name, key),), text

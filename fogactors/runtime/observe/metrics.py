@@ -1,0 +1,299 @@
+"""The `/metrics` endpoint, which exposes the reports of all processes as Prometheus time series.
+
+`docs/reference/metrics.md` lists every series, and a test checks that the list matches this module.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Final, cast, get_args
+
+from prometheus_client import CollectorRegistry, MetricsHandler
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from fogactors.errors import ConfigError
+from fogactors.roles.metrics.reports import ReceivedReport, Reports
+from fogactors.runtime.observe.http import Handler, HttpServer
+from fogactors.wire.messages import (
+    ActorCounts,
+    ClusterCondition,
+    Histogram,
+    LimitBacklog,
+    Load,
+    NodeMetrics,
+    NodeState,
+    ProcessTotals,
+    Reason,
+    StoreMemory,
+    TaskState,
+    UplinkReport,
+)
+
+SENTINEL: Final = "node-sentinel"
+MIB: Final = 1 << 20
+PROCESS: Final = ("node", "role", "process")
+TIER: Final = (*PROCESS, "tier")
+QUEUE: Final = (*TIER, "priority")
+
+_NODE_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]] = (
+    ("cpu_percent", "CPU usage across all cores since the last report", lambda report: report.cpu_percent),
+    ("load1", "One-minute load average", lambda report: report.load1),
+    ("clock_skew_seconds", "How far the node's clock is ahead of the store's", lambda report: report.clock_skew_s),
+    ("memory_bytes", "Total memory of the node", lambda report: report.memory_total_mb * MIB),
+    ("memory_used_bytes", "Memory in use (total minus available)", lambda report: report.memory_used_mb * MIB),
+)
+_TIER_GAUGES: Final[tuple[tuple[str, str, Callable[[Load], float]], ...]] = (
+    ("cpu_cores", "CPU cores available to the worker's tasks", lambda load: load.cpu),
+    ("cpu_used_cores", "CPU cores reserved by the worker's running tasks", lambda load: load.cpu_used),
+    ("memory_bytes", "Memory available to the worker's tasks", lambda load: load.memory_mb * MIB),
+    ("memory_used_bytes", "Memory reserved by the worker's running tasks", lambda load: load.memory_used_mb * MIB),
+    ("running_tasks", "Tasks that are currently running", lambda load: load.running),
+    ("waiting_tasks", "Received tasks that are waiting for a free slot", lambda load: load.waiting),
+)
+_TURN_COUNTERS: Final[tuple[tuple[str, str, Callable[[ProcessTotals], float]], ...]] = (
+    ("turns", "Committed turns of durable actors", lambda process: process.turns),
+    ("turns_retried", "Failed turns that will be retried", lambda process: process.turns_retried),
+    ("dead_letters", "Messages for actors that failed permanently", lambda process: process.turns_dead_lettered),
+)
+_ACTOR_GAUGES: Final[tuple[tuple[str, str, Callable[[ActorCounts], float]], ...]] = (
+    ("stored", "Durable actors that have a stored state", lambda counts: counts.stored),
+    ("ready", "Durable actors that are waiting for a worker", lambda counts: counts.ready),
+    ("blocked", "Durable actors that cannot handle their first message", lambda it: it.blocked - it.blocked_outboxes),
+    ("blocked_outboxes", "Outboxes that are waiting for the broker", lambda counts: counts.blocked_outboxes),
+    ("retrying", "Durable actors that are waiting to retry a message", lambda counts: counts.retrying),
+)
+_FLEET_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeState], float | None]], ...]] = (
+    ("lost", "1 if the node's heartbeats expired without a graceful stop", lambda node: node.is_lost),
+    ("last_contact_timestamp_seconds", "Unix time of the node's last heartbeat", lambda node: node.at.timestamp()),
+    ("round_trip_seconds", "Duration of a request from the node to the store", lambda node: node.round_trip_s),
+)
+_UPLINK_SERIES: Final[tuple[tuple[str, str, Callable[[UplinkReport], float]], ...]] = (
+    ("forwarding", "0 while the uplink is offline or paused", lambda uplink: uplink.is_connected and not uplink.error),
+    ("backlog_messages", "Messages that the center has not confirmed", lambda uplink: uplink.messages),
+    ("backlog_bytes", "Size of the backlog", lambda uplink: uplink.size),
+    ("backlog_age_seconds", "Age of the oldest message in the backlog", lambda uplink: uplink.age_s),
+    ("budget_bytes", "Disk budget of the backlog", lambda uplink: uplink.limit),
+    ("rejected_total", "New messages rejected at the budget", lambda uplink: uplink.rejected),
+    ("dropped_total", "Old messages dropped at the budget", lambda uplink: uplink.dropped),
+    ("offloaded_total", "Tasks that the site offloaded to the center", lambda uplink: uplink.offloaded),
+    ("kept_total", "Tasks with offload=True that ran at the site", lambda uplink: uplink.kept),
+    (
+        "overflow_timestamp_seconds",
+        "Unix time at which a message was last rejected or dropped, or 0",
+        lambda uplink: uplink.overflowed_at.timestamp() if uplink.overflowed_at else 0,
+    ),
+)
+
+
+class ReportsCollector(Collector):
+    """A collector that rebuilds all series on each scrape, so that a process leaves no stale series when it exits.
+
+    All series for a process are created when its first report arrives, with a default value of 0. Otherwise an alert
+    would miss the first event, because Prometheus's `increase()` ignores the first value of a series.
+    """
+
+    def __init__(self, reports: Reports) -> None:
+        self._reports = reports
+
+    def collect(self) -> Iterator[Metric]:
+        alive = self._reports.alive()
+        yield from _nodes(alive)
+        yield from _processes(alive)
+        yield from _turns(alive)
+        yield from _tiers(alive)
+        yield from _queues(alive)
+        age = GaugeMetricFamily("fogactors_report_age_seconds", "Time since the process's last report", labels=PROCESS)
+        interval = GaugeMetricFamily("fogactors_report_interval_seconds", "Time between reports", labels=PROCESS)
+        for seen in alive:
+            interval.add_metric(seen.labels, seen.report.interval_s)
+            age.add_metric(seen.labels, self._reports.age_s(seen))
+        taken = CounterMetricFamily("fogactors_sink_reports", "Reports received by this sink", labels=("outcome",))
+        for outcome, count in self._reports.counts.items():
+            taken.add_metric((outcome,), count)
+        yield from (age, interval, taken)
+
+
+def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
+    # Several processes can report on the same node or queue. The most recent report takes precedence.
+    in_time = sorted(alive, key=lambda seen: seen.at)
+    nodes = {seen.report.node: seen.report for seen in in_time}
+    queues = {queue: ready for seen in in_time for queue, ready in seen.process.queues.items()}
+    for name, description, value in _NODE_GAUGES:
+        family = GaugeMetricFamily(f"fogactors_node_{name}", description, labels=("node",))
+        for node, report in sorted(nodes.items()):
+            family.add_metric((node,), value(report))
+        yield family
+    depth = GaugeMetricFamily("fogactors_queue_messages", "Messages waiting in the queue", labels=("queue",))
+    for queue, ready in sorted(queues.items()):
+        depth.add_metric((queue,), ready)
+    yield depth
+    if measured := [seen.process for seen in in_time if seen.process.store_memory is not None]:
+        yield from _store_memory(cast("StoreMemory", measured[-1].store_memory))
+        yield from _limits(measured[-1].limits)
+    if counted := [seen.process.actors for seen in in_time if seen.process.actors]:
+        yield from _actors(counted[-1])
+    if fleets := [seen.process.nodes for seen in in_time if seen.process.nodes]:
+        yield from _fleet(fleets[-1])
+
+
+def _fleet(nodes: tuple[NodeState, ...]) -> Iterator[Metric]:
+    for name, description, value in _FLEET_GAUGES:
+        family = GaugeMetricFamily(f"fogactors_node_{name}", description, labels=("node",))
+        for node in nodes:
+            if (measured := value(node)) is not None:
+                family.add_metric((node.name,), measured)
+        yield family
+    for name, description, value in _UPLINK_SERIES:
+        kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+        family = kind(f"fogactors_uplink_{name}", description, labels=("node",))
+        for node in nodes:
+            if node.uplink:
+                family.add_metric((node.name,), value(node.uplink))
+        yield family
+
+
+def _limits(backlogs: tuple[LimitBacklog, ...]) -> Iterator[Metric]:
+    labels = ("service", "task")
+    waiting = GaugeMetricFamily("fogactors_limit_waiting_tasks", "Tasks that are waiting for the limit", labels=labels)
+    wait = GaugeMetricFamily(
+        "fogactors_limit_wait_seconds", "Estimated time until the last waiting task starts", labels=labels
+    )
+    for each in backlogs:
+        waiting.add_metric((each.service, each.task), each.waiting)
+        if each.wait_s is not None:
+            wait.add_metric((each.service, each.task), each.wait_s)
+    yield from (waiting, wait)
+
+
+def _store_memory(memory: StoreMemory) -> Iterator[Metric]:
+    has_waited = memory.has_backpressure or memory.has_flow_backpressure
+    gauges = (
+        ("used_bytes", "Memory that the store uses", memory.used),
+        ("limit_bytes", "Memory limit of the store", memory.limit),
+        ("pressure", "Share of the available store memory that is in use", memory.pressure),
+        ("backpressure", "1 if results had to wait for memory in the last minute", has_waited),
+        ("retention_seconds", "Lowest age at which results are evicted, or +Inf", memory.retention_s or math.inf),
+    )
+    for name, description, value in gauges:
+        yield GaugeMetricFamily(f"fogactors_store_{name}", description, value)
+    for name, description, sizes in (
+        ("data_bytes", "Estimated size of each kind of data", memory.kinds),
+        ("data_limit_bytes", "Size at which new data of each kind is rejected", memory.limits),
+    ):
+        family = GaugeMetricFamily(f"fogactors_store_{name}", description, labels=("kind",))
+        for kind, size in sorted(sizes.items()):
+            family.add_metric((kind,), size)
+        yield family
+
+
+def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
+    resident = GaugeMetricFamily("fogactors_process_resident_bytes", "Resident memory of the process", labels=PROCESS)
+    unavailable = GaugeMetricFamily(
+        "fogactors_store_unavailable", "1 while the process cannot reach the store", labels=PROCESS
+    )
+    stopped = GaugeMetricFamily("fogactors_process_stopped", "1 if the process shut down normally", labels=PROCESS)
+    blocks = CounterMetricFamily("fogactors_loop_blocks", "Number of times the event loop was blocked", labels=PROCESS)
+    restarts = CounterMetricFamily("fogactors_actor_restarts", "Actor restarts", labels=PROCESS)
+    duplicates = CounterMetricFamily("fogactors_duplicate_results", "Results discarded as duplicates", labels=PROCESS)
+    dead_letters = CounterMetricFamily("fogactors_dead_letters", "Dead-lettered messages", labels=(*PROCESS, "reason"))
+    dropped = CounterMetricFamily("fogactors_runs_dropped", "Dropped scheduled runs", labels=(*PROCESS, "reason"))
+    conditions = GaugeMetricFamily(
+        "fogactors_cluster_conditions", "Number of active cluster conditions by type", labels=(*PROCESS, "condition")
+    )
+    exits = CounterMetricFamily("fogactors_broker_exits", "Unexpected exits of the RabbitMQ server", labels=PROCESS)
+    for seen in alive:
+        if seen.report.role == SENTINEL:
+            for condition in get_args(ClusterCondition):
+                conditions.add_metric((*seen.labels, condition), seen.process.cluster.get(condition, 0))
+            exits.add_metric(seen.labels, seen.process.broker_exits)
+        resident.add_metric(seen.labels, seen.process.resident_mb * MIB)
+        unavailable.add_metric(seen.labels, seen.process.store_unavailable)
+        stopped.add_metric(seen.labels, seen.process.stopped)
+        blocks.add_metric(seen.labels, seen.process.loop_blocks)
+        restarts.add_metric(seen.labels, seen.process.restarts)
+        duplicates.add_metric(seen.labels, seen.process.duplicates)
+        dropped.add_metric((*seen.labels, "missed"), seen.process.runs_missed)
+        dropped.add_metric((*seen.labels, "skipped"), seen.process.runs_skipped)
+        for reason in get_args(Reason):
+            dead_letters.add_metric((*seen.labels, reason), seen.process.dead_letters.get(reason, 0))
+    yield from (resident, unavailable, stopped, blocks, restarts, duplicates, dead_letters, dropped, conditions, exits)
+
+
+def _turns(alive: list[ReceivedReport]) -> Iterator[Metric]:
+    for name, description, value in _TURN_COUNTERS:
+        family = CounterMetricFamily(f"fogactors_actor_{name}", description, labels=PROCESS)
+        for seen in alive:
+            family.add_metric(seen.labels, value(seen.process))
+        yield family
+
+
+def _actors(types: dict[str, ActorCounts]) -> Iterator[Metric]:
+    for name, description, value in _ACTOR_GAUGES:
+        family = GaugeMetricFamily(f"fogactors_actors_{name}", description, labels=("type",))
+        for actor_type, counts in sorted(types.items()):
+            family.add_metric((actor_type,), value(counts))
+        yield family
+
+
+def _tiers(alive: list[ReceivedReport]) -> Iterator[Metric]:
+    for name, description, value in _TIER_GAUGES:
+        family = GaugeMetricFamily(f"fogactors_tier_{name}", description, labels=TIER)
+        for seen in alive:
+            for load in seen.report.tiers:
+                family.add_metric((*seen.labels, load.tier), value(load))
+        yield family
+
+
+def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
+    def counter(name: str, description: str, *more: str) -> CounterMetricFamily:
+        return CounterMetricFamily(f"fogactors_{name}", description, labels=(*QUEUE, *more))
+
+    started = counter("tasks_started", "Attempts started")
+    finished = counter("tasks_finished", "Tasks that reached a final state", "state")
+    retried = counter("tasks_retried", "Failed attempts that will be retried")
+    requeued = counter("tasks_requeued", "Tasks returned to their queue without using up an attempt")
+    crashed = counter("worker_crashes", "Child processes that died while running a task")
+    wait = HistogramMetricFamily("fogactors_task_wait_seconds", "Time that a ready task waited to start", labels=QUEUE)
+    run = HistogramMetricFamily("fogactors_task_run_seconds", "Duration of a task's last attempt", labels=QUEUE)
+    for seen in alive:
+        for queue in seen.process.queue_totals:
+            labels = (*seen.labels, queue.tier, queue.priority)
+            started.add_metric(labels, queue.started)
+            for state in get_args(TaskState):
+                finished.add_metric((*labels, state), queue.finished.get(state, 0))
+            retried.add_metric(labels, queue.retried)
+            requeued.add_metric(labels, queue.requeued)
+            crashed.add_metric(labels, queue.crashed)
+            for family, histogram in ((wait, queue.wait), (run, queue.run)):
+                family.add_metric(labels, _buckets(seen.process.bounds_s, histogram), histogram.sum_s)
+    yield from (started, finished, retried, requeued, crashed, wait, run)
+
+
+def _buckets(bounds_s: list[float], histogram: Histogram) -> list[tuple[str, float]]:
+    """Convert a histogram to the cumulative buckets that Prometheus expects."""
+    buckets: list[tuple[str, float]] = []
+    total = 0
+    for bound, count in zip((*(f"{each:g}" for each in bounds_s), "+Inf"), histogram.counts, strict=True):
+        total += count
+        buckets.append((bound, total))
+    return buckets
+
+
+def serve_metrics(host: str, port: int, reports: Reports) -> HttpServer:
+    """Serve `/metrics` from a thread. If `port` is 0, a free port is selected.
+
+    Raises:
+        ConfigError: The address is in use or not available.
+    """
+
+    class ReportsHandler(Handler, MetricsHandler):
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(ReportsCollector(reports))
+
+    try:
+        return HttpServer(host, port, ReportsHandler, "fogactors metrics")
+    except OSError as error:
+        text = f"cannot listen on [metrics] host = {host!r}, port = {port}: {error.strerror or error}"
+        raise ConfigError(text) from error

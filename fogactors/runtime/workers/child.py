@@ -1,0 +1,144 @@
+"""A worker process's connection to its parent."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections import defaultdict
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import cast
+
+import anyio
+from msgspec import Struct
+
+from fogactors.core.scopes import background
+from fogactors.errors import StoreError
+from fogactors.roles.base import WorkerPart
+from fogactors.roles.health import PROGRAM, Health
+from fogactors.runtime.boot import Stopping
+from fogactors.runtime.program import Program
+from fogactors.runtime.workers.attempts import SharedAttempts
+from fogactors.runtime.workers.messages import (
+    Assignment,
+    BudgetUpdate,
+    Manifest,
+    StopAll,
+    WorkerStatus,
+    decode_from_parent,
+)
+from fogactors.runtime.workers.shares import SharedBudget
+from fogactors.runtime.workers.watch import TICK_S, Liveness, StuckWatch, report_stuck
+from fogactors.tasks.events import WorkerStuck
+from fogactors.tasks.process.frames import HEADER, encode
+from fogactors.tasks.requests import PauseState
+from fogactors.util.clock import loop_time
+
+
+class ParentLink:
+    """The socket to the parent. Messages are small and the parent runs no user code, so a send does not block for long.
+
+    Attributes:
+        assignment: The parent's reply to the manifest.
+        part: The process's number, budget and other state within the worker, for `Program.start`.
+    """
+
+    def __init__(self, connection: socket.socket, manifest: Manifest) -> None:
+        """Send the manifest, and block until the parent replies with an assignment."""
+        self._socket = connection
+        self._sending = threading.Lock()
+        self.send(manifest)
+        try:
+            liveness, attempts = socket.recv_fds(connection, 1, 2)[1]
+            self._liveness = Liveness(liveness)
+            os.close(liveness)
+            self.assignment = given = cast("Assignment", self._receive())
+        except (OSError, ValueError, EOFError):
+            raise SystemExit from None  # The parent has exited, or has no work for this process.
+        self._budget = given.share and SharedBudget(given.share, given.capacity, given.local, self.send)
+        if self._budget is not None:
+            self._budget.attempts = SharedAttempts(attempts, given.number - 1)
+        os.close(attempts)
+        pauses = defaultdict[str, PauseState](lambda: PauseState(on_change=self._send_status))
+        for name in given.paused:
+            pauses[name].paused = True
+        self.part = WorkerPart(given.instance, given.number, self._budget, pauses)
+        self._status = WorkerStatus()
+        self._is_ready = False
+
+    def send(self, message: Struct) -> None:
+        """Send a message from any thread."""
+        with self._sending, suppress(OSError):  # The parent has exited, so the fork server is killing this process.
+            self._socket.sendall(encode(message))
+
+    def stop_all(self, code: int = 0) -> None:
+        """Ask the parent to drain all worker processes and to exit with the given code."""
+        self.send(StopAll(code))
+
+    @asynccontextmanager
+    async def connected(self, health: Health) -> AsyncGenerator[None]:
+        """Exchange capacity and status with the parent until the block exits."""
+        self._health = health
+        async with background(self._listen, self._report):
+            yield
+
+    def ready(self) -> None:
+        """Notify the parent that startup is complete."""
+        self._is_ready = True
+        self._send_status()
+
+    async def watch(self, program: Program, stopping: Stopping) -> None:
+        """Replace this process if it becomes stuck.
+
+        Also release the attempts that were interrupted when its predecessor was killed, so that they are not counted as
+        crashes.
+        """
+
+        def replace(reason: str, stack: str = "") -> None:
+            if not stopping.event.is_set():
+                report_stuck(reason, stack)
+            stopping.abandon_threads()
+
+        def on_stuck(event: object) -> None:
+            replace(f"hung threads of {cast('WorkerStuck', event).names} hold most of the process's capacity")
+
+        program.system.events.subscribe(on_stuck, lambda kind: kind is WorkerStuck)
+        grace_s, dead_s = program.settings.timings.stuck_grace_s, program.settings.heartbeat.loop_dead_s
+        async with background(partial(StuckWatch(self._liveness, grace_s, dead_s, replace, self.send).run, program)):
+            for start in self.assignment.interrupted:
+                with suppress(StoreError):
+                    await program.clients.store.release_start(start)
+            await anyio.sleep_forever()
+
+    def _receive(self) -> object:
+        def read(size: int) -> bytes:
+            if len(data := self._socket.recv(size, socket.MSG_WAITALL)) < size:
+                raise EOFError
+            return data
+
+        return decode_from_parent(read(HEADER.unpack(read(HEADER.size))[0]))
+
+    async def _listen(self) -> None:
+        with suppress(EOFError, OSError):
+            while self._budget is not None:
+                await anyio.wait_readable(self._socket)
+                self._budget.receive(cast("BudgetUpdate", self._receive()))
+
+    async def _report(self) -> None:
+        while True:
+            self._liveness.ticked_at[0] = loop_time()
+            self._send_status()
+            await anyio.sleep(TICK_S)
+
+    def _send_status(self) -> None:
+        self._health.run_checks()
+        paused = tuple(name for name, state in self.part.pauses.items() if state.paused)
+        checks = self._health.report("readyz", 0).checks
+        if not self._is_ready:
+            checks[PROGRAM] = "starting"
+        status = WorkerStatus(self._is_ready, checks, paused)
+        if status != self._status:
+            self._status = status
+            self.send(status)

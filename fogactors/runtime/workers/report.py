@@ -1,0 +1,61 @@
+"""Report frozen and failing worker processes to `fogactors status`.
+
+Such a process cannot report itself, and may have no healthy sibling. The parent therefore writes a heartbeat, but only
+while there is a problem, so that a healthy worker needs no additional connection.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import Final
+
+import anyio
+import anyio.to_thread
+
+from fogactors.errors import StoreError
+from fogactors.runtime.config.settings import Settings
+from fogactors.runtime.connect import connect
+from fogactors.runtime.workers.parent import CHECK_S, Workers
+from fogactors.store import Store
+from fogactors.util.clock import loop_time
+from fogactors.wire.messages import Heartbeat
+
+WITHDRAW_S: Final = 1.0
+"""The timeout for deleting the heartbeat, in seconds. If that fails, the heartbeat expires."""
+
+
+async def report_problems(workers: Workers, settings: Settings, name: str) -> None:
+    """Publish the problems of the processes until cancelled. `name` is the worker's name, such as `worker-shop`."""
+    while True:
+        await anyio.sleep(CHECK_S)
+        if workers.problems():
+            async with connect(settings, "parent") as clients:
+                await _report_until_recovered(workers, settings, clients.store, f"{name}-parent")
+
+
+async def _report_until_recovered(workers: Workers, settings: Settings, store: Store, role: str) -> None:
+    config = settings.heartbeat
+    beat = Heartbeat(node=settings.node.name, role=role, at=store.clock.now(), instance=workers.instance)
+    beat.interval_s = config.interval_s
+
+    def write() -> None:
+        with suppress(StoreError), closing(store.heartbeat_writer()) as writer:
+            writer.read_clock()
+            beat.at = store.clock.now()
+            writer.write(beat, config.ttl_s)
+
+    def withdraw() -> None:
+        with suppress(StoreError), closing(store.heartbeat_writer()) as writer:
+            writer.withdraw(beat)
+
+    due = loop_time()
+    try:
+        while problems := workers.problems():
+            if problems != beat.process_problems or loop_time() >= due:
+                beat.process_problems = problems
+                due = loop_time() + config.interval_s
+                await anyio.to_thread.run_sync(write, abandon_on_cancel=True)
+            await anyio.sleep(min(CHECK_S, config.interval_s))
+    finally:
+        with anyio.move_on_after(WITHDRAW_S, shield=True):
+            await anyio.to_thread.run_sync(withdraw, abandon_on_cancel=True)

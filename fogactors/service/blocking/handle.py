@@ -1,0 +1,195 @@
+"""Synchronous handles for submitted tasks and flows."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
+from weakref import ref
+
+from fogactors.service.blocking.facade import Facade
+from fogactors.service.blocking.loop import check_thread
+from fogactors.tasks import slot
+from fogactors.tasks.client import collect
+from fogactors.tasks.client import handle as tasks
+from fogactors.tasks.client.push import FIRST_READ_S
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus
+from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.forks import Process, current_process
+from fogactors.util.hints import CeleryMethod
+from fogactors.wire.messages import TaskResult
+
+if TYPE_CHECKING:
+    from fogactors.features.flows.handle import FlowHandle
+    from fogactors.features.flows.model import StepStatus
+    from fogactors.tasks.task import Work
+
+R = TypeVar("R", covariant=True)
+T = TypeVar("T")
+
+
+class BlockingHandle(str, Generic[R]):
+    """A synchronous handle for a submitted task.
+
+    The handle is a `str` subclass whose value is the task ID. Its methods behave like those of `fogactors.Handle` and
+    raise the same errors.
+    """
+
+    _facade: Facade[Any]
+    _handle: tasks.Handle[R]
+    _next: Callable[[], BlockingHandle[Any] | None] | None = None
+    """A weak reference to the handle that was submitted after this one."""
+    _window: int = 1
+    """The number of results to read together with this one. It grows while the results are read in order."""
+
+    if not TYPE_CHECKING:
+        get = CeleryMethod("`handle.result(timeout)`", "handle")
+
+    def __new__(cls, facade: Facade[Any], handle: tasks.Handle[R]) -> Self:
+        self = super().__new__(cls, handle.id)
+        self._facade = facade
+        self._handle = handle
+        return self
+
+    def __repr__(self) -> str:
+        return f"<Handle {self}>"
+
+    def __reduce__(self) -> tuple[type[str], tuple[str]]:
+        """Copy or pickle the handle as a plain task ID, because the connection cannot be copied or pickled."""
+        return str, (self.id,)
+
+    @property
+    def id(self) -> str:
+        """The task ID as a plain string."""
+        return self._handle.id
+
+    @overload
+    def result(self: BlockingHandle[Work[T]], timeout: Duration) -> T: ...
+    @overload
+    def result(self, timeout: Duration) -> R: ...
+    @overload
+    def result(self, timeout: Duration, *, returns: type[T]) -> T: ...
+    def result(self, timeout: Duration, *, returns: Any = None) -> Any:
+        """Wait for the task to finish, and return its result.
+
+        Args:
+            timeout: The maximum time to wait, in seconds.
+            returns: The type to decode the result as. Use it if the task's definition is not available in this process.
+
+        Returns:
+            The task's return value.
+
+        Raises:
+            TaskFailed: The task raised an exception and has no retries left.
+            ResultTimeout: The task did not finish in time. See `fogactors.Handle.result` for other errors.
+        """
+        window = self._window
+        self._wait_for_push(timeout)
+        if window > 1 and self._handle.prefetched is None:
+            ahead = [each._handle for each in islice(self._following(), window)]
+            window = self._facade.ask(lambda service: collect.prefetch(service.read_many, ahead))
+            window = min(2 * window, collect.BATCH)
+        if (following := self._next and self._next()) is not None:
+            following._window = max(2, window)
+        if (prefetched := self._handle.prefetched) is not None:
+            check_thread()
+            return tasks.use_prefetched(self._handle, prefetched, returns)
+        return self._ask(lambda handle: handle.result(timeout, returns=returns))
+
+    def _wait_for_push(self, timeout: Duration | None) -> None:
+        """Wait briefly for a pushed result in this thread, which saves a call into the event loop."""
+        if (push := self._handle.push) is None or slot.current.get() is not None:  # A task must release its slot first.
+            return
+        if timeout is None or to_seconds(timeout) >= 10 * FIRST_READ_S:
+            check_thread()
+            if (result := push.wait()) is not None and collect.is_plain(result):
+                self._handle.prefetched = result
+
+    def _following(self) -> Generator[BlockingHandle[Any]]:
+        handle: BlockingHandle[Any] | None = self
+        while handle is not None:
+            yield handle
+            handle = handle._next and handle._next()
+
+    def outcome(self, timeout: Duration) -> TaskResult:
+        """Wait for the task to finish, and return its outcome.
+
+        Args:
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            The task's final state, with its value or error. A failed task does not raise an exception.
+
+        Raises:
+            ResultTimeout: The task did not finish in time, or the store was unavailable.
+        """
+        return self._ask(lambda handle: handle.outcome(timeout))
+
+    def status(self) -> TaskStatus:
+        """Return the task's current state and progress."""
+        return self._ask(lambda handle: handle.status())
+
+    def progress(self) -> Generator[TaskStatus]:
+        """Yield the task's current status, and then each change until the task finishes."""
+        # A forked process must not resume its parent's generator, which uses the parent's connection.
+        updates: dict[Process, AsyncGenerator[TaskStatus]] = {}
+
+        async def following(handle: tasks.Handle[R]) -> TaskStatus | None:
+            return await anext(updates.setdefault(current_process(), handle.progress()), None)
+
+        while (status := self._ask(following)) is not None:
+            yield status
+
+    def cancel(self) -> Cancellation:
+        """Cancel the task, whether it is queued or running.
+
+        Returns:
+            The task's state after the request, and whether a worker had already received the task.
+        """
+        return self._ask(lambda handle: handle.cancel())
+
+    def _ask(self, function: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
+        return self._facade.ask(lambda submitter: function(self._handle.of(submitter)))
+
+
+class BlockingFlowHandle(BlockingHandle[R]):
+    """A synchronous handle for a submitted flow. Its methods behave like those of `fogactors.FlowHandle`."""
+
+    def steps(self) -> list[StepStatus]:
+        """Return the state of each step in the flow."""
+
+        async def read(handle: tasks.Handle[R]) -> list[StepStatus]:
+            return [step async for step in cast("FlowHandle[R]", handle).steps()]
+
+        return self._ask(read)
+
+    def resume(self) -> bool:
+        """Resume a failed flow from the steps that failed. See `FlowHandle.resume` for details.
+
+        Returns:
+            Whether this call resumed the flow. It is false if the flow is running, has succeeded or was cancelled.
+
+        Raises:
+            FlowNotResumable: The flow has expired or was evicted, or it was not submitted completely.
+            StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
+            StoreUnavailable: The store is unreachable.
+        """
+        return self._ask(lambda handle: cast("FlowHandle[R]", handle).resume())
+
+
+class ReadAhead:
+    """A record of a service's submission order, used to fetch results in batches when they are read in that order.
+
+    As in an operating system's readahead, the batch size grows while the reads are sequential. A result is prefetched
+    only if the application still references its handle. If threads submit concurrently, the recorded order is
+    incomplete, which is harmless.
+    """
+
+    def __init__(self) -> None:
+        self._last: Callable[[], BlockingHandle[Any] | None] = lambda: None
+
+    def add(self, handle: BlockingHandle[T]) -> BlockingHandle[T]:
+        last, self._last = self._last(), (reference := ref(handle))
+        if last is not None:
+            last._next = reference  # pyright: ignore[reportPrivateUsage]
+        return handle

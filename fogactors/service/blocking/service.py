@@ -1,0 +1,279 @@
+"""The synchronous interface to a service: `shop.blocking.submit(charge, "order-7", 1250).result(timeout=10)`."""
+
+from __future__ import annotations
+
+from contextlib import AbstractAsyncContextManager, suppress
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
+
+from fogactors.errors import FogError
+from fogactors.service.blocking.facade import Facade
+from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle, ReadAhead
+from fogactors.service.blocking.loop import check_thread
+from fogactors.tasks.client import collect
+from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.context import step_decoder
+from fogactors.tasks.middleware import installed
+from fogactors.tasks.task import TaskCall, TaskDef, Work
+from fogactors.util.bridge import LoopCall
+from fogactors.util.durations import Duration
+from fogactors.wire.calls import from_json
+from fogactors.wire.ids import FLOW
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Generator, Iterable
+    from functools import partial
+
+    from fogactors.edge.client import UplinkStatus
+    from fogactors.features.actors.define import Durable
+    from fogactors.features.actors.store import KeyPage
+    from fogactors.features.flows.define import Flow
+    from fogactors.features.messaging.event import Event
+    from fogactors.service.nodes import Node
+    from fogactors.service.rpc import RemoteFunction
+    from fogactors.service.service import Service
+
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class BlockingService(Facade["Service"]):
+    """The synchronous interface to a `Service`, available as `Service.blocking`.
+
+    The methods are thread-safe and connect on first use. They raise the same errors as the corresponding methods of
+    `Service`. The connection is closed when the program exits or when you call `disconnect()`.
+
+    Args:
+        service: The service to wrap.
+    """
+
+    def __init__(self, service: Service) -> None:
+        super().__init__()
+        self._service = service
+        self._order = ReadAhead()
+
+    def __repr__(self) -> str:
+        return self._service.title
+
+    def _create(self) -> AbstractAsyncContextManager[Service]:
+        return self._service
+
+    def connect(self) -> None:
+        """Connect the service.
+
+        If the service is already running in another event loop in this process, calls are forwarded to that loop
+        instead.
+
+        Raises:
+            BusUnavailable: No broker was reachable within `[bus] boot_wait_s`.
+            AccessRefused: The broker rejected the username or password.
+            TopologyMismatch: The queues are missing, and the broker user lacks permission to declare them.
+            ConfigError: The settings are invalid, or the call would block a running event loop.
+        """
+        if self._service.connection.pinned_loop is None or self.is_connected:
+            super().connect()
+
+    def ask(self, function: Callable[[Service], Awaitable[R]]) -> R:
+        """Run an asynchronous function in the event loop that holds the service's connection.
+
+        Args:
+            function: The function to run. It receives the service.
+
+        Returns:
+            The function's return value.
+        """
+        loop = self._service.connection.pinned_loop
+        if loop is None or self.is_connected:
+            return super().ask(function)
+        check_thread()
+        call = LoopCall(loop, function, self._service, lends_thread=bool(installed))
+        return call.result(start_timeout=self._service.connection.start_timeout_s)
+
+    def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
+        return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service))
+
+    def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
+        return (
+            BlockingFlowHandle(self, handle) if handle.endswith(FLOW) else self._order.add(BlockingHandle(self, handle))
+        )
+
+    @overload
+    def submit(self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...
+    @overload
+    def submit(self, task: TaskCall[R], /) -> BlockingHandle[R]: ...
+    @overload
+    def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> BlockingHandle[R]: ...
+    @step_decoder(_restore_handle)
+    def submit(
+        self, task: TaskDef[P, R] | TaskCall[R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> BlockingHandle[R]:
+        """Submit a task or a flow, and block until the broker confirms it. See `Service.submit`.
+
+        Args:
+            task: The task or flow to submit, or a call that `task.call(...)` has prepared.
+            *args: Positional arguments for the task. A flow or a call does not accept arguments.
+            **kwargs: Keyword arguments for the task.
+
+        Returns:
+            A blocking handle for the task or flow.
+        """
+        if not isinstance(task, Work) or isinstance(task, TaskCall) or task.first is None:
+            return self._wrap(self.ask(lambda service: service.submit(cast("TaskDef[P, R]", task), *args, **kwargs)))
+        submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
+        with submission.hooks:
+            try:
+                for batch in submission.batches():  # Iterate here, as a generator may depend on the calling thread.
+                    self.ask(lambda _, batch=batch: submission.add(batch))
+            except BaseException as error:
+                with suppress(FogError):
+                    self.ask(lambda _, error=error: submission.abort(error))
+                raise
+        return BlockingFlowHandle(self, submission.handle(self._service))
+
+    @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
+    def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[BlockingHandle[R]]:
+        """Submit several tasks, and block until the broker confirms all of them. See `Service.submit_many`.
+
+        Args:
+            calls: The tasks with their arguments, such as `charge.call(order) for order in orders`.
+
+        Returns:
+            One blocking handle for each call, in the same order.
+        """
+        ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
+        return list(map(self._wrap, self.ask(lambda service: service.submit_many(ready))))
+
+    def _restore_handles(self, stored: bytes, call: partial[Any]) -> dict[str, BlockingHandle[Any]]:
+        handles = call.args[0].restore_handles(stored, self._service)
+        return {node: BlockingHandle(self, handle) for node, handle in handles.items()}
+
+    @step_decoder(_restore_handles)
+    def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, BlockingHandle[R]]:
+        """Submit a task once for each node, and wait for the broker's confirms. See `TaskDef.submit_each`.
+
+        Args:
+            task: The task to submit.
+            *args: Positional arguments for the task.
+            **kwargs: Keyword arguments for the task.
+
+        Returns:
+            One blocking handle for each node, by node name.
+        """
+        handles = self.ask(lambda service: service.submit_each(task, *args, **kwargs))
+        return {node: BlockingHandle(self, handle) for node, handle in handles.items()}
+
+    def results(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> list[R]:
+        """Wait for many tasks, and return their values in order. See `Service.results`.
+
+        Args:
+            handles: The handles of this service's tasks or flows.
+            timeout: The maximum time to wait for all of them, in seconds.
+
+        Returns:
+            The value of each task.
+        """
+        given = collect.to_handles(handles, self._service.handle)
+        return self.ask(lambda service: service.results(given, timeout))
+
+    def as_completed(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> Generator[BlockingHandle[R]]:
+        """Yield each handle as soon as its task has finished. See `Service.as_completed`.
+
+        Args:
+            handles: The handles of this service's tasks or flows.
+            timeout: The maximum time to wait for all of them, in seconds.
+
+        Yields:
+            The handle of each task, whether the task succeeded or not.
+        """
+        given = handles if isinstance(handles, str) else list(handles)
+        inner = collect.to_handles(given, self._service.handle)
+        batches = collect.completed(self._service.read_many, inner, timeout)
+        try:
+            while (batch := self.ask(lambda _: anext(batches, None))) is not None:
+                for at in batch:
+                    each = given[at]
+                    yield each if isinstance(each, BlockingHandle) else self._wrap(inner[at])
+        except GeneratorExit:
+            if self.is_connected:  # The garbage collector may close this generator, even after a disconnect.
+                with suppress(FogError):
+                    self.ask(lambda _: batches.aclose())
+            raise
+
+    def nodes(self, label: str | None = None) -> list[Node]:
+        """List the nodes that are running a worker for the service's tasks. See `Service.nodes`.
+
+        Args:
+            label: If given, only the nodes with this label or name are listed.
+
+        Returns:
+            The nodes, sorted by name.
+        """
+        return self.ask(lambda service: service.nodes(label))
+
+    def uplink(self) -> UplinkStatus | None:
+        """Read the state of the uplink, if the service is connected to an edge site. See `Service.uplink`.
+
+        Returns:
+            The state of the uplink, or `None` anywhere else, including at the center.
+        """
+        return self.ask(lambda service: service.uplink())
+
+    def actor_keys(self, cls: type[Durable], cursor: str = "") -> KeyPage:
+        """List one page of actor keys for a class. See `Service.actor_keys`.
+
+        Args:
+            cls: The actor class.
+            cursor: The `cursor` of the previous page, or an empty string for the first page.
+
+        Returns:
+            The keys, and the cursor for the next page.
+        """
+        return self.ask(lambda service: service.actor_keys(cls, cursor))
+
+    def handle(self, task_id: str) -> BlockingHandle[Any]:
+        """Return a handle for an existing task, even one that was submitted by another process.
+
+        Args:
+            task_id: The task ID.
+
+        Returns:
+            A blocking handle for the task.
+        """
+        return BlockingHandle(self, self._service.handle(task_id))
+
+    def flow(self, flow_id: str) -> BlockingFlowHandle[Any]:
+        """Return a handle for an existing flow, even one that was submitted by another process.
+
+        Args:
+            flow_id: The flow ID.
+
+        Returns:
+            A blocking handle for the flow.
+        """
+        return BlockingFlowHandle(self, self._service.flow(flow_id))
+
+    def publish(self, event_type: str, data: Any = None) -> Event[Any]:
+        """Publish an event, and block until the broker confirms it. See `Service.publish`.
+
+        Args:
+            event_type: The event type, as dot-separated words. The convention is `service.entity.action`.
+            data: The JSON-serializable payload. Defaults to `{}`.
+
+        Returns:
+            The published event.
+        """
+        return self.ask(lambda service: service.publish(event_type, data))
+
+    @step_decoder(lambda self, stored, call: call.args[0].decode_result(stored))
+    def call(self, function: RemoteFunction[P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a remote function, and block until it replies. See `RemoteFunction.call` for the errors.
+
+        Args:
+            function: A function decorated with `Service.rpc`. It may belong to any service.
+            *args: Positional arguments for the function.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            The function's return value.
+        """
+        return self.ask(lambda _: function.call(*args, **kwargs))

@@ -1,0 +1,181 @@
+"""The time model of `fogactors up` and edge sites, whose system clocks may be wrong, stepped or reset by a reboot.
+
+*Steady time* is a count of seconds that never jumps. It starts at the Unix time, runs while the machine sleeps, and
+continues after a restart. Durations are measured in steady time, so changes to the system clock do not affect them.
+The *offset* is the wall-clock time minus the steady time. It changes when the system clock is *stepped*, that is, set
+forward or back.
+
+Downtime is measured with the boot clock after a process restart, and with the system clock after a reboot. If the
+system clock is earlier than it was before the reboot, it must be wrong. The downtime is then unknown, and counts as
+zero. Once the clock is corrected, the downtime is added to the age of the messages and timers from before the reboot.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from itertools import pairwise
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from fogactors.util.clock import boot_id, boot_time, unix_time
+
+STEP_S: Final = 0.5
+"""The smallest change of the system clock that counts as a step, in seconds."""
+EARLIEST: Final = 1_767_225_600.0
+"""The start of 2026 as a Unix time. A clock that shows an earlier time has not been set."""
+MAX_DOWNTIME_S: Final = 366 * 86_400.0
+"""The longest plausible downtime. A clock that has advanced further is presumed to be wrong."""
+UNSAVED_S: Final = 1.0
+"""The maximum time by which the saved timeline may lag behind the newest saved record, in seconds."""
+MAX_EPOCHS: Final = 100
+
+
+class Epoch(Struct, frozen=True, array_like=True):
+    """A period with no clock step and no reboot.
+
+    Attributes:
+        start: The steady time at which the period started.
+        offset: The offset of the system clock.
+        true_offset: The offset of a correct clock, or `None` if it is unknown. It is the same throughout a boot.
+    """
+
+    start: float
+    offset: float
+    true_offset: float | None
+
+
+class Epochs(Struct, frozen=True, array_like=True):
+    """The history of a system clock, oldest first. The store shares it with its clients."""
+
+    items: tuple[Epoch, ...]
+
+    @property
+    def offset(self) -> float:
+        """The current offset."""
+        return self.items[-1].offset
+
+    @property
+    def last_correct(self) -> Epoch | None:
+        """The most recent epoch whose true offset is known."""
+        return next((each for each in reversed(self.items) if each.true_offset is not None), None)
+
+    def at(self, steady: float) -> Epoch:
+        """Return the epoch that contains a steady time."""
+        return self.items[max(0, bisect_right(self.items, steady, key=lambda each: each.start) - 1)]
+
+    def downtime_since(self, steady: float, offset: float | None = None) -> float:
+        """Return the seconds of downtime since `steady` that were discovered late, and so are missing from steady time.
+
+        If `steady` was derived from a timestamp, pass the offset that was used. An edge site may have converted the
+        timestamp later, in which case the converted value already includes the downtime before the conversion.
+        """
+        start = self.at(steady).start
+        written = next((each for each in self.items if each.start >= start and offset in (None, each.offset)), None)
+        then, now = written and written.true_offset, self.last_correct
+        return 0.0 if then is None or now is None else max(0.0, (now.true_offset or 0.0) - then)
+
+    def skipped_since(self, steady: float) -> float:
+        """Return how far the system clock has been set forward since a steady time, in seconds."""
+        steps = (later.offset - each.offset for each, later in pairwise(self.items) if later.start > steady)
+        return sum(step for step in steps if step > 0)
+
+
+class SavedTimeline(Struct, frozen=True):
+    """The state of a `Timeline` that survives a restart.
+
+    Attributes:
+        boot: The ID of the boot during which the state was saved.
+        base: The steady time minus the boot clock.
+        boot_start: The steady time at which the process first started during that boot.
+        now: The steady time at which the state was saved.
+        is_verified: Whether the boot's true offset was measured against another machine.
+    """
+
+    boot: str
+    base: float
+    boot_start: float
+    now: float
+    is_verified: bool
+    epochs: Epochs
+
+
+class Timeline:
+    """The steady time of this machine, and the history of its system clock. Instances can be used from any thread.
+
+    Args:
+        saved: The state that was saved before a restart, if any.
+
+    Attributes:
+        is_new_boot: Whether the process is starting for the first time since the machine booted.
+        boot_start: The steady time of that first start.
+        epochs: The history of the system clock, as of the last `check`. Each change replaces the object.
+    """
+
+    def __init__(self, saved: SavedTimeline | None = None) -> None:
+        self._boot, wall = boot_id(), unix_time()
+        if saved and self._boot and saved.boot == self._boot and saved.base + boot_time() >= saved.now:
+            self.is_new_boot, self._is_verified = False, saved.is_verified
+            self._base, self.boot_start, self.epochs = saved.base, saved.boot_start, saved.epochs
+            self.check()
+            return
+        self.is_new_boot, self._is_verified = True, False
+        earlier = _merged(saved.epochs.items) if saved else ()
+        epoch = _after_reboot(saved, wall) if saved else Epoch(wall, 0.0, 0.0 if wall >= EARLIEST else None)
+        self._base, self.boot_start, self.epochs = epoch.start - boot_time(), epoch.start, Epochs((*earlier, epoch))
+
+    def now(self) -> float:
+        """Return the steady time in seconds."""
+        return self._base + boot_time()
+
+    def save(self) -> SavedTimeline:
+        """Return the state that must survive a restart."""
+        return SavedTimeline(self._boot, self._base, self.boot_start, self.now(), self._is_verified, self.epochs)
+
+    def check(self) -> Epochs:
+        """Start a new epoch if the system clock has been stepped, and return the epochs."""
+        before, wall, after = self.now(), unix_time(), self.now()
+        if wall - after - STEP_S < self.epochs.offset < wall - before + STEP_S or after - before > STEP_S / 10:
+            return self.epochs  # There was no step, or the thread was suspended between the readings.
+        offset, current = wall - before, self.epochs.items[-1]
+        # A step is presumed to be a correction, unless another machine has provided the correct time.
+        true_offset = current.true_offset if self._is_verified else offset if wall >= EARLIEST else None
+        self._change((*self.epochs.items, Epoch(before, offset, true_offset)), true_offset)
+        return self.epochs
+
+    def verify(self, wall: float) -> None:
+        """Accept `wall`, the current Unix time on another machine's clock, as the correct time."""
+        true_offset, current = wall - self.now(), self.check().items[-1].true_offset
+        self._is_verified = True
+        if current is None or abs(true_offset - current) >= STEP_S:
+            self._change(self.epochs.items, true_offset)
+
+    def _change(self, items: tuple[Epoch, ...], true_offset: float | None) -> None:
+        updated = [replace(each, true_offset=true_offset) if each.start >= self.boot_start else each for each in items]
+        self.epochs = Epochs(tuple(updated[-MAX_EPOCHS:]))
+
+
+def _after_reboot(saved: SavedTimeline, wall: float) -> Epoch:
+    """Return the first epoch of a boot."""
+    last, correct, start = saved.epochs.items[-1], saved.epochs.last_correct, saved.now + UNSAVED_S + 0.001
+
+    def continuing(offset: float | None) -> bool:
+        """Return whether the clock may have kept running with this offset."""
+        return offset is not None and wall >= EARLIEST and -STEP_S <= wall - offset - saved.now <= MAX_DOWNTIME_S
+
+    # The clock may have kept the error of the previous boot, or may have been corrected. Presume the shorter downtime.
+    if last.true_offset is not None and (offsets := list(filter(continuing, (last.offset, last.true_offset)))):
+        return Epoch(max(start, wall - max(offsets)), max(offsets), last.true_offset)
+    is_plausible = continuing(correct.true_offset) if correct else wall >= EARLIEST
+    if is_plausible:
+        return Epoch(start, wall - start, wall - start)  # The previous boot's clock does not reveal the downtime.
+    if correct is not None and continuing(last.offset) and last.offset > correct.offset:
+        return Epoch(max(start, wall - last.offset), last.offset, None)  # The clock is implausible, but it keeps time.
+    return Epoch(start, wall - start, None)
+
+
+def _merged(items: tuple[Epoch, ...]) -> tuple[Epoch, ...]:
+    """Return the epochs, omitting those that have the same offsets as their predecessors."""
+    changes = (each for previous, each in pairwise(items) if replace(previous, start=each.start) != each)
+    return (items[0], *changes)

@@ -1,0 +1,214 @@
+"""The translation of Celery's settings, routes and schedules. `tests/contrib/celery/test_workers.py` runs the tasks."""
+
+import os
+import sys
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta, timezone
+from itertools import islice
+from types import ModuleType
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from celery import Celery, _state
+from celery.schedules import crontab, schedule
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+from msgspec import json
+from msgspec.structs import replace
+
+from fogactors import Service, Settings
+from fogactors.contrib.celery import beat
+from fogactors.contrib.celery.check import find_differences, find_problems
+from fogactors.contrib.celery.message import service_at
+from fogactors.contrib.celery.worker import Worker
+from fogactors.errors import ConfigError, TaskDefinitionError
+from fogactors.features.schedules.timing import create_timing, due_times
+from fogactors.tasks.client.submitter import Submitter
+
+
+@pytest.fixture
+def app(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Provide an application that can be imported as `celery_project`."""
+    monkeypatch.setitem(sys.modules, "celery_project", module := ModuleType("celery_project"))
+    monkeypatch.setattr(_state, "default_app", None)
+    monkeypatch.setattr(_state._tls, "current_app", None)
+    with Celery(broker=f"fogactors://app-{uuid4().hex}", set_as_current=False) as module.app:
+        module.app.conf.task_time_limit = 60
+        yield module.app
+
+
+@pytest.fixture
+def published(app, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
+    """Provide the list of the task messages that the application publishes to an in-memory broker."""
+    messages, publish, service = [], Submitter._publish, service_at(app.conf.broker_url)
+
+    def record(self, task, *args):
+        messages.append(task)
+        return publish(self, task, *args)
+
+    monkeypatch.setattr(Submitter, "_publish", record)
+    service.url, service.missing_broker = f"memory://{service.name}", ""
+    service.task(name="other")(lambda: None)
+    yield messages
+    service.blocking.disconnect()
+
+
+def findings() -> dict[str, str]:
+    worker = Worker("celery_project")
+    return {
+        each.key: each.level for each in (*find_problems(worker, Settings()), *find_differences(worker, Settings()))
+    }
+
+
+def define(app, **options):
+    def work(): ...
+
+    return app.task(name="work", shared=False, **options)(work)
+
+
+def test_check_accepts_the_settings_that_still_apply(app):
+    app.conf.update(worker_concurrency=3, task_serializer="pickle", result_expires=5, worker_max_tasks_per_child=1)
+    define(app)
+    assert findings() == {}
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "level"),
+    [
+        ("broker_url", "redis://", "error"),
+        ("result_backend", "rpc://", "error"),
+        ("task_protocol", 1, "error"),
+        ("worker_prefetch_multiplier", 1, "warning"),
+        ("worker_hijack_root_logger", False, "warning"),
+        ("broker_heartbeat", 5, "warning"),
+        ("task_send_sent_event", True, "warning"),
+        ("worker_pool", "gevent", "warning"),
+        ("beat_scheduler", "redbeat.RedBeatScheduler", "warning"),
+    ],
+)
+def test_check_reports_a_setting(app, key, value, level):
+    app.conf[key] = value
+    assert findings() == {key: level}
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [("rate_limit", "1/m"), ("priority", 9), ("acks_late", True)],
+)
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")
+def test_check_reports_a_task_option(app, option, value):
+    define(app, **{option: value})
+    assert findings() == {option: "warning"}
+
+
+def test_excessive_time_limit_is_rejected_by_workers_and_clients(app, published):
+    work = define(app, time_limit=172_800)
+    assert findings() == {"time_limit": "error"}
+    with pytest.raises(TaskDefinitionError, match="172800"):
+        work.delay()
+
+
+@pytest.fixture
+def long_task(app, published, monkeypatch: pytest.MonkeyPatch):
+    """Provide a separate worker's definition of a task with a two-hour time limit."""
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    define(app, time_limit=7200)
+    worker = Worker("celery_project")
+    worker.service = Service("worker")
+    worker.start()
+    return worker.prepare(Settings()).registry.get("work")
+
+
+@pytest.mark.parametrize("limit_s", [5, 1740, 86_400])
+def test_worker_applies_the_time_limit_of_the_call(app, published, long_task, limit_s):
+    app.tasks["work"].apply_async(time_limit=limit_s)
+    assert long_task.time_limit_of(published[0]) == limit_s
+
+
+def test_long_time_limit_is_compatible_with_version_0_3(app, published, long_task):
+    app.tasks["work"].delay()
+    old_message = replace(published[0], long_time_limit=None)
+    assert old_message.time_limit == 1740
+    assert long_task.time_limit_of(old_message) == 7200
+
+
+def test_check_reports_a_custom_schedule(app):
+    class Custom(schedule): ...
+
+    app.conf.beat_schedule = {"odd": {"task": "work", "schedule": Custom(5)}}
+    assert "beat_schedule 'odd'" in findings()
+
+
+def test_check_reports_a_time_zone_without_a_name(app):
+    app.conf.update(
+        timezone=timezone(timedelta(hours=9)), beat_schedule={"noon": {"task": "a", "schedule": crontab(0, 12)}}
+    )
+    assert "beat_schedule 'noon'" in findings()
+
+
+def test_unknown_fogactors_option_is_rejected(app):
+    define(app, fogactors={"memory": 1})
+    with pytest.raises(ConfigError, match="task work: unknown fogactors option memory; the options are"):
+        Worker("celery_project").start()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"minute": "*/30", "hour": 9}, ["01-01 08:00", "01-01 08:30"]),
+        ({"minute": 0, "hour": 9, "day_of_week": "sun"}, ["01-04 08:00", "01-11 08:00"]),
+        ({"minute": 0, "hour": 9, "day_of_month": 13, "day_of_week": "fri"}, ["02-13 08:00", "03-13 08:00"]),
+    ],
+)
+def test_crontab_is_due_when_it_is_in_celery(app, options, expected):
+    app.conf.timezone = "Europe/Berlin"
+    table = crontab(**options, app=app)
+    times = due_times(create_timing(*beat.timing_of(table, app)), datetime(2026, 1, 1, tzinfo=UTC))
+    due = (each for each in times if beat.is_on_weekday(table, each.astimezone(app.timezone)))
+    assert [f"{each:%m-%d %H:%M}" for each in islice(due, 2)] == expected
+
+
+@pytest.mark.parametrize(
+    ("config", "expected"),
+    [
+        ({}, ["normal", "normal", "high", "high"]),
+        ({"task_default_priority": 0}, ["normal", "high", "high", "high"]),
+        ({"task_default_priority": 5}, ["low", "low", "normal", "high"]),
+        (
+            {"task_default_priority": 5, "broker_transport_options": {"queue_order_strategy": "priority"}},
+            ["high", "high", "normal", "low"],
+        ),
+    ],
+)
+def test_priorities_keep_their_order(app, published, config, expected):
+    app.conf.update(config)
+    task = define(app)
+    for level in (0, 4, 5, 9):
+        task.apply_async(priority=level)
+    assert [each.priority for each in published] == expected
+
+
+def test_topic_exchange_routes_to_the_bound_queue(app, published):
+    app.conf.task_queues = [Queue("celery"), Queue("feeds", Exchange("jobs", "topic"), "feed.#")]
+    app.send_task("work", exchange="jobs", routing_key="feed.import")
+    assert [each.tier for each in published] == ["light@feeds"]
+
+
+@pytest.mark.parametrize("route", [{"exchange": "jobs", "routing_key": "other"}, {"queue": "everyone"}])
+def test_unroutable_task_raises_an_error(app, published, route):
+    app.conf.task_queues = [Queue("celery"), Queue("feeds", Exchange("jobs", "topic"), "feed.#"), Broadcast("everyone")]
+    with pytest.raises(ConfigError, match="no queue is bound"):
+        app.send_task("work", **route)
+
+
+def test_revoke_needs_no_result_backend(app, published):
+    (result := app.send_task("work", countdown=60)).revoke()
+    revocation = published[0].revocations[0]
+    assert result.id == published[0].id
+    assert service_at(app.conf.broker_url).blocking.handle(revocation).outcome(5).state == "cancelled"
+
+
+def test_unknown_publish_option_need_not_be_serializable(app, published):
+    app.send_task("work", [1], tenant=object())
+    assert json.decode(published[0].args)["args"] == "[1]"

@@ -1,0 +1,93 @@
+"""Test `Service` tasks in a Django project, on each supported Django version."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import anyio
+import pytest
+
+from tests.contrib.django.django_environments import Project
+from tests.services import PostgreSQL
+
+pytestmark = [pytest.mark.system, pytest.mark.asyncio]
+
+SETTINGS = """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["django.contrib.contenttypes", "fogactors.contrib.django"]
+CACHES = {"default": {"BACKEND": "checks.Cache"}}
+default = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres"}
+mirror = {**default, "TEST": {"MIRROR": "default"}}
+DATABASES = {
+    "default": default,
+    "persistent": {**mirror, "CONN_MAX_AGE": None},
+    "checked": {**mirror, "CONN_MAX_AGE": None, "CONN_HEALTH_CHECKS": True},
+    "pooled": {**mirror, "OPTIONS": {"pool": {"min_size": 1, "max_size": 1, "timeout": 20}}},
+}
+"""
+# This project does not mention the integration, and never calls `django.setup()`.
+UNCONFIGURED = {
+    "mysite/settings.py": """
+import os, sys
+if os.environ.get("TARGET") == "mysite.jobs":
+    assert "mysite.jobs" in sys.modules, "the worker's module must be imported before the settings"
+INSTALLED_APPS = ["django.contrib.contenttypes", "shop"]
+ROOT_URLCONF = "mysite.urls"
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+""",
+    "mysite/jobs.py": """
+import os
+from fogactors import Service
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mysite.settings")
+jobs = Service("mysite")
+""",
+    "mysite/urls.py": "import shop.views\nimport only_on_web_servers",
+    "shop/tasks.py": """
+from mysite.jobs import jobs
+from django.contrib.contenttypes.models import ContentType
+from django.db import connection
+@jobs.task
+def break_connection() -> None:
+    connection.cursor().execute("SELECT 1")
+    connection.connection.close()
+@jobs.task(process=True)
+def use_model() -> str:
+    return ContentType.__name__
+""",
+    "shop/views.py": "from mysite.jobs import jobs\n@jobs.rpc\ndef in_views() -> str: return 'called'",
+    "shop/exports.py": "from mysite.jobs import jobs\n@jobs.task\ndef export() -> str: return 'exported'",
+    "script.py": "from mysite.jobs import jobs\n@jobs.task\ndef outside() -> None: ...",
+    "client.py": """
+from mysite.jobs import jobs
+import django
+django.setup()
+import script
+from shop import exports, tasks, views
+for _ in range(10):
+    jobs.blocking.submit(tasks.break_connection).result(30)
+print(jobs.blocking.submit(tasks.use_model).result(30))
+print(jobs.blocking.call(views.in_views))
+print(jobs.blocking.submit(exports.export).result(30))
+print(jobs.blocking.submit(script.outside).outcome(30).error.type)
+""",
+}
+
+
+@pytest.mark.services
+async def test_connections_and_submit_on_commit(django_python: Path, postgresql: PostgreSQL, tmp_path: Path):
+    with Project(django_python, tmp_path, DJANGO_SETTINGS_MODULE="settings", **postgresql.variables()) as project:
+        checks = await anyio.Path(__file__).with_name("django_service_site.py").read_text()
+        project.write({"settings.py": SETTINGS, "checks.py": checks})
+        await project.run("-m", "django", "test", "checks", "--keepdb")
+
+
+@pytest.mark.parametrize(
+    ("django_python", "target"), [("5.2", "mysite.jobs"), ("6", "shop.tasks")], indirect=["django_python"]
+)
+async def test_worker_sets_up_django_and_finds_tasks(django_python: Path, target: str, tmp_path: Path):
+    with Project(django_python, tmp_path, FOGACTORS_CONSOLE__PORT="0", FOGACTORS_TASKS__UNKNOWN_FOR_S="0") as project:
+        project.write(UNCONFIGURED)
+        up = project.start("-m", "fogactors", "up", "--memory", f"{target}:jobs", TARGET=target)
+        await up.line("worker-mysite is up", timeout=90)
+        assert (await project.run("client.py")).split() == ["ContentType", "called", "exported", "UnknownTask"]
+        assert "only_on_web_servers" in up.err

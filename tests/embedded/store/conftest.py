@@ -1,0 +1,3 @@
+from tests.store.conftest import harness, store
+
+__all__ = ["harness", "store"]  # fixtures
