@@ -37,6 +37,7 @@ if TYPE_CHECKING:
         TaskCancelled,
         TaskExpired,
         TaskFailed,
+        UsageError,
         WireError,
     )
     from fogactors.features.actors.context import NamedTimer, TurnContext
@@ -159,6 +160,7 @@ __all__ = [
     "TaskCancelled",
     "TaskExpired",
     "TaskFailed",
+    "UsageError",
     "WireError",
 ]
 

@@ -75,6 +75,14 @@ class SpecError(ConfigError):
     """A child specification is invalid, so nothing was started."""
 
 
+class UsageError(FogError):
+    """The operation is not allowed at this time or in this context.
+
+    For example, a service is not connected, a call would deadlock, or an actor's turn tried to wait for a task. The
+    error is in the calling code. An invalid setting or option raises `ConfigError` instead.
+    """
+
+
 # -- actors
 
 
@@ -393,6 +401,7 @@ _CODES: Final[tuple[tuple[type[BaseException], int], ...]] = (
     (StoppedAtBoot, 0),
     (RestartIntensityExceeded, 4),
     (ConfigError, 2),
+    (UsageError, 2),
     (AccessRefused, 2),
     (TopologyMismatch, 2),
     (QueueMissing, 2),

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from fogactors.contrib.compat import blocking
-from fogactors.errors import ConfigError
+from fogactors.errors import UsageError
 from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 from fogactors.store.heartbeats import broker_key
 from fogactors.wire.topology import fog_topology
@@ -66,7 +66,7 @@ ARGUMENTS = {
     "handler": lambda message: None,
     "callback": lambda channel, *_: channel.stop_consuming(),
 }
-EXPECTED_ERRORS = {"ack": ConfigError, "nack": ConfigError, "call": TimeoutError}
+EXPECTED_ERRORS = {"ack": UsageError, "nack": UsageError, "call": TimeoutError}
 """These calls fail because the test provides no delivery to settle and no server to call."""
 
 

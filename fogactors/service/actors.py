@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import PUBLISH_TIMEOUT_S, Message
 from fogactors.core import ActorSystem, Backoff, ChildSpec, SupervisorSpec
-from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable
+from fogactors.errors import ActorDead, BusUnavailable, ConfigError, FogError, StoreUnavailable, UsageError
 from fogactors.features.actors.context import required_turn
 from fogactors.features.actors.fallback import FallbackConsumer, FallbackQueue
 from fogactors.features.actors.host import RELEASE_S, Host, HostConfig
@@ -70,7 +70,7 @@ class ServiceActors:
             if turn is None:
                 return await service.connection.run(lambda link: link.send_to_actor(message), creates_work=True)
             if message.idempotency_key:
-                raise ConfigError("a message that a turn sends is delivered exactly once; remove its idempotency_key")
+                raise UsageError("a message that a turn sends is delivered exactly once; remove its idempotency_key")
             if (own := turn.address.partition("/")[0]) != service.name:
                 await _check_same_store(_find(own), service)
             message.depth, message.sent_ms = turn.message.depth + 1, turn.clock.latest_ms()
@@ -127,7 +127,7 @@ class TurnLink:
         self.submitter = self
 
     def __getattr__(self, name: str) -> NoReturn:
-        raise ConfigError(
+        raise UsageError(
             f"actor {self._turn.address}: a turn can only commit messages, tasks, flows and events; move other "
             "operations, such as changing a schedule, to a task"
         )

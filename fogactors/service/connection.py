@@ -16,7 +16,7 @@ import anyio
 from anyio.lowlevel import RunVar
 from msgspec import Struct, field
 
-from fogactors.errors import BusUnavailable, ConfigError, StartFailed, StoreUnavailable
+from fogactors.errors import BusUnavailable, StartFailed, StoreUnavailable, UsageError
 from fogactors.features.actors.turn import current_turn, outside_turn
 from fogactors.tasks.process import is_child_process
 from fogactors.util.bridge import LoopCall
@@ -217,7 +217,7 @@ class ServiceConnection:
         """Call `function` with the service's `Link`, in the event loop that owns the connection.
 
         Raises:
-            ConfigError: The service is not connected, its event loop is blocked, or `creates_work` is true and the
+            UsageError: The service is not connected, its event loop is blocked, or `creates_work` is true and the
                 link no longer accepts work.
         """
         if (loop := self.pinned_loop) is not None and loop is not asyncio.get_running_loop():
@@ -232,7 +232,7 @@ class ServiceConnection:
         if state.link is None and is_child_process():
             await self.acquire()  # This link holds no connections, so it is never released.
         if state.link is None:
-            raise ConfigError(
+            raise UsageError(
                 f"{self._title} is not connected; use it in an `async with` block, or use its `blocking` API"
             )
         if creates_work:

@@ -23,6 +23,7 @@ from fogactors.errors import (
     StoreError,
     StoreUnavailable,
     TopologyMismatch,
+    UsageError,
 )
 from fogactors.features import messaging
 from fogactors.features.messaging.session import Connected, Session
@@ -97,7 +98,7 @@ class Link:
         from fogactors.features.schedules.manage import ScheduleClient
 
         if self.central is not None:
-            raise ConfigError(f"an edge site cannot use the central schedules of {self.central}; {_AT_CENTER}")
+            raise UsageError(f"an edge site cannot use the central schedules of {self.central}; {_AT_CENTER}")
         return ScheduleClient(self.store)
 
     async def uplink(self) -> UplinkStatus | None:
@@ -143,7 +144,7 @@ class Link:
         if self.central is None:
             return await self._sender(address).read(address, known, timeout_s)
         if known is not None:
-            raise ConfigError(f"an edge site cannot wait for the central actor {address}; ask it periodically instead")
+            raise UsageError(f"an edge site cannot wait for the central actor {address}; ask it periodically instead")
         return ActorSnapshot(MAYBE_LOST, self.store.clock.now(), 0.0)  # A site may not read states, so it must ask.
 
     def _sender(self, address: str) -> Sender:
@@ -281,7 +282,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
 
 
 async def _reject_nodes(service: str, _: str | None) -> list[Node]:
-    raise ConfigError(f"an edge site cannot list the nodes of the central service {service}; {_AT_CENTER}")
+    raise UsageError(f"an edge site cannot list the nodes of the central service {service}; {_AT_CENTER}")
 
 
 async def _ensure_queues(session: Session, store: Store, routes: TaskRoutes) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
-from fogactors.errors import ConfigError, PartiallySubmitted, TaskDefinitionError
+from fogactors.errors import PartiallySubmitted, TaskDefinitionError, UsageError
 from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.service.service import Service
@@ -41,17 +41,17 @@ class Prepared(Generic[R]):
         """The ID of the task or flow, which is available before the commit.
 
         A task with `unique` or an idempotency key may receive the ID of an earlier task. For such a task, reading this
-        attribute before the commit raises `ConfigError`.
+        attribute before the commit raises `UsageError`.
         """
         if self._id is None:
-            raise ConfigError("a task with `unique` or an idempotency key has no ID yet; read it after the commit")
+            raise UsageError("a task with `unique` or an idempotency key has no ID yet; read it after the commit")
         return self._id
 
     @property
     def handle(self) -> BlockingHandle[R]:
-        """The handle of the task or flow. Reading this attribute before the commit raises `ConfigError`."""
+        """The handle of the task or flow. Reading this attribute before the commit raises `UsageError`."""
         if self._handle is None:
-            raise ConfigError("the task or flow has not been submitted yet; read its handle after the commit")
+            raise UsageError("the task or flow has not been submitted yet; read its handle after the commit")
         return self._handle
 
 

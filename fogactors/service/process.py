@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec import Raw
 
-from fogactors.errors import ConfigError, PartiallySubmitted, ResultExpired, ResultTimeout, WireError
+from fogactors.errors import PartiallySubmitted, ResultExpired, ResultTimeout, UsageError, WireError
 from fogactors.features.actors.turn import ActorSnapshot
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.interception import Sending, relayed, sending
@@ -66,7 +66,7 @@ class ProcessLink:
         self.submitter = self
 
     def __getattr__(self, name: str) -> NoReturn:
-        raise ConfigError(
+        raise UsageError(
             f"service {self._service}: a task with process=True cannot call remote functions, list nodes or actors, "
             "read the uplink or manage schedules; move this operation to a task without process=True"
         )

@@ -35,7 +35,7 @@ _NAME: Final = re.compile(r"[\w.:@-]{1,100}", re.ASCII)
 class Schedules:
     """The interface for managing a service's schedules, available as `Service.schedules`.
 
-    All asynchronous methods raise `StoreUnavailable` if the store is unavailable, and `ConfigError` if the service is
+    All asynchronous methods raise `StoreUnavailable` if the store is unavailable, and `UsageError` if the service is
     not connected.
     """
 

@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpac
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError
+from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError, UsageError
 from fogactors.features.actors.turn import current_turn
 from fogactors.service.connection import AsyncOnly, ServiceConnection
 from fogactors.tasks.client import collect
@@ -565,7 +565,8 @@ class Service:
 
         Raises:
             StoreUnavailable: The store is unavailable.
-            ConfigError: The class is not registered, the cursor is invalid, or the service is not connected.
+            ConfigError: The class is not registered, or the cursor is invalid.
+            UsageError: The service is not connected.
         """
         from fogactors.features.actors.define import type_of
         from fogactors.features.actors.store import ActorStore
@@ -637,7 +638,7 @@ class Service:
             handle = shop.blocking.submit(charge, "order-7", 1250)
             print(handle.result(timeout=10))
 
-        Its methods raise `ConfigError` if they would block a running event loop.
+        Its methods raise `UsageError` if they would block a running event loop.
         """
         import_without_gc("fogactors.service.blocking.service")
         from fogactors.service.blocking.service import BlockingService
@@ -662,7 +663,7 @@ class Service:
             An asynchronous context manager that yields the `Fog` object for controlling the test system.
 
         Raises:
-            ConfigError: The service is already connected. This is raised on entering the `async with` block.
+            UsageError: The service is already connected. This is raised on entering the `async with` block.
         """
         error = (
             "testing() requires `async with` in an `async def` test; in that block, threads can use service.blocking"
@@ -676,7 +677,7 @@ class Service:
         from fogactors.testing.kit import BACKOFF, fog
 
         if self.connection.is_open:
-            raise ConfigError(f"{self.title} is already connected; use testing() outside its `async with` block")
+            raise UsageError(f"{self.title} is already connected; use testing() outside its `async with` block")
         schedules = self.schedules.declared()
         options = {"registry": self.registry, **options}
         async with opened(self.resources), fog(service=self.name, schedules=schedules, **options) as system:
@@ -760,7 +761,7 @@ class Service:
                 `idempotency_key`, it is safe to submit it again.
             QueueFull: The task's queue is full.
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         if isinstance(task, Work) and not isinstance(task, TaskCall):
             if task.first is None:
@@ -797,7 +798,7 @@ class Service:
 
         Raises:
             PartiallySubmitted: Some tasks were not submitted. The error's `handles` attribute lists those that were.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         checked = (call for call in calls if self._check(call.task))
         return [handle.of(self) for handle in await self._send(lambda link: link.submitter.submit_many(checked))]
@@ -834,7 +835,7 @@ class Service:
 
         Raises:
             StoreUnavailable: The store is unavailable or rejects writes, so nodes cannot send heartbeats.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         return await self.connection.run(lambda link: link.nodes(label))
 
@@ -846,7 +847,7 @@ class Service:
 
         Raises:
             StoreUnavailable: The site is not running.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         return await self.connection.run(lambda link: link.uplink())
 
@@ -881,10 +882,10 @@ class Service:
         Raises:
             ResultTimeout: The task did not finish in time, or the store was unavailable.
             SubmitterClosed: The connection was closed during the wait.
-            ConfigError: The service is not connected, or the caller is an actor's turn.
+            UsageError: The service is not connected, or the caller is an actor's turn.
         """
         if (turn := current_turn()) is not None:
-            raise ConfigError(
+            raise UsageError(
                 f"actor {turn.address} cannot wait for a task, because tasks are submitted only when the turn commits; "
                 "use self.ctx.submit to receive the result as a message",
                 code="deadlock",
@@ -953,7 +954,7 @@ class Service:
         Raises:
             StoreUnavailable: The cancellation could not be recorded.
             BusUnavailable: The cancellation was recorded, but the workers could not be notified. Call `cancel` again.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         return await self.connection.run(lambda link: link.submitter.cancel(task_id, name=name))
 
@@ -969,7 +970,7 @@ class Service:
         Raises:
             StoreUnavailable: No worker is holding the task, and the store is unavailable.
             BusUnavailable: Neither the store nor the workers can be reached.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         return await self.connection.run(lambda link: link.submitter.where(task_id))
 
@@ -1014,7 +1015,7 @@ class Service:
         Raises:
             TaskDefinitionError: Arguments were passed, or the flow's first task belongs to another service.
             StoreUnavailable: The store is unavailable.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         if args or kwargs:
             raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
@@ -1033,7 +1034,7 @@ class Service:
 
         Raises:
             StoreUnavailable: The store is unavailable.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         return await self.connection.run(lambda link: question(link.flows.advancer.flows))
 
@@ -1069,7 +1070,8 @@ class Service:
             The published event.
 
         Raises:
-            ConfigError: The event type is invalid, or the service is not connected.
+            ConfigError: The event type is invalid.
+            UsageError: The service is not connected.
             WireError: The data is not JSON serializable.
             BusUnavailable: The broker is unavailable. It may still have received the event.
             QueueFull: The broker rejected the event because a queue is full.

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 from weakref import WeakKeyDictionary
 
-from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot
+from fogactors.errors import ConfigError, StartFailed, StoppedAtBoot, UsageError
 from fogactors.wire.calls import read_signature
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class Resource(Generic[T]):
         """The resource's value for the running event loop.
 
         Raises:
-            ConfigError: No worker has opened the resource.
+            UsageError: No worker has opened the resource.
             StartFailed: The resource has failed and is not open again yet. An executor requeues the task.
         """
         import asyncio
@@ -86,7 +86,7 @@ class Resource(Generic[T]):
                 return self._values[loop]
         if loop in self._reopened:  # Check again, because the loop may run in another thread.
             raise StartFailed(f"resource {self.name} has failed and is being reopened; see the worker's log")
-        raise ConfigError(f"resource {self.name} is not open; it is only available in a worker")
+        raise UsageError(f"resource {self.name} is not open; it is only available in a worker")
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open the resource and register its cleanup on `stack`. Exceptions from the generator propagate."""
@@ -254,7 +254,7 @@ def use(resource: Resource[T]) -> T:
 
 
 def with_resources(uses: Mapping[str, Use]) -> dict[str, Any]:
-    """Return the open resources, keyed by parameter name. Raises `ConfigError` if any of them is not open."""
+    """Return the open resources, keyed by parameter name. Raises `UsageError` if any of them is not open."""
     return {name: each.resource.value for name, each in uses.items()}
 
 

@@ -486,7 +486,7 @@ class TaskDef(Generic[P, R]):
             QueueFull: The broker rejected the task because its queue is full or unavailable.
             MessageTooLarge: The encoded task exceeds the message size limit.
             StoreUnavailable: The task has an idempotency key and the store is unavailable. Nothing was published.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         return await self.service.submit(self, *args, **kwargs)
 
@@ -515,7 +515,7 @@ class TaskDef(Generic[P, R]):
             TaskDefinitionError: The task belongs to the default service.
             StoreUnavailable: The nodes could not be listed. Nothing was published.
             PartiallySubmitted: Some tasks were not submitted. The error's `handles` attribute lists those that were.
-            ConfigError: The service is not connected.
+            UsageError: The service is not connected.
         """
         return await self.service.submit_each(self, *args, **kwargs)
 

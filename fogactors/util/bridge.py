@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import anyio
 
-from fogactors.errors import BusUnavailable, ConfigError
+from fogactors.errors import BusUnavailable, UsageError
 
 T = TypeVar("T")
 
@@ -163,7 +163,7 @@ class LoopCall(Generic[T]):
             start_timeout: Seconds to wait for the loop to start the call.
 
         Raises:
-            ConfigError: The call did not start within `start_timeout` and will not be run.
+            UsageError: The call did not start within `start_timeout` and will not be run.
             TimeoutError: The call did not finish in time.
             BusUnavailable: The loop has stopped.
         """
@@ -204,7 +204,7 @@ class LoopCall(Generic[T]):
 
     def _require_started(self) -> None:
         if not self.future.done() and self._claim.acquire(blocking=False):
-            raise ConfigError(
+            raise UsageError(
                 "the service runs in another event loop, and that loop is blocked; move blocking code, such as a "
                 "synchronous test client, to a thread",
                 code="deadlock",

@@ -4,7 +4,7 @@ import pytest
 
 from fogactors import Durable, Service, TaskFailure, chain, query
 from fogactors.embedded.broker.registry import embedded_broker
-from fogactors.errors import BusUnavailable, ConfigError, RemoteError
+from fogactors.errors import BusUnavailable, RemoteError, UsageError
 from fogactors.service.worker import serve
 from fogactors.wire.work import actor_queue
 from tests.edge.network import Network
@@ -90,7 +90,7 @@ async def test_query_from_a_site_goes_through_the_central_mailbox(tmp_path):
         async with net.worker(), net.running_site():
             await counter.ref("a").tell(counter.add)
             assert await counter.ref("a").ask(counter.read) == 1
-            with raises(ConfigError, "edge site cannot wait"):
+            with raises(UsageError, "edge site cannot wait"):
                 await counter.ref("a").wait_until(lambda total: total == 2, counter.read)
 
 

@@ -9,12 +9,12 @@ from fogactors import Context, TaskQueue, chain, gather
 from fogactors.edge.client import SiteTracker
 from fogactors.errors import (
     BusUnavailable,
-    ConfigError,
     NoSuchService,
     RemoteError,
     ResultExpired,
     ResultTimeout,
     TaskCancelled,
+    UsageError,
 )
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.wire.topology import TASK_QUEUES
@@ -41,7 +41,7 @@ async def test_operations_that_need_center_fail_while_offline(tmp_path):
 async def test_site_cannot_list_central_nodes_or_schedules(tmp_path):
     async with Network.open(tmp_path) as net, net.running_site():
         for operation in (net.hub.nodes, net.hub.schedules.list):
-            with raises(ConfigError, "an edge site cannot", "central task"):
+            with raises(UsageError, "an edge site cannot", "central task"):
                 await operation()
 
 

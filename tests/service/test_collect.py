@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from fogactors import ResultTimeout, Service, TaskFailed, chain
-from fogactors.errors import ConfigError
+from fogactors.errors import UsageError
 from fogactors.store import Store
 from fogactors.tasks.client.submitter import MAX_UNAWAITED
 from fogactors.testing import eventually
@@ -158,7 +158,7 @@ def test_blocking_results_accepts_ids_and_rejects_other_values():
         handle = service.submit(double, 1)
         assert service.results([handle, handle.id, shop.handle(handle.id)], timeout=5) == [(1, 1), [1, 1], [1, 1]]
         assert [each.result(5) for each in service.as_completed([handle.id], timeout=5)] == [[1, 1]]
-        with raises(ConfigError, "list of handles"):
+        with raises(UsageError, "list of handles"):
             service.results(handle, timeout=5)
-        with raises(ConfigError, "submit"):
+        with raises(UsageError, "submit"):
             next(service.as_completed([double.call(1)], timeout=5))

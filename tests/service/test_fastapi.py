@@ -10,7 +10,7 @@ from fastapi.testclient import TestClient
 from pydantic import BaseModel
 
 from fogactors import Context, Service
-from fogactors.errors import ConfigError
+from fogactors.errors import UsageError
 from fogactors.testing import eventually
 from tests.support.errors import raises
 
@@ -90,5 +90,5 @@ async def test_fastapi_background_task_submits_after_response():
 
 
 def test_missing_lifespan_error_suggests_fix():
-    with raises(ConfigError, "shop", "async with"):
+    with raises(UsageError, "shop", "async with"):
         TestClient(app).post("/orders", json={"name": "order-7", "cents": 1250})  # The lifespan requires `with`.

@@ -6,7 +6,7 @@ import pytest
 
 from fogactors import Flow, Service, chain, gather
 from fogactors.embedded.broker.registry import embedded_broker
-from fogactors.errors import ConfigError, NoTierFits, QueueFull, TaskDefinitionError
+from fogactors.errors import NoTierFits, QueueFull, TaskDefinitionError, UsageError
 from fogactors.service.prepared import prepare
 
 shop = Service("prepared", url="memory://")
@@ -34,14 +34,14 @@ def connected() -> Iterator[None]:
 
 
 def test_handle_is_unavailable_before_submission():
-    with pytest.raises(ConfigError):
+    with pytest.raises(UsageError):
         _ = prepare(echo.call("a")).handle
 
 
 def test_duplicate_task_receives_the_earlier_id_on_submission():
     keyed = echo.options(idempotency_key="key")
     first, second = shop.blocking.submit(keyed, "a"), prepare(keyed.call("b"))
-    with pytest.raises(ConfigError):
+    with pytest.raises(UsageError):
         _ = second.id
     second.submit()
     assert second.id == first.id

@@ -214,7 +214,7 @@ async def test_child_process_submits_tasks_and_publishes_events():
 async def test_errors_keep_their_class_in_child_process():
     async with lab.testing():
         seen = await (await misuse.submit()).result(timeout=30)
-    assert seen == ["NoTierFits", "1 before NoTierFits", "ResultTimeout", "ConfigError"]
+    assert seen == ["NoTierFits", "1 before NoTierFits", "ResultTimeout", "UsageError"]
 
 
 @lab.task

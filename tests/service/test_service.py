@@ -14,7 +14,7 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Context, Service, chain, default_service, task
-from fogactors.errors import ConfigError, TaskDefinitionError
+from fogactors.errors import TaskDefinitionError, UsageError
 from fogactors.testing import eventually
 from fogactors.util.timings import Timings
 from tests.support.errors import Mentions, raises
@@ -99,7 +99,7 @@ async def test_application_is_connected_during_lifespan():
 
 
 async def test_error_for_use_outside_async_with_suggests_fix():
-    with raises(ConfigError, "shop", "async with"):
+    with raises(UsageError, "shop", "async with"):
         await charge.submit("order-7")
 
 
@@ -135,7 +135,7 @@ async def test_named_service_rejects_bare_task(add_one):
 
 
 async def test_error_names_the_default_service(add_one):
-    with raises(ConfigError, "default_service", "async with"):
+    with raises(UsageError, "default_service", "async with"):
         await add_one.submit(1)
 
 
@@ -218,7 +218,7 @@ async def test_call_from_another_thread_raises_if_event_loop_is_blocked():
         async with shop:
             for call in (lambda: shop.blocking.submit(shout, "fog"), partial(anyio.run, page)):
                 error = threads.submit(call).exception(10)  # blocks this event loop
-                assert isinstance(error, ConfigError), error
+                assert isinstance(error, UsageError), error
                 assert str(error) == Mentions("event loop", "blocked")
             assert await (await shout.submit("fog")).result(timeout=10) == "FOG"
 

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from fogactors import Service
-from fogactors.errors import BusUnavailable, ConfigError, TaskDefinitionError, TaskFailed
+from fogactors.errors import BusUnavailable, ConfigError, TaskDefinitionError, TaskFailed, UsageError
 from fogactors.service.loading import find_service
 from tests.support.errors import Mentions, raises
 
@@ -58,7 +58,7 @@ def test_connection_error_identifies_broker(monkeypatch: pytest.MonkeyPatch):
 
 def test_error_for_use_after_disconnect_suggests_fix():
     shop.blocking.disconnect()
-    with raises(ConfigError, "shop", "connect()"):
+    with raises(UsageError, "shop", "connect()"):
         shop.blocking.submit(shout, "fog")
 
 

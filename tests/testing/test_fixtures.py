@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from fogactors import EventBus, RPCClient, RPCServer, TaskQueue, task
-from fogactors.errors import ConfigError
+from fogactors.errors import UsageError
 from fogactors.testing import Fog, fog
 from tests.support.errors import raises
 
@@ -83,6 +83,6 @@ async def test_open_client_cannot_be_opened_again(make: Callable[[], Any]):
     client = make()
     for _ in range(2):  # A closed client can be reopened.
         async with client:
-            with raises(ConfigError, code="duplicate"):
+            with raises(UsageError, code="duplicate"):
                 await client.__aenter__()
             assert client.session.bus.is_open

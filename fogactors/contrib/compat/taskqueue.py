@@ -39,7 +39,7 @@ from fogactors.core import Events
 from fogactors.core.signals import stop_signal
 from fogactors.edge.client import SiteSubmitter, is_forwarded
 from fogactors.embedded.storeless import NO_STORE, Storeless
-from fogactors.errors import ConfigError, NoSuchChild, SpecError, TaskArgumentError, UnknownTask, WireError
+from fogactors.errors import ConfigError, NoSuchChild, SpecError, TaskArgumentError, UnknownTask, UsageError, WireError
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.messaging.session import Connected, Session
 from fogactors.features.worker import EXECUTOR_HOOKS
@@ -266,9 +266,9 @@ class TaskQueue(Connected, TaskQueueOptions):
         """The underlying `Submitter`.
 
         Raises:
-            ConfigError: The queue is used outside its `async with` block.
+            UsageError: The queue is used outside its `async with` block.
         """
-        _ = self.session  # This raises `ConfigError` if the queue is not open.
+        _ = self.session  # This raises `UsageError` if the queue is not open.
         return self._submitter
 
     # -- submitting
@@ -363,7 +363,8 @@ class TaskQueue(Connected, TaskQueueOptions):
         Raises:
             ResultTimeout: The task did not finish in time, or the store was unavailable.
             SubmitterClosed: The connection was closed during the wait.
-            ConfigError: The queue has no store or is not open.
+            ConfigError: The queue has no store.
+            UsageError: The queue is not open.
         """
         timeout = to_seconds(timeout)
         if self.store is None:
@@ -491,7 +492,8 @@ class TaskQueue(Connected, TaskQueueOptions):
             drain_s: Seconds to wait for running tasks when the worker stops. Defaults to 20.
 
         Raises:
-            ConfigError: No handler is registered, or an argument is invalid.
+            ConfigError: An argument is invalid.
+            UsageError: No handler is registered.
             SpecError: The worker is already running.
             BusUnavailable: The broker is unavailable.
             AccessRefused: The broker user lacks a required permission.
@@ -506,7 +508,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         if not 0 <= drain_s < math.inf:
             raise ConfigError(f"{self.name}: drain_s must be finite and at least 0, not {drain_s}")
         if not self._handlers.names():
-            raise ConfigError(f"{self.name} has no handler; register one with @queue.handler('type')")
+            raise UsageError(f"{self.name} has no handler; register one with @queue.handler('type')")
         for handler in self._handlers.definitions():
             handler.ready()
         session = self.session

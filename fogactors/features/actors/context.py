@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, TypeVarTuple, 
 
 from msgspec import Raw, json
 
-from fogactors.errors import ConfigError, TaskArgumentError
+from fogactors.errors import ConfigError, TaskArgumentError, UsageError
 from fogactors.features.actors.outcomes import TaskFailure
 from fogactors.features.actors.store import HOLDER, timer_name
 from fogactors.features.actors.timers import INTERNAL, ActorTimer, Awaited, next_check
@@ -32,9 +32,9 @@ MIN_PERIOD_S: Final = 0.01
 
 
 def required_turn(name: str) -> Turn:
-    """Return the running turn. If there is none, raise a `ConfigError` that mentions `Durable.<name>`."""
+    """Return the running turn. If there is none, raise a `UsageError` that mentions `Durable.<name>`."""
     if (turn := current_turn()) is None:
-        raise ConfigError(f"Durable.{name} is only available during a turn; call the method with ref(key).ask(...)")
+        raise UsageError(f"Durable.{name} is only available during a turn; call the method with ref(key).ask(...)")
     return turn
 
 
@@ -248,7 +248,7 @@ class NamedTimer:
         if not self._replaces and turn.timer(self._name) is not None:
             return
         if not self._is_named and earlier is not None and earlier.args != encoded:
-            raise ConfigError(
+            raise UsageError(
                 f"this turn has already set the timer for {method.name} with different arguments; "
                 "to keep both, give each timer a name with self.ctx.timer(name).after(...)"
             )

@@ -16,7 +16,7 @@ from msgspec import Raw, Struct, StructMeta
 from msgspec.structs import fields
 from msgspec.structs import replace as replace_fields
 
-from fogactors.errors import AskTimeout, ConfigError, RemoteError, TaskArgumentError, WireError
+from fogactors.errors import AskTimeout, ConfigError, RemoteError, TaskArgumentError, UsageError, WireError
 from fogactors.features.actors.context import TurnContext, required_turn
 from fogactors.features.actors.queries import QUERY, load, run_query
 from fogactors.features.actors.store import OUTBOX
@@ -118,12 +118,12 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
 
     @property
     def key(self) -> str:
-        """The actor's key. Reading it outside a turn raises `ConfigError`."""
+        """The actor's key. Reading it outside a turn raises `UsageError`."""
         return required_turn("key").address.split("/", 2)[2]
 
     @property
     def ctx(self) -> TurnContext:
-        """The context of the running turn. Reading it outside a turn raises `ConfigError`."""
+        """The context of the running turn. Reading it outside a turn raises `UsageError`."""
         return _context(self, "ctx")
 
     def after(
@@ -140,7 +140,8 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
             **kwargs: Keyword arguments for the method.
 
         Raises:
-            ConfigError: The delay or the method is invalid, or no turn is running.
+            ConfigError: The delay or the method is invalid.
+            UsageError: No turn is running.
             TaskArgumentError: The arguments do not match the method's signature.
         """
         _context(self, "after").timer(method).after(seconds, method, *args, **kwargs)
@@ -159,7 +160,8 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
             **kwargs: Keyword arguments for the method.
 
         Raises:
-            ConfigError: The period or the method is invalid, or no turn is running.
+            ConfigError: The period or the method is invalid.
+            UsageError: No turn is running.
             TaskArgumentError: The arguments do not match the method's signature.
         """
         _context(self, "every").timer(method).every(seconds, method, *args, **kwargs)
@@ -171,7 +173,8 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
             method: The method that was passed to `after` or `every`.
 
         Raises:
-            ConfigError: The method is invalid, or no turn is running.
+            ConfigError: The method is invalid.
+            UsageError: No turn is running.
         """
         _context(self, "cancel_timer").timer(method).cancel()
 
@@ -179,7 +182,7 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
         """Delete the actor's state and timers when this turn commits. The next message starts with the defaults.
 
         Raises:
-            ConfigError: No turn is running.
+            UsageError: No turn is running.
         """
         required_turn("forget").forgets = True
 
@@ -460,7 +463,8 @@ class ActorRef(Generic[A]):
             StoreFull: The idempotency key is new, and idempotency keys have reached their share of the store's memory.
             StoreUnavailable: Neither the store nor the broker confirmed the message. It may still be handled. If it
                 has an idempotency key, it is safe to send it again.
-            ConfigError: The method is not one of this actor's messages, or the service is not connected.
+            ConfigError: The method is not one of this actor's messages.
+            UsageError: The service is not connected.
         """
         message = self._message(self._type.method(method), args, kwargs, 0.0)
         if self._delay_s:
@@ -488,7 +492,7 @@ class ActorRef(Generic[A]):
             AskTimeout: No reply arrived in time. The message is not withdrawn.
             ResultExpired: A message with this idempotency key was already handled, but the store did not have enough
                 memory to keep its reply.
-            ConfigError: The caller is itself a turn, and the method is not a query. This could cause a deadlock.
+            UsageError: The caller is itself a turn, and the method is not a query. This could cause a deadlock.
             FogError: Any error that `tell` raises.
         """
         found = self._type.method(method)
@@ -525,7 +529,8 @@ class ActorRef(Generic[A]):
 
         Raises:
             AskTimeout: The condition was not met within the reference's timeout, which is 30 seconds by default.
-            ConfigError: The method is not a query, or the caller is a turn.
+            ConfigError: The method is not a query.
+            UsageError: The caller is a turn.
             FogError: Any error that `ask` raises.
         """
         found, client, deadline = self._type.method(method), self._type.client(), loop_time() + self._timeout
@@ -564,7 +569,7 @@ class ActorRef(Generic[A]):
 
 def _check_may_wait(method: Method) -> None:
     if (turn := current_turn()) is not None:
-        raise ConfigError(
+        raise UsageError(
             f"actor {turn.address} cannot ask {method.function.subject}, because actors that wait for each other can "
             "deadlock; use tell and have the other actor reply with another tell, or use ask with a @query method",
             code="deadlock",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import Raw, json
 
-from fogactors.errors import ConfigError, RemoteError
+from fogactors.errors import ConfigError, RemoteError, UsageError
 from fogactors.features.actors.timers import ActorClock
 from fogactors.features.actors.turn import ActorRecord, ActorSnapshot, Turn, running
 from fogactors.wire.binary import keep_unset
@@ -86,9 +86,9 @@ async def run_query(
 
 
 def check_read_only(method: Method, turn: Turn, actor: Durable, before: bytes) -> None:
-    """Raise `ConfigError` if a query had any effect. `before` is the encoded state from before the query ran."""
+    """Raise `UsageError` if a query had any effect. `before` is the encoded state from before the query ran."""
     if turn.tells or turn.timers or turn.forgets or to_json(actor) != before:
-        raise ConfigError(
+        raise UsageError(
             f"{method.function.subject} is a query, but it changed the actor or sent something, which was discarded; "
             "remove @query from the method"
         )

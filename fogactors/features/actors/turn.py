@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Raw, Struct, json
 
-from fogactors.errors import ConfigError, MessageTooLarge
+from fogactors.errors import ConfigError, MessageTooLarge, UsageError
 from fogactors.features.actors.store import OUTBOX
 from fogactors.features.actors.timers import ActorClock, ActorTimer, next_tick
 from fogactors.util.forks import at_fork
@@ -141,10 +141,10 @@ at_fork(after_in_child=lambda: running.set(None))  # A forked process cannot add
 
 
 def current_turn() -> Turn | None:
-    """Return the turn that the caller runs in, if any. Raises `ConfigError` if that turn has already finished."""
+    """Return the turn that the caller runs in, if any. Raises `UsageError` if that turn has already finished."""
     turn = running.get()
     if turn is not None and turn.is_over:
-        raise ConfigError(
+        raise UsageError(
             f"the turn of actor {turn.address} that started this code has finished, so nothing more can be added to "
             "its commit; await the work before the method returns, or submit a task"
         )

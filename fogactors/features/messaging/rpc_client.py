@@ -162,7 +162,8 @@ class RPCClient(Connected):
             QueueFull: The request queue is full.
             MessageTooLarge: The request exceeds the size limit.
             WireError: The request is not JSON serializable, or the reply does not match `returns`.
-            ConfigError: The service name is invalid, or the client is not open.
+            ConfigError: The service name is invalid.
+            UsageError: The client is not open.
             ValueError: The timeout is not positive and finite.
         """
         timeout = to_seconds(timeout)
@@ -173,7 +174,7 @@ class RPCClient(Connected):
             args = Raw(to_json(request))
         except BAD_VALUE as error:
             raise WireError(f"call to {service}: the request is not JSON serializable: {reason(error)}") from error
-        _ = self.session  # This raises `ConfigError` if the client is not open.
+        _ = self.session  # This raises `UsageError` if the client is not open.
         wire = RpcRequest(
             id=self.replies.new_id(),
             service=service,

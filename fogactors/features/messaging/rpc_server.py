@@ -43,6 +43,7 @@ from fogactors.errors import (
     NoSuchChild,
     StoreError,
     TimeLimitExceeded,
+    UsageError,
     WireError,
 )
 from fogactors.features.messaging.consumer import ConcurrentConsumer
@@ -221,14 +222,14 @@ class RPCServer(Connected, RPCServerOptions):
         """Start serving in the background, and return once the broker has registered the consumer.
 
         Raises:
-            ConfigError: No handler is registered.
+            UsageError: No handler is registered.
             TopologyMismatch: The exchange does not exist.
             BusUnavailable: The broker is unavailable.
             AccessRefused: The broker user lacks a required permission.
         """
         handler, session = self._handler, self.session
         if handler is None:
-            raise ConfigError(f"{self.service} has no handler; register one with @server.handler")
+            raise UsageError(f"{self.service} has no handler; register one with @server.handler")
         handler.ready()
         await session.start(
             ChildSpec(
@@ -253,7 +254,7 @@ class RPCServer(Connected, RPCServerOptions):
         See `EventBus.run_forever` for details of signal handling.
 
         Raises:
-            ConfigError: No handler is registered.
+            UsageError: No handler is registered.
             TopologyMismatch: The exchange does not exist.
             BusUnavailable: The broker is unavailable at startup.
             AccessRefused: The broker user lacks a required permission.

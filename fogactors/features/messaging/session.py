@@ -44,11 +44,11 @@ from fogactors.errors import (
     ActorError,
     AskTimeout,
     BusUnavailable,
-    ConfigError,
     MessageTooLarge,
     PayloadLost,
     StartFailed,
     TopologyMismatch,
+    UsageError,
 )
 from fogactors.tasks.logs.events import Log
 from fogactors.tasks.payloads.client import NO_STORE, Payloads
@@ -344,10 +344,11 @@ class Connected:
             BusUnavailable: The broker is unavailable.
             AccessRefused: The broker rejected the username or password.
             TopologyMismatch: A required exchange or queue does not exist.
-            ConfigError: A URL is invalid, or this object is already open.
+            ConfigError: A URL is invalid.
+            UsageError: This object is already open.
         """
         if self._session is not None:
-            raise ConfigError(f"{self!r} is already open; reuse it or create a new instance", code="duplicate")
+            raise UsageError(f"{self!r} is already open; reuse it or create a new instance", code="duplicate")
         async with AsyncExitStack() as stack:
             self._session = await self._open(stack)
             self._stack = stack.pop_all()
@@ -371,10 +372,10 @@ class Connected:
         """The open session.
 
         Raises:
-            ConfigError: This object is used outside its `async with` block.
+            UsageError: This object is used outside its `async with` block.
         """
         if self._session is None:
-            raise ConfigError(f"{self!r} is not open; use it in an `async with` block")
+            raise UsageError(f"{self!r} is not open; use it in an `async with` block")
         return self._session
 
 

@@ -20,7 +20,7 @@ from weakref import WeakSet
 import anyio
 
 from fogactors.core.signals import stopped_by_signals
-from fogactors.errors import ActorError, BusUnavailable, ConfigError, FogError, leaves
+from fogactors.errors import ActorError, BusUnavailable, FogError, UsageError, leaves
 from fogactors.service.blocking.loop import LoopThread, check_can_consume, check_thread, current, leak_unused_loops
 from fogactors.util.bridge import LoopCall
 from fogactors.util.forks import Process, current_process
@@ -125,7 +125,7 @@ class Facade(Generic[A]):
     """A blocking wrapper for an asynchronous object of type `A`.
 
     Unless documented otherwise, methods can be called from any thread, including from handlers. The wrapper connects on
-    first use, and connects again in a forked process. Methods raise `ConfigError` after `disconnect()`, or if the
+    first use, and connects again in a forked process. Methods raise `UsageError` after `disconnect()`, or if the
     calling thread has a running event loop.
 
     `start_consuming`, `start_worker` and `start` block until SIGTERM or Ctrl-C. A second signal terminates the process
@@ -163,11 +163,12 @@ class Facade(Generic[A]):
         Raises:
             BusUnavailable: No broker was reachable within `connect_timeout_s`.
             AccessRefused: The broker rejected the username, password or virtual host.
-            ConfigError: An option is invalid, or the call would block a running event loop.
+            ConfigError: An option is invalid.
+            UsageError: The call would block a running event loop.
         """
         loop = current()
         if _within.get() is self and self._held is None:
-            raise ConfigError(f"{self!r} is still connecting; using it during startup would deadlock", code="deadlock")
+            raise UsageError(f"{self!r} is still connecting; using it during startup would deadlock", code="deadlock")
         with self._lock:
             held = self._held
             if held is not None and held.loop is loop and held.error is None and not held.is_closing:
@@ -182,7 +183,7 @@ class Facade(Generic[A]):
         """Wait up to 10 seconds for running handlers, then disconnect. This does nothing if there is no connection.
 
         Raises:
-            ConfigError: The method was called from a handler, which would deadlock. Call `stop()` instead.
+            UsageError: The method was called from a handler, which would deadlock. Call `stop()` instead.
         """
         self._check_outside_handler("disconnect", "call stop() instead")
         check_thread()
@@ -270,7 +271,7 @@ class Facade(Generic[A]):
     # -- calls
 
     def _connected(self) -> _OpenContext[A]:
-        """Return the open context, connecting on first use. Raises `ConfigError` after `disconnect()`."""
+        """Return the open context, connecting on first use. Raises `UsageError` after `disconnect()`."""
         held = self._held
         if held is not None and held.is_open:
             return held
@@ -285,16 +286,16 @@ class Facade(Generic[A]):
         return held
 
     def _check_outside_handler(self, method: str, fix: str) -> None:
-        """Raise `ConfigError` if the caller is one of this object's handlers, because `method` would deadlock."""
+        """Raise `UsageError` if the caller is one of this object's handlers, because `method` would deadlock."""
         if _within.get() is self:
-            raise ConfigError(f"{self!r}: calling {method}() from a handler would deadlock; {fix}", code="deadlock")
+            raise UsageError(f"{self!r}: calling {method}() from a handler would deadlock; {fix}", code="deadlock")
 
     def _was_disconnected(self, held: _OpenContext[A]) -> bool:
         """Return whether another thread closed the given connection by calling `disconnect()`."""
         return held.is_closing or self._held is not held
 
-    def _not_connected(self) -> ConfigError:
-        return ConfigError(f"{self!r} is disconnected; call connect() to use it again")
+    def _not_connected(self) -> UsageError:
+        return UsageError(f"{self!r} is disconnected; call connect() to use it again")
 
     def _connection_lost(self, held: _OpenContext[A]) -> BusUnavailable:
         return BusUnavailable(f"{self!r} has permanently lost its connection: {held.error}; call connect() again")
@@ -309,13 +310,13 @@ class Facade(Generic[A]):
             The function's return value.
 
         Raises:
-            ConfigError: This object was disconnected, or the call would block a running event loop.
+            UsageError: This object was disconnected, or the call would block a running event loop.
             BusUnavailable: The connection could not be opened or was lost permanently.
         """
         held = self._connected()
         try:
             return held.loop.call(function, held.inner)
-        except (ActorError, ConfigError, RuntimeError) as error:
+        except (ActorError, UsageError, RuntimeError) as error:
             if self._was_disconnected(held):  # Another thread disconnected during the call.
                 raise self._not_connected() from error
             raise

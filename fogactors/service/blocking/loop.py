@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar
 
 import anyio
 
-from fogactors.errors import BusUnavailable, ConfigError
+from fogactors.errors import BusUnavailable, UsageError
 from fogactors.service.blocking.greenlets import hide_from_other_greenlets
 from fogactors.tasks.middleware import installed
 from fogactors.util.bridge import LOOP_STOPPED, LoopCall, in_event_loop, in_new_thread
@@ -73,7 +73,7 @@ class LoopThread:
         """Start running a function in the loop. The call is cancelled if the loop stops.
 
         Raises:
-            ConfigError: An event loop is running in the calling thread.
+            UsageError: An event loop is running in the calling thread.
             BusUnavailable: The loop has stopped.
         """
         check_thread()
@@ -229,7 +229,7 @@ def current() -> LoopThread:
     """Return this process's background loop, starting it on first use.
 
     Raises:
-        ConfigError: An event loop is running in the calling thread.
+        UsageError: An event loop is running in the calling thread.
     """
     check_thread()
     process = current_process()
@@ -240,9 +240,9 @@ def current() -> LoopThread:
 
 
 def check_thread() -> None:
-    """Raise `ConfigError` if this thread has a running event loop, which a blocking call would stall."""
+    """Raise `UsageError` if this thread has a running event loop, which a blocking call would stall."""
     if in_event_loop():
-        raise ConfigError(
+        raise UsageError(
             "this call would block the event loop in this thread; remove `.blocking` and await the asynchronous "
             "version, or run the call in a thread (anyio.to_thread.run_sync)",
             code="deadlock",
@@ -250,9 +250,9 @@ def check_thread() -> None:
 
 
 def check_can_consume(method: str) -> None:
-    """Raise `ConfigError` if the loop does not run in the background, and therefore cannot handle messages."""
+    """Raise `UsageError` if the loop does not run in the background, and therefore cannot handle messages."""
     if current_process().is_preloading:
-        raise ConfigError(
+        raise UsageError(
             f"cannot call {method}() before uWSGI forks its workers, because a background thread could make them hang; "
             "start uWSGI with --lazy-apps, or make the call in a function decorated with @uwsgidecorators.postfork"
         )

@@ -68,7 +68,8 @@ class BlockingService(Facade["Service"]):
             BusUnavailable: No broker was reachable within `[bus] boot_wait_s`.
             AccessRefused: The broker rejected the username or password.
             TopologyMismatch: The queues are missing, and the broker user lacks permission to declare them.
-            ConfigError: The settings are invalid, or the call would block a running event loop.
+            ConfigError: The settings are invalid.
+            UsageError: The call would block a running event loop.
         """
         if self._service.connection.pinned_loop is None or self.is_connected:
             super().connect()

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar, cast
 
 import anyio
 
-from fogactors.errors import ConfigError, ResultTimeout
+from fogactors.errors import ResultTimeout, UsageError
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.payloads.references import has_references
 from fogactors.util.clock import loop_time
@@ -29,13 +29,13 @@ ReadMany = Callable[[list[str]], Awaitable[Sequence[TaskResult]]]
 
 
 def to_handles(given: Iterable[object], from_id: Callable[[str], Handle[Any]]) -> list[Handle[Any]]:
-    """Convert handles, blocking handles and task IDs to handles. Raises `ConfigError` for anything else."""
+    """Convert handles, blocking handles and task IDs to handles. Raises `UsageError` for anything else."""
     if isinstance(given, str):
-        raise ConfigError("expected a list of handles, not a single handle; for one task, call its `result` method")
+        raise UsageError("expected a list of handles, not a single handle; for one task, call its `result` method")
     handles = list[Handle[Any]]()
     for each in given:
         if not isinstance(each, str):
-            raise ConfigError(f"expected the handle that `submit` returns, not {each!r:.60}")
+            raise UsageError(f"expected the handle that `submit` returns, not {each!r:.60}")
         inner: Any = getattr(each, "_handle", each)
         handles.append(cast("Handle[Any]", inner) if isinstance(inner, Handle) else from_id(each))
     return handles

@@ -13,7 +13,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from fogactors.errors import ConfigError, MessageTooLarge
+from fogactors.errors import MessageTooLarge, UsageError
 from fogactors.tasks.output import Sink
 from fogactors.tasks.process.frames import (
     HEADER,
@@ -92,10 +92,10 @@ class Channel:
         The task's time limit bounds the wait.
         """
         if os.getpid() != self._pid:
-            raise ConfigError("a process forked by a task cannot reach the worker; make this call in the task itself")
+            raise UsageError("a process forked by a task cannot reach the worker; make this call in the task itself")
         with self._requesting:
             if self.job is None:
-                raise ConfigError(
+                raise UsageError(
                     "a child process can use a service only while it runs a task; "
                     "put a script's top-level code under `if __name__ == '__main__'`"
                 )
@@ -111,7 +111,7 @@ class Channel:
                 if response.error is not None:
                     raise response.error.exception()
                 return response.value
-        raise ConfigError("the worker has stopped")
+        raise UsageError("the worker has stopped")
 
     def report(self, task_id: str, value: float, note: str) -> None:
         """Send a progress report. If several are made within `PROGRESS_S`, only the first and the last are sent."""

@@ -24,6 +24,7 @@ from fogactors.errors import (
     SpecError,
     TaskFailed,
     TopologyMismatch,
+    UsageError,
     WireError,
 )
 from fogactors.features.messaging import EventBus, correlated, correlation_id
@@ -511,7 +512,7 @@ async def test_invalid_arguments_are_rejected_immediately(open_backend: OpenBack
             await queue.submit("t", object())
         with pytest.raises(ConfigError, match="time_limit"):
             await queue.submit("t", time_limit=100_000)
-        with raises(ConfigError, "@queue.handler"):
+        with raises(UsageError, "@queue.handler"):
             await queue.start()
         with raises(ConfigError, "lambda"):
             queue.register_handler("t", lambda: None)  # pyright: ignore[reportArgumentType]
@@ -540,7 +541,7 @@ async def test_invalid_queue_is_rejected():
     with raises(ConfigError, "redis://"):
         async with TaskQueue("memory://", "t", store="http://x"):
             raise AssertionError
-    with raises(ConfigError, "async with"):
+    with raises(UsageError, "async with"):
         await TaskQueue("memory://", "t").submit("t")
-    with raises(ConfigError, "async with"):
+    with raises(UsageError, "async with"):
         await TaskQueue("memory://", "t").handle("x").status()

@@ -44,6 +44,7 @@ from fogactors.errors import (
     StoreFull,
     StoreUnavailable,
     TaskArgumentError,
+    UsageError,
 )
 from fogactors.features.actors import sender
 from fogactors.features.actors.events import ActorBlocked, ActorTimersDelayed, TurnsCommitted
@@ -239,7 +240,7 @@ async def test_method_may_have_a_timeout_parameter(shop):
 async def test_blocking_reference_is_rejected_in_an_event_loop(shop):
     Box, _ = define_box(shop)
     async with shop.testing():
-        with pytest.raises(ConfigError, match=r"remove `\.blocking` and await"):
+        with pytest.raises(UsageError, match=r"remove `\.blocking` and await"):
             Box.ref("a").blocking.ask(Box.put, "a")
 
 
@@ -533,7 +534,7 @@ async def test_code_that_outlives_its_turn_cannot_send(shop):
     functions.append(lambda _: spawned.append(asyncio.create_task(Box.ref("b").tell(Box.put, "late"))))
     async with shop.testing():
         await Box.ref("a").ask(Box.run)
-        with pytest.raises(ConfigError, match="has finished"):
+        with pytest.raises(UsageError, match="has finished"):
             await spawned[0]
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from fogactors import Durable, Service, query, use
-from fogactors.errors import AskTimeout, ConfigError, RemoteError
+from fogactors.errors import AskTimeout, ConfigError, RemoteError, UsageError
 from fogactors.features.actors.store import ActorStore
 from tests.support.polling import eventually
 
@@ -85,7 +85,7 @@ async def test_failed_query_keeps_its_traceback(shop):
 async def test_query_with_an_effect_is_rejected(shop, tells):
     Counter = define_counter(shop)
     async with shop.testing() as fog:
-        with pytest.raises(ConfigError, match="remove @query"):
+        with pytest.raises(UsageError, match="remove @query"):
             await Counter.ref("k").ask(Counter.misbehave, tells)
         assert fog.store.keys("fog:actor:*") == []
 

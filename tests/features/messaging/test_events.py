@@ -15,7 +15,7 @@ import pytest
 from msgspec import Struct
 
 from fogactors.bus import Message
-from fogactors.errors import ConfigError, MessageTooLarge, SpecError, TopologyMismatch, WireError
+from fogactors.errors import ConfigError, MessageTooLarge, SpecError, TopologyMismatch, UsageError, WireError
 from fogactors.features.messaging import Event, EventBus, correlated, correlation_id
 from fogactors.wire import Binding, Queue, Topology
 from fogactors.wire.topology import EVENTS
@@ -363,7 +363,7 @@ async def test_error_names_missing_exchange(open_backend: OpenBackend):
             with pytest.raises(ConfigError):
                 async with EventBus(backend.url, **{"source": "shop", **wrong}):
                     raise AssertionError
-        with raises(ConfigError, "async with"):
+        with raises(UsageError, "async with"):
             await EventBus(backend.url, source="shop").publish("a.b")
 
 

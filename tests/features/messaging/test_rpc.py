@@ -28,6 +28,7 @@ from fogactors.errors import (
     MessageTooLarge,
     NoSuchService,
     RemoteError,
+    UsageError,
     WireError,
 )
 from fogactors.features.messaging import (
@@ -713,7 +714,7 @@ async def test_closing_client_fails_pending_calls(open_backend: OpenBackend):
         async with RPCClient(backend.url) as client:
             tasks.start_soon(call, client)
             await asked(gate, 1)
-        with pytest.raises(ConfigError, match="async with"):
+        with pytest.raises(UsageError, match="async with"):
             await client.call(server.service, 1)
 
 
@@ -769,7 +770,7 @@ async def test_invalid_service_name_is_rejected(service: str):
 
 async def test_server_needs_exactly_one_valid_handler():
     async with RPCServer("memory://t-one", "a.rpc") as server:
-        with raises(ConfigError, "@server.handler"):
+        with raises(UsageError, "@server.handler"):
             await server.start()
         for wrong in (lambda: 1, lambda *args: 1, lambda a, **more: 1):
             with raises(ConfigError, wrong.__name__, code=None):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fogactors import Middleware, Service, add_middleware
 from fogactors.contrib.compat import blocking
-from fogactors.errors import ConfigError
+from fogactors.errors import UsageError
 
 shop = Service("shop")
 
@@ -61,7 +61,7 @@ def create():
     def subscribe():
         try:
             bus.subscribe("never", print, group=None).unsubscribe()
-        except ConfigError as error:
+        except UsageError as error:
             return str(error)
         return "subscribed"
 

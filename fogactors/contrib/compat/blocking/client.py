@@ -21,7 +21,7 @@ from fogactors.contrib.compat.blocking.program import broker_url, program_name
 from fogactors.contrib.compat.taskqueue import TASK_RETRY, check_task_type
 from fogactors.core import ChildSpec
 from fogactors.core.signals import stopped_by_signals
-from fogactors.errors import ConfigError, FogError, QueueMissing, Unroutable
+from fogactors.errors import ConfigError, FogError, QueueMissing, Unroutable, UsageError
 from fogactors.features.messaging.event import check_event_type
 from fogactors.features.messaging.session import Session
 from fogactors.service.blocking.facade import POLL_S, Facade
@@ -375,7 +375,7 @@ class MessageQueueClient:
             delivery_tag: The `method.delivery_tag` that the `consume` callback received.
 
         Raises:
-            ConfigError: The tag is unknown, or the message is already settled.
+            UsageError: The tag is unknown, or the message is already settled.
         """
         delivery = self._take(delivery_tag)
         self._call(lambda _: delivery.ack())
@@ -388,7 +388,7 @@ class MessageQueueClient:
             requeue: Whether to requeue the message instead of dead-lettering it. Defaults to true.
 
         Raises:
-            ConfigError: The tag is unknown, or the message is already settled.
+            UsageError: The tag is unknown, or the message is already settled.
         """
         delivery = self._take(delivery_tag)
         self._call(lambda _: delivery.requeue() if requeue else delivery.reject())
@@ -397,7 +397,7 @@ class MessageQueueClient:
         try:
             return self._unsettled.pop(tag)[1]
         except KeyError:
-            raise ConfigError(
+            raise UsageError(
                 f"delivery tag {tag} is unknown, or its message was already acknowledged or rejected"
             ) from None
 

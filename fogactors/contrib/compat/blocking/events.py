@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol, TypeVar, Unpack
 from fogactors.contrib.compat.blocking.arguments import also_accepts
 from fogactors.contrib.compat.blocking.client import MessageQueueClient, check_durable
 from fogactors.contrib.compat.blocking.program import broker_url, program_name
-from fogactors.errors import ConfigError
+from fogactors.errors import ConfigError, UsageError
 from fogactors.features.messaging.event import GROUP_LIMIT, Event, check_pattern, group_queue
 from fogactors.features.messaging.events import EventBus as AsyncEventBus
 from fogactors.features.messaging.events import EventBusOptions, SubscribeOptions
@@ -242,19 +242,19 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             queue_name: If given, consume only this queue. Events in the other queues remain queued.
 
         Raises:
-            ConfigError: The bus has no subscriptions, or has no subscription to `queue_name`.
+            UsageError: The bus has no subscriptions, or has no subscription to `queue_name`.
             BusUnavailable: The background event loop has stopped.
         """
         if queue_name:
             others = [each for each in self._subscriptions if not f"{each.queue}:".startswith(f"{queue_name}:")]
             if others == self._subscriptions:
-                raise ConfigError(f"{self!r} has no subscription to queue {queue_name!r}; call subscribe() first")
+                raise UsageError(f"{self!r} has no subscription to queue {queue_name!r}; call subscribe() first")
             for subscription in others:
                 subscription.unsubscribe()
 
         async def check(_: AsyncEventBus) -> None:
             if not self._subscriptions:
-                raise ConfigError(f"{self!r} has no subscriptions; call subscribe() before start_consuming()")
+                raise UsageError(f"{self!r} has no subscriptions; call subscribe() before start_consuming()")
 
         async def stop(bus: AsyncEventBus) -> None:
             self._subscriptions = []

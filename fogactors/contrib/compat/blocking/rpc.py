@@ -114,7 +114,8 @@ class RPCServer(ClientMixin[Session], RPCServerOptions):
             prefetch_count: The number of requests to handle concurrently. It overrides `concurrency`.
 
         Raises:
-            ConfigError: No handler is registered, or `prefetch_count` is invalid.
+            ConfigError: `prefetch_count` is invalid.
+            UsageError: No handler is registered.
             TopologyMismatch: The exchange does not exist.
             BusUnavailable: The broker is unavailable.
             AccessRefused: The broker rejected the login, or the user lacks a required permission.

@@ -154,7 +154,8 @@ class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
             drain_s: Seconds to wait for running tasks when the worker stops. Defaults to 20.
 
         Raises:
-            ConfigError: No handler is registered, or an argument is invalid.
+            ConfigError: An argument is invalid.
+            UsageError: No handler is registered.
             BusUnavailable: The broker is unavailable.
             AccessRefused: The broker rejected the login, or the user lacks a required permission.
         """

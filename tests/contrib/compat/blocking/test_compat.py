@@ -18,7 +18,7 @@ from fogactors.contrib.compat.blocking import (
     TaskQueue,
     TaskStatus,
 )
-from fogactors.errors import CallTimeout, ConfigError, NoSuchService, QueueMissing, Unroutable
+from fogactors.errors import CallTimeout, ConfigError, NoSuchService, QueueMissing, Unroutable, UsageError
 from tests.contrib.compat.blocking.support import DEADLINE_S, Heard, Worker, word
 from tests.support.errors import raises
 from tests.support.polling import eventually_sync
@@ -116,7 +116,7 @@ def test_two_handlers_both_receive_an_event(backend, name, is_named):
 def test_start_consuming_rejects_an_unknown_queue(name):
     with EventBus(f"memory://{name}") as bus:
         bus.subscribe("a", Heard().add, "audit")
-        with raises(ConfigError, "aud"):
+        with raises(UsageError, "aud"):
             bus.start_consuming("aud")
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from fogactors import RetryPolicy
 from fogactors.contrib.compat.blocking import Event, EventBus, correlated, correlation_id
-from fogactors.errors import BusUnavailable, ConfigError, MessageTooLarge, TopologyMismatch, WireError
+from fogactors.errors import BusUnavailable, ConfigError, MessageTooLarge, TopologyMismatch, UsageError, WireError
 from fogactors.util.timings import Timings
 from fogactors.wire import Policy, Queue
 from tests.support.errors import raises
@@ -114,7 +114,7 @@ def test_stop_makes_start_consuming_return_after_running_handlers_finish(backend
         consuming.end()
         assert heard.all == [1]
         bus.publish(f"{s}.two", 2)  # The bus is still connected, but has no consumer.
-        with raises(ConfigError, "subscribe()"):
+        with raises(UsageError, "subscribe()"):
             bus.start_consuming()
         bus.subscribe(f"{s}.#", heard.add, group="audit")
         assert heard.wait(2)[1].data == 2
@@ -185,7 +185,7 @@ def test_handler_can_publish_during_disconnect(backend: BlockingBackend):
         go.set()
         leaving.end()
         assert heard.wait(1)[0].data == 7
-        with raises(ConfigError, "connect()"):
+        with raises(UsageError, "connect()"):
             bus.publish(f"{s}.two")
 
 
@@ -195,7 +195,7 @@ def test_handler_can_stop_and_publish_but_not_disconnect(backend: BlockingBacken
 
         def handle(event: Event[Any]) -> None:
             for call in (bus.disconnect, bus.start_consuming):
-                with raises(ConfigError, code="deadlock"):
+                with raises(UsageError, code="deadlock"):
                     call()
             heard.add((event.data, correlation_id(), bus.publish(f"{s}.told", event.data).causation_id))
             bus.stop()

@@ -17,7 +17,7 @@ import pytest
 
 from fogactors.contrib.compat.blocking import EventBus, RPCClient, RPCServer, TaskQueue
 from fogactors.contrib.compat.blocking.program import broker_url
-from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch
+from fogactors.errors import BusUnavailable, ConfigError, TopologyMismatch, UsageError
 from fogactors.service.blocking.loop import LoopThread, current
 from tests.support.errors import raises
 from tests.support.polling import eventually, eventually_sync
@@ -61,7 +61,7 @@ def test_calls_after_disconnect_raise_disconnected_error():
             facade.connect()
             facade.disconnect()
         for each in calls:
-            with raises(ConfigError, "connect()"):
+            with raises(UsageError, "connect()"):
                 each()
 
 
@@ -102,12 +102,12 @@ def test_missing_exchange_error_suggests_command(backend: BlockingBackend, kind:
 async def test_blocking_calls_are_rejected_in_event_loop_thread():
     bus, client, server = facades()
     for facade in (bus, client, server):
-        with raises(ConfigError, code="deadlock"):
+        with raises(UsageError, code="deadlock"):
             facade.connect()
     await anyio.to_thread.run_sync(bus.connect)
-    with raises(ConfigError, code="deadlock"):
+    with raises(UsageError, code="deadlock"):
         bus.publish("a.b")
-    with raises(ConfigError, code="deadlock"):
+    with raises(UsageError, code="deadlock"):
         bus.disconnect()
     assert bus.is_connected
     assert (await anyio.to_thread.run_sync(bus.publish, "a.b")).event_type == "a.b"

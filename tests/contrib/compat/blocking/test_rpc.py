@@ -20,6 +20,7 @@ from fogactors.errors import (
     NoSuchService,
     QueueFull,
     RemoteError,
+    UsageError,
 )
 from fogactors.wire import Policy, Queue
 from tests.support.errors import raises
@@ -180,13 +181,13 @@ def test_server_needs_exactly_one_valid_handler():
     for each, says in ((answer, "async"), (lambda: None, "lambda")):
         with raises(ConfigError, says):
             server.register_handler(each)
-    with raises(ConfigError, "@server.handler"):
+    with raises(UsageError, "@server.handler"):
         server.start()
     server.register_handler(echo)
     with raises(ConfigError, code="duplicate"):
         server.register_handler(echo)
     server.disconnect()
-    with raises(ConfigError, "connect()"):
+    with raises(UsageError, "connect()"):
         server.start()
 
 

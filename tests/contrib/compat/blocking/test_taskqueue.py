@@ -32,6 +32,7 @@ from fogactors.errors import (
     SubmitterClosed,
     TaskFailed,
     TopologyMismatch,
+    UsageError,
     WireError,
 )
 from fogactors.wire import Policy, Queue
@@ -340,7 +341,7 @@ def test_invalid_usage_is_rejected_immediately():
     with pytest.raises(TopologyMismatch, match="topology apply"):
         TaskQueue(f"memory://{word()}", "research.tasks", exchange="kitty.tasks").connect()
     queue = TaskQueue(f"memory://{word()}", "research.tasks")
-    with raises(ConfigError, "@queue.handler"):
+    with raises(UsageError, "@queue.handler"):
         queue.start_worker()
     for handler, says in ((work, "async"), (lambda: None, "lambda")):
         with raises(ConfigError, says):
@@ -350,7 +351,7 @@ def test_invalid_usage_is_rejected_immediately():
         queue.register_handler("work", print)
     queue.disconnect()
     for call in (lambda: queue.submit("work"), queue.start_worker, queue.size, queue.handle("an-id").status):
-        with raises(ConfigError, "connect()"):
+        with raises(UsageError, "connect()"):
             call()
     with queue:
         with raises(ConfigError, "priority", 11):
