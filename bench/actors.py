@@ -40,7 +40,10 @@ from tests.services.state import records
 TASKS = compare.RIVALS[0]
 ACTORS = replace(TASKS, command=("-m", "fogactors", "worker", "ours_actors:bench"), queue="actors.bench-actors")
 REDIS_CONFIG = {"appendonly": "yes", "appendfsync": "always", "maxmemory": str(512 << 20)}
-KEYS, SLOW_MESSAGES, TELLERS, ASKERS = 10_000, 5_000, 500, 100
+KEYS = 10_000
+SLOW_MESSAGES = 5_000
+TELLERS = 500
+ASKERS = 100
 WAVE = 50_000
 """The number of idle actors that are created at a time. This keeps their messages from filling the store."""
 
@@ -51,7 +54,8 @@ class Bench:
     """The servers, and the figures of each scenario in each round. `scale` multiplies the numbers of messages."""
 
     def __init__(self, scale: float) -> None:
-        self.scale, self.env = scale, compare.environment()
+        self.scale = scale
+        self.env = compare.environment()
         self.figures: dict[str, list[Figures]] = defaultdict(list)
         self.redis = redis.Redis.from_url(self.env["BENCH_REDIS"], decode_responses=True)
         self.store = create_store(self.env["BENCH_REDIS"], "bench")
@@ -68,7 +72,8 @@ class Bench:
     @contextmanager
     def meter(self, name: str, count: int, cpu_s: Callable[[], Figures]) -> Iterator[None]:
         """Record the rate of `count` messages, and their CPU time in total and by process."""
-        before, started = cpu_s(), time.perf_counter()
+        before = cpu_s()
+        started = time.perf_counter()
         yield
         per_s = count / (time.perf_counter() - started)
         parts = {f"{part}_us": (used - before[part]) / count * 1e6 for part, used in cpu_s().items()}

@@ -62,7 +62,9 @@ from fogactors.wire.topology import RESULTS, TASKS, Binding, Exchange, Queue, To
 CONCURRENCY = (1, 50, 200)
 PREFETCH = 100
 DEADLINE_S = 60.0
-PLAIN, FED, THREADS = "aio-pika", "with the feed", "in threads"
+PLAIN = "aio-pika"
+FED = "with the feed"
+THREADS = "in threads"
 LEAST = {
     ("publish, 200 at a time", "bus"): 5.0,
     ("drain", "bus"): 10.0,
@@ -116,14 +118,16 @@ class Figure:
 
 async def measure(work: Callable[[], Awaitable[object]], count: int) -> Figure:
     gc.collect()
-    wall, cpu = time.perf_counter(), time.process_time()
+    wall = time.perf_counter()
+    cpu = time.process_time()
     async with asyncio.timeout(DEADLINE_S):
         await work()
     return Figure(count / (time.perf_counter() - wall), (time.process_time() - cpu) / count * 1e6)
 
 
 def bodies(count: int, name: str = NOOP) -> list[bytes]:
-    submitter, now = secrets.token_hex(8), datetime.now(UTC)
+    submitter = secrets.token_hex(8)
+    now = datetime.now(UTC)
     return [
         encode(TaskMessage(id=f"{submitter}-{n:x}", name=name, tier=TIER, created=now, origin=QUEUE))
         for n in range(count)
@@ -299,7 +303,9 @@ def report(figures: dict[tuple[str, str], list[Figure]]) -> dict[str, dict[str, 
 
 @asynccontextmanager
 async def rivals_at(amqp_url: str, redis_url: str) -> AsyncGenerator[Rivals]:
-    bus, redis, memory = AmqpBus(amqp_url, name="bench"), create_store(redis_url, "bench"), local_store(Keyspace())
+    bus = AmqpBus(amqp_url, name="bench")
+    redis = create_store(redis_url, "bench")
+    memory = local_store(Keyspace())
     await bus.open()
     await redis.open()
     plain = await aio_pika.connect(amqp_url)
@@ -323,7 +329,8 @@ def main() -> int:
     parser.add_argument("--check", action="store_true", help="fail if something costs much more CPU than it did")
     parser.add_argument("--messages", type=int, default=6000, help="messages of one drain")
     options = parser.parse_args()
-    amqp_url, redis_url = os.environ.get("FOGACTORS_TEST_AMQP_URL"), os.environ.get("FOGACTORS_TEST_REDIS_URL")
+    amqp_url = os.environ.get("FOGACTORS_TEST_AMQP_URL")
+    redis_url = os.environ.get("FOGACTORS_TEST_REDIS_URL")
     if not amqp_url or not redis_url:
         print("no broker or no Redis: python -m tests.services run -- python bench/bus.py", file=sys.stderr)
         return 0

@@ -132,7 +132,8 @@ async def measure(rival: Rival, bus: AmqpBus, environment: dict[str, str]) -> Fi
 
 def environment() -> dict[str, str]:
     """Return the environment of all workers and submitters."""
-    amqp_url, redis_url = os.environ["FOGACTORS_TEST_AMQP_URL"], os.environ["FOGACTORS_TEST_REDIS_URL"]
+    amqp_url = os.environ["FOGACTORS_TEST_AMQP_URL"]
+    redis_url = os.environ["FOGACTORS_TEST_REDIS_URL"]
     return os.environ | {
         "BENCH_AMQP": amqp_url,
         "BENCH_REDIS": redis_url,

@@ -19,7 +19,8 @@ from tests.support.fixtures import VARIABLES
 from tests.support.fog import Fog, Services, apply_topology, connected, own_vhost
 from tests.support.polling import eventually
 
-TASKS, BATCH = 100_000, 5000
+TASKS = 100_000
+BATCH = 5000
 PAINT = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime"
 
 
@@ -45,7 +46,8 @@ async def run_tasks(fog: Fog) -> str:
 async def main(fog: Fog) -> None:
     await apply_topology(fog.services)
     id_ = await run_tasks(fog)
-    url, began = await start_console(fog), time.monotonic()
+    url = await start_console(fog)
+    began = time.monotonic()
     (process,) = (each for each in psutil.Process().children() if each.cmdline()[-1] == "console")
     async with Visitor(url) as visitor:
         await visitor.sign_in()

@@ -49,7 +49,8 @@ class Counting(Actor[int]):
 async def measure(work: Callable[[], Awaitable[None]], count: int) -> tuple[float, float]:
     """Return the messages per second of wall-clock time, and the CPU time per message in microseconds."""
     gc.collect()
-    wall, cpu = time.perf_counter(), time.process_time()
+    wall = time.perf_counter()
+    cpu = time.process_time()
     await work()
     return count / (time.perf_counter() - wall), (time.process_time() - cpu) / count * 1e6
 

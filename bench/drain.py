@@ -67,7 +67,9 @@ def measure(library: str, store: redis.Redis) -> Figure:
     program, *arguments = LIBRARIES[library][0].split()
     before = wait_for(0)
     with worker(Rival(library, "", tuple(arguments), "", TASKS, program=str(programs / program)), variables) as process:
-        first, began, cpu_began = wait_for(before + 0.25 * TASKS), time.perf_counter(), cpu_s(process)
+        first = wait_for(before + 0.25 * TASKS)
+        began = time.perf_counter()
+        cpu_began = cpu_s(process)
         count = wait_for(before + 0.95 * TASKS) - first
         figure = Figure(count / (time.perf_counter() - began), (cpu_s(process) - cpu_began) / count * 1e6)
         wait_for(before + TASKS)

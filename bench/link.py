@@ -32,7 +32,9 @@ sys.path.append(str(Path(__file__).parents[1]))
 from tests.support.proxy import Link, TcpProxy
 
 TIMEOUT_S = 120
-SETTLE_S, IDLE_S, MONTH_S = 130, 600, 30 * 86_400
+SETTLE_S = 130
+IDLE_S = 600
+MONTH_S = 30 * 86_400
 HEADER_BYTES = 52
 """The size of the IPv4 and TCP headers, including the timestamp option."""
 
@@ -77,7 +79,8 @@ async def measure(link: Link, broker_url: str, store_url: str, args: argparse.Na
         os.environ.update(remote if args.remote_submitter else {})
         env = os.environ | remote | {"FOGACTORS_LOG__LEVEL": "warning"}
         async with bench:
-            handle, started = await increment.submit(0), time.monotonic()
+            handle = await increment.submit(0)
+            started = time.monotonic()
             async with await anyio.open_process(command, cwd=Path(__file__).parent, env=env, stderr=None) as worker:
                 try:
                     await handle.result(timeout=TIMEOUT_S)

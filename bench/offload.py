@@ -39,7 +39,9 @@ sys.path.append(str(ROOT := Path(__file__).parents[1]))
 from examples.edge.chart import Point, draw
 from tests.support.proxy import Link, TcpProxy
 
-PHASE_S, OUTAGE_S, DRAIN_S = 20, (120, 150), 150
+PHASE_S = 20
+OUTAGE_S = (120, 150)
+DRAIN_S = 150
 FOGACTORS = "-m", "fogactors"
 WHEN_FULL = """
 import runpy
@@ -101,7 +103,8 @@ class Variant:
         await (await self.analyze.submit(-1, None)).result(timeout=60)
 
     async def submit(self, number: int, at_s: float, data: bytes, deadline: float) -> None:
-        started, place = anyio.current_time(), "unfinished"
+        started = anyio.current_time()
+        place = "unfinished"
         handle = await self.analyze.submit(number, File.from_bytes(data, "image.jpg"))
         with suppress(ResultTimeout):
             place = await handle.result(timeout=deadline - anyio.current_time())
@@ -109,12 +112,11 @@ class Variant:
 
     def row(self) -> str:
         """Return a table row. The latencies are lower bounds if any tasks did not finish in time."""
-        latencies, places = sorted(each.latency_s for each in self.points), Counter(it.place for it in self.points)
+        latencies = sorted(each.latency_s for each in self.points)
+        places = Counter(it.place for it in self.points)
         logs = "".join(each.read_text() for each in self.folder.glob("*.log"))
-        runs, bound = (
-            Counter(line for line in logs.splitlines() if line.startswith("ran ")),
-            "> " * (places["unfinished"] > 0),
-        )
+        runs = Counter(line for line in logs.splitlines() if line.startswith("ran "))
+        bound = "> " * (places["unfinished"] > 0)
         cells = [f"{bound}{seconds:.2f} s" for seconds in (self.mean_s, latencies[len(latencies) * 99 // 100])]
         cells += f"{places['center'] / len(latencies):.0%}", f"{self.link.up.bytes / 1e6:.1f} MB"
         return f"| {' | '.join([self.title, *cells, str(runs.total() - len(runs))])} |"
@@ -168,7 +170,9 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
     async with AsyncExitStack() as stack:
         for number, variant in enumerate(variants):
             await variant.start(stack, folder / str(number))
-        started, at_s, number = anyio.current_time(), 0.0, 0
+        started = anyio.current_time()
+        at_s = 0.0
+        number = 0
         async with anyio.create_task_group() as tasks:
             if args.seconds > OUTAGE_S[1]:
                 tasks.start_soon(cause_outage, variants, started)
@@ -176,7 +180,8 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
                 tasks.start_soon(overload, variant, args.seconds)
             while (at_s := at_s + rng.expovariate(12)) < args.seconds:
                 if at_s // PHASE_S % 2 or rng.random() < 2 / 12:
-                    data, number = rng.randbytes(10_000 if rng.random() < 0.8 else 600_000), number + 1
+                    data = rng.randbytes(10_000 if rng.random() < 0.8 else 600_000)
+                    number = number + 1
                     await anyio.sleep_until(started + at_s)
                     for variant in variants:
                         tasks.start_soon(variant.submit, number, at_s, data, started + args.seconds + DRAIN_S)

@@ -105,7 +105,8 @@ async def run_chain(source: Path, processes: list[psutil.Process]) -> dict[str, 
 
 async def measure(place: str, size_mb: int) -> dict[str, float]:
     async with AsyncExitStack() as stack:
-        folder, url = Path(stack.enter_context(tempfile.TemporaryDirectory())), ""
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        url = ""
         if place == "s3":
             from tests.services.seaweedfs import SeaweedFS
 

@@ -12,7 +12,8 @@ ROW_HEIGHT = 28
 
 def write_table(script: str, table: str) -> None:
     """Replace a script's table in docs/reference/performance.md."""
-    start, end = f"<!-- bench/{script} writes this -->\n", "<!-- until here -->\n"
+    start = f"<!-- bench/{script} writes this -->\n"
+    end = "<!-- until here -->\n"
     before, rest = PAGE.read_text().split(start)
     PAGE.write_text(before + start + table + "\n" + end + rest.split(end, 1)[1])
 
@@ -25,7 +26,8 @@ def write_chart(name: str, panels: Mapping[str, Mapping[str, float]], number_for
         shapes.append(f'<text x="100" y="{y + 14}" font-weight="600">{title}</text>')
         for system, value in values.items():
             y += ROW_HEIGHT
-            width, fill = 420 * value / (max(values.values()) or 1), "#1f7a5c" if system == "fogactors" else "#8a94a0"
+            width = 420 * value / (max(values.values()) or 1)
+            fill = "#1f7a5c" if system == "fogactors" else "#8a94a0"
             shapes += [
                 f'<text x="92" y="{y + 14}" text-anchor="end">{system}</text>',
                 f'<rect x="100" y="{y}" width="{width:.1f}" height="20" rx="2" fill="{fill}"/>',

@@ -41,7 +41,8 @@ from fogactors.wire.topology import REPLIES, RPC, Exchange, Topology
 CONCURRENCY = 100
 PREFETCH = 100
 DEADLINE_S = 60.0
-PLAIN, OURS = "aio-pika", "fogactors"
+PLAIN = "aio-pika"
+OURS = "fogactors"
 
 Call = Callable[[int, int], Awaitable[int]]
 
@@ -165,11 +166,13 @@ async def at_once(call: Call, calls: int) -> Figure:
         for number in left:
             assert await call(number, 1) == number + 1
 
-    wall, cpu = time.perf_counter(), time.process_time()
+    wall = time.perf_counter()
+    cpu = time.process_time()
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         for _ in range(CONCURRENCY):
             group.create_task(caller())
-    wall, cpu = time.perf_counter() - wall, time.process_time() - cpu
+    wall = time.perf_counter() - wall
+    cpu = time.process_time() - cpu
     return Figure(calls / wall, cpu / calls * 1e6)
 
 

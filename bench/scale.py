@@ -37,7 +37,8 @@ async def measure(bus: AmqpBus, environment: dict[str, str], queued: int, worker
     with ExitStack() as stack:
         running = [stack.enter_context(worker(OURS, environment)) for _ in range(workers)]
         await waiting(bus, OURS.queue, queued)
-        began, left = time.perf_counter(), (await bus.inspect(OURS.queue)).ready
+        began = time.perf_counter()
+        left = (await bus.inspect(OURS.queue)).ready
         rest = max(0, left - MEASURED)
         await waiting(bus, OURS.queue, rest)
         took = time.perf_counter() - began

@@ -45,10 +45,12 @@ COLUMNS = {
 
 def load_workload(name: str, seed: int, options: argparse.Namespace) -> Workload:
     if name in GENERATED:
-        jobs, is_sized = workloads.generate(name, options.tasks, seed), name != "steady"
+        jobs = workloads.generate(name, options.tasks, seed)
+        is_sized = name != "steady"
         span_s = options.tasks / options.nodes / TASKS_PER_NODE_S
     else:
-        jobs, is_sized = workloads.read_trace(Path(name), options.cpu_divisor, options.memory_divisor), options.sized
+        jobs = workloads.read_trace(Path(name), options.cpu_divisor, options.memory_divisor)
+        is_sized = options.sized
         span_s = TRACE_SPAN_S
     nodes = workloads.fleet(options.nodes, is_sized=is_sized)
     return workloads.scale(jobs, nodes, span_s=options.span or span_s, load=options.load, is_sized=is_sized)

@@ -50,7 +50,8 @@ async def start_site(stack: AsyncExitStack, folder: Path, token: str, tasks: int
     settings = load(None, {"FOGACTORS_URL": url, "FOGACTORS_UPLINK__TOKEN": token}, default_ok=True)
     journal = await stack.enter_async_context(Journal.open(folder, sync="normal"))
     program = await stack.enter_async_context(Program.start(settings, (), journal=journal, is_shared=True))
-    site, ids = await stack.enter_async_context(Site.start(program, journal, ())), TaskIds()
+    site = await stack.enter_async_context(Site.start(program, journal, ()))
+    ids = TaskIds()
     site.backlog.broker.declare(work_topology(SERVICE))
     submitted = [TaskMessage(id=ids.new(), name="save_reading", created=utc_now()) for _ in range(tasks)]
     for task in submitted:
@@ -71,7 +72,8 @@ async def start_gateway(stack: AsyncExitStack, center: Clients, env: dict[str, s
 
 
 async def read_ids(center: Clients, count: int) -> Counter[str]:
-    found, deliveries = Counter[str](), list[Delivery]()
+    found = Counter[str]()
+    deliveries = list[Delivery]()
     await center.bus.consume(QUEUE, deliveries.append, prefetch=2000)
     while found.total() < count:
         await anyio.sleep(0.005)
@@ -85,7 +87,9 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
     servers = {"BUS__URL": "AMQP_URL", "BUS__MANAGEMENT_URL": "MANAGEMENT_URL", "STORE__URL": "REDIS_URL"}
     env = os.environ | {f"FOGACTORS_{key}": os.environ[f"FOGACTORS_TEST_{name}"] for key, name in servers.items()}
     await apply_topology(settings := load(None, env, default_ok=True))
-    names, sites, expected = [f"s{os.getpid()}-{number:03}" for number in range(args.sites)], [], set()
+    names = [f"s{os.getpid()}-{number:03}" for number in range(args.sites)]
+    sites = []
+    expected = set()
     async with (
         connect(settings, "bench") as center,
         TcpProxy.to_url(settings.bus.url, Link()) as proxy,

@@ -32,7 +32,8 @@ from fogactors import Service, gather
 
 SIZES = (100,) * 90 + (4_000,) * 8 + (60_000,) * 2
 """The distribution of result sizes, in bytes."""
-CLIENTS, BATCH = 8, 50
+CLIENTS = 8
+BATCH = 50
 TICK_S = 2
 STALL_S = 10.0
 REFERENCE_MINUTE = 5
@@ -91,7 +92,8 @@ def running(log: Path, *words: str) -> Iterator[ReadMemory]:
 
 
 async def measure(count: int, processes: dict[str, ReadMemory], ticks: Path) -> list[Minute]:
-    minutes, last_finished = [Minute()], time.monotonic()
+    minutes = [Minute()]
+    last_finished = time.monotonic()
 
     async def run_tasks() -> None:
         nonlocal last_finished
@@ -99,7 +101,8 @@ async def measure(count: int, processes: dict[str, ReadMemory], ticks: Path) -> 
             sizes = random.choices(SIZES, k=BATCH)
             for size, handle in zip(sizes, await soak.submit_many(map(page.call, sizes)), strict=True):
                 assert len(await handle.result(timeout=120)) == size
-                now, minute = time.monotonic(), minutes[-1]
+                now = time.monotonic()
+                minute = minutes[-1]
                 minute.tasks, minute.gap_s, last_finished = (
                     minute.tasks + 1,
                     max(minute.gap_s, now - last_finished),
@@ -143,7 +146,8 @@ def violations(minutes: list[Minute]) -> Iterator[str]:
             yield f"minute {number}: only {minute.flows} flows and {minute.ticks} scheduled runs finished"
         if minute.memory_mib.get("up", 0) >= MAX_UP_MIB:
             yield f"minute {number}: `fogactors up` used {minute.memory_mib['up']} MiB"
-    reference, last = minutes[:REFERENCE_MINUTE][-1], minutes[-1]
+    reference = minutes[:REFERENCE_MINUTE][-1]
+    last = minutes[-1]
     if last.tasks < 0.8 * reference.tasks:
         yield f"throughput fell from {reference.tasks / 60:,.0f} to {last.tasks / 60:,.0f} tasks/s"
     for name, mib in last.memory_mib.items():

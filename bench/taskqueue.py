@@ -44,7 +44,9 @@ from fogactors.wire.work import work_topology
 CONCURRENCY = 100
 PREFETCH = 100
 DEADLINE_S = 60.0
-PLAIN, OURS, STORED = "aio-pika", "fogactors", "with store"
+PLAIN = "aio-pika"
+OURS = "fogactors"
+STORED = "with store"
 
 Run = Callable[[int], Awaitable[None]]
 """A function that submits one task and returns once the broker has confirmed it."""
@@ -88,7 +90,8 @@ class Figure:
 
 @asynccontextmanager
 async def ours(url: str, store: str | None) -> AsyncGenerator[Rival]:
-    name, done = f"bench-{secrets.token_hex(3)}", Done()
+    name = f"bench-{secrets.token_hex(3)}"
+    done = Done()
     async with TaskQueue(url, name, store=store) as worker, TaskQueue(url, name, store=store) as queue:
 
         @worker.handler("t")
@@ -109,7 +112,8 @@ async def ours(url: str, store: str | None) -> AsyncGenerator[Rival]:
 
 @asynccontextmanager
 async def plain(url: str) -> AsyncGenerator[Rival]:
-    name, done = f"work.bench-{secrets.token_hex(3)}", Done()
+    name = f"work.bench-{secrets.token_hex(3)}"
+    done = Done()
     async with await aio_pika.connect(url) as working, await aio_pika.connect(url) as submitting:
         channel = await working.channel()
         await channel.set_qos(prefetch_count=PREFETCH)
@@ -150,7 +154,8 @@ async def one_by_one(rivals: dict[str, Rival], tasks: int) -> dict[str, float]:
     gc.collect()
     for number in range(tasks):
         for who, rival in rivals.items():
-            began, wanted = time.perf_counter(), rival.done.count + 1
+            began = time.perf_counter()
+            wanted = rival.done.count + 1
             await rival.submit(number)
             await rival.done.reach(wanted)
             took[who].append(time.perf_counter() - began)
@@ -159,18 +164,21 @@ async def one_by_one(rivals: dict[str, Rival], tasks: int) -> dict[str, float]:
 
 async def at_once(rival: Rival, tasks: int) -> Figure:
     gc.collect()
-    left, wanted = iter(range(tasks)), rival.done.count + tasks
+    left = iter(range(tasks))
+    wanted = rival.done.count + tasks
 
     async def submitter() -> None:
         for number in left:
             await rival.submit(number)
 
-    wall, cpu = time.perf_counter(), time.process_time()
+    wall = time.perf_counter()
+    cpu = time.process_time()
     async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
         for _ in range(CONCURRENCY):
             group.create_task(submitter())
         group.create_task(rival.done.reach(wanted))
-    wall, cpu = time.perf_counter() - wall, time.process_time() - cpu
+    wall = time.perf_counter() - wall
+    cpu = time.process_time() - cpu
     return Figure(tasks / wall, cpu / tasks * 1e6)
 
 

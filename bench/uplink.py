@@ -58,18 +58,21 @@ async def wait_for(center: Session, count: int, suffix: str = "") -> float:
 async def drain(center: Session, proxy: TcpProxy, args: argparse.Namespace) -> None:
     await hub.submit_many(save_reading.call("freezer", -18.5) for _ in range(args.tasks))
     proxy.refusing = False
-    started, sent = await wait_for(center, 1), proxy.link.up.bytes
+    started = await wait_for(center, 1)
+    sent = proxy.link.up.bytes
     halfway = await wait_for(center, args.tasks // 2)
     await save_reading.options(priority="high").submit("fire", 400)
     urgent_s = await wait_for(center, 1, ".high") - halfway
-    seconds, sent = await wait_for(center, args.tasks) - started, proxy.link.up.bytes - sent
+    seconds = await wait_for(center, args.tasks) - started
+    sent = proxy.link.up.bytes - sent
     print(f"{args.tasks} tasks in {seconds:.1f} s: {args.tasks / seconds:.0f}/s, {sent / args.tasks:.0f} bytes each")
     print(f"{8e-6 * sent / seconds / args.mbit:.0%} of the bandwidth; the high-priority task took {urgent_s:.2f} s")
 
 
 async def alarm(center: Session, proxy: TcpProxy, args: argparse.Namespace) -> None:
     await archive.submit(File.from_bytes(os.urandom(20_000_000), "door.mp4"))
-    proxy.refusing, delays = False, []
+    proxy.refusing = False
+    delays = []
     await eventually(lambda: proxy.link.up.bytes > 100_000, "the upload", 60)
     for count in range(1, 21):
         await anyio.sleep(1.5)
@@ -92,7 +95,8 @@ async def flap(center: Session, proxy: TcpProxy, args: argparse.Namespace) -> No
     async with background(interrupt):
         started = time.monotonic()
         seconds = await wait_for(center, 1) - started
-    up, down = proxy.link.up.bytes, proxy.link.down.bytes
+    up = proxy.link.up.bytes
+    down = proxy.link.down.bytes
     print(f"5 MB in {seconds:.0f} s: {up / size - 1:.1%} extra bytes sent, {(up + down) / size - 1:.1%} with replies")
 
 

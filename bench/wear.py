@@ -26,7 +26,8 @@ from fogactors.testing import eventually
 SETTLE_S = 70
 """The time in seconds until the site is idle. Store maintenance can run up to a minute after the last task."""
 
-hub, site = Service("hub"), Service("site")
+hub = Service("hub")
+site = Service("site")
 
 
 @hub.task(name="forwarded")
@@ -40,7 +41,8 @@ async def local(sensor: str, celsius: float) -> None: ...
 @asynccontextmanager
 async def up(service: Service, folder: Path, *options: str) -> AsyncGenerator[tuple[psutil.Process, str]]:
     """Run a service with `fogactors up`, and yield the process and its URL."""
-    data, here = folder / service.name, Path(__file__).parent
+    data = folder / service.name
+    here = Path(__file__).parent
     command = [sys.executable, "-m", "fogactors", "up", f"wear:{service.name}", "--data", data, *options]
     async with await anyio.open_process(command, cwd=here, stderr=subprocess.DEVNULL) as process:
         try:

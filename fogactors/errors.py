@@ -68,7 +68,8 @@ class ConfigError(FogError):
         self, message: str | None = None, *, code: ErrorCode | None = None, key: str = "", source: str = ""
     ) -> None:
         super().__init__(f"{source}: {message}" if source else message, code=code)
-        self.key, self.source = key, source
+        self.key = key
+        self.source = source
 
 
 class SpecError(ConfigError):

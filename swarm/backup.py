@@ -225,7 +225,8 @@ def missing_from(existing: str, copy: str) -> bytes:
     Importing the entire backup would leave existing queues unchanged, but it would overwrite policies, parameters and
     the attributes of virtual hosts.
     """
-    live, kept = read_json(existing), read_json(copy)
+    live = read_json(existing)
+    kept = read_json(copy)
     missing: dict[str, list[Any]] = {}
     for part, named_by in _RESTORED.items():
 

@@ -139,7 +139,8 @@ def wait_replication(
     Raises:
         DockerFailed: Redis still has problems after `timeout` seconds.
     """
-    deadline, reported = time.monotonic() + timeout, ""
+    deadline = time.monotonic() + timeout
+    reported = ""
     while True:
         try:
             found = replication(docker, name)
@@ -165,7 +166,8 @@ def deploy(docker: Docker, wanted: Deployment, services: Collection[str] | None 
         services: The services to deploy, or `None` for all services.
     """
     with tempfile.TemporaryDirectory(prefix="fog-stack-") as temp_dir:
-        folder, stack = Path(temp_dir), wanted.stack
+        folder = Path(temp_dir)
+        stack = wanted.stack
         if services is None and stack.is_replicated:
             services = stack.services
         files = list(stack.files) if services is None else stack.only(services, folder)
@@ -309,7 +311,8 @@ def _password_rounds(docker: Docker, wanted: Deployment) -> list[Deployment]:
 
     To change their password, the members first accept the new one, then use it, and finally stop accepting the old one.
     """
-    used, accepted = variable(PEER_USED), variable(PEER_ACCEPTED)
+    used = variable(PEER_USED)
+    accepted = variable(PEER_ACCEPTED)
     members = docker.inspect("service", *(f"{wanted.name}_{name}" for name in wanted.stack.stores))
     old = next((name for name in in_use(members, PEER_USED) if name != wanted.variables[used]), None)
     if old is None:
@@ -387,7 +390,8 @@ def _view(docker: Docker, wanted: Deployment) -> BrokerView:
 
 def wait_cluster(docker: Docker, wanted: Deployment, timeout: float, report: Reporter) -> None:
     """Wait until the broker cluster is healthy. Raises `DockerFailed` with the problems after `timeout` seconds."""
-    deadline, reported = time.monotonic() + timeout, ""
+    deadline = time.monotonic() + timeout
+    reported = ""
     while True:
         asked_at = time.monotonic()
         try:

@@ -154,7 +154,9 @@ def nodes(docker: Docker) -> list[SwarmNode]:
 
 
 def _node(found: Mapping[str, Any]) -> SwarmNode:
-    spec, status, manager = _part(found, "Spec"), _part(found, "Status"), _part(found, "ManagerStatus")
+    spec = _part(found, "Spec")
+    status = _part(found, "Status")
+    manager = _part(found, "ManagerStatus")
     description = _part(found, "Description")
     resources = _part(description, "Resources")
     return SwarmNode(
@@ -245,7 +247,8 @@ def _state(
 
 
 def _is_current(spec: Mapping[str, Any], template: Mapping[str, Any]) -> bool:
-    ours, theirs = _part(spec, "ContainerSpec"), _part(template, "ContainerSpec")
+    ours = _part(spec, "ContainerSpec")
+    theirs = _part(template, "ContainerSpec")
     same = all(ours.get(key) == theirs.get(key) for key in _RESTARTS)
     return same and spec.get("ForceUpdate", 0) == template.get("ForceUpdate", 0)
 
@@ -272,7 +275,8 @@ def wait_converged(
     Raises:
         DockerFailed: Tasks are still missing after the timeout, or Docker paused or rolled back an update.
     """
-    deadline, reported = time.monotonic() + timeout, ""
+    deadline = time.monotonic() + timeout
+    reported = ""
     while True:
         try:
             states = [state for state in service_states(docker, stack) if state.name in names]

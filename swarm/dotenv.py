@@ -63,7 +63,9 @@ def parse(text: str, environment: Mapping[str, str]) -> Iterator[Assignment]:
         named = _NAME.match(text, at)
         if named is None:
             raise ValueError(f"line {line}: expected NAME=value")
-        name, start, at = named[1], named.start(1), named.end()
+        name = named[1]
+        start = named.start(1)
+        at = named.end()
         unset: list[str] = []
         try:
             if named[2] is None:

@@ -148,7 +148,8 @@ def view_of(status: Mapping[str, Any], queues: Sequence[Mapping[str, Any]], size
     short: dict[str, tuple[str, ...]] = {}
     for queue in replicated:
         # A column that does not apply to a queue is an empty string.
-        members, online = set(queue.get("members") or ()), set(queue.get("online") or ())
+        members = set(queue.get("members") or ())
+        online = set(queue.get("online") or ())
         if len(members) < size or members - online:
             short[queue["name"]] = tuple(sorted(members - online))
     partitions: Mapping[str, Sequence[str]] = status.get("partitions") or {}  # An empty value may be a list.

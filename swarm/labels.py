@@ -209,7 +209,8 @@ def _free(place: str, found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode
 
 
 def _changes(place: str, chosen: Mapping[str, SwarmNode], found: Sequence[SwarmNode]) -> list[Change]:
-    node, wanted = chosen[place], PLACEMENTS[place]
+    node = chosen[place]
+    wanted = PLACEMENTS[place]
     changes: list[Change] = []
     for other in found:
         # Nodes without a placement keep their `fog` label, because the operator may have added them to a tier.

@@ -111,7 +111,8 @@ def missing(
         ConfigError: The swarm already has a secret for a missing password, which means that another `.env` file
             contains it. A new password would lock clients out of the running servers.
     """
-    renew, existing = set(renew), list(existing)
+    renew = set(renew)
+    existing = list(existing)
     unknown = sorted(renew - PASSWORDS.keys())
     if unknown:
         raise ConfigError(f"unknown password {unknown[0]}; expected one of {', '.join(PASSWORDS)}")

@@ -135,7 +135,8 @@ def _killing(process: subprocess.Popen[bytes]) -> Iterator[subprocess.Popen[byte
 
 def warm_up(fleet: Fleet, workload: Workload) -> None:
     """Wait until every worker has run a job, and every queue has been used."""
-    deadline, nodes = time.monotonic() + DEADLINE_S, workload.nodes
+    deadline = time.monotonic() + DEADLINE_S
+    nodes = workload.nodes
     kinds = {(job.priority, round(job.cpu), job.memory_mb.bit_length()): job for job in workload.jobs}
     samples = [job._replace(duration_s=0.02) for job in kinds.values()]
     filler = [Job(0, 0.1, memory_mb=int(workload.is_sized))] * sum(node.cpu for node in nodes)

@@ -65,7 +65,8 @@ def idle_slot_s(workload: Workload, runs: Sequence[Run]) -> float:
         if overdue:
             usable = _pack(overdue.values(), free_cpu, free_mb) if workload.is_sized else min(len(overdue), free_slots)
             total += max(usable, 0) * (now_s - previous_s)
-        previous_s, job = now_s, jobs[index]
+        previous_s = now_s
+        job = jobs[index]
         if kind == _OVERDUE:
             overdue[index] = job
             continue
@@ -79,7 +80,9 @@ def idle_slot_s(workload: Workload, runs: Sequence[Run]) -> float:
 
 def _pack(jobs: Iterable[Job], free_cpu: list[float], free_mb: list[int]) -> float:
     """Return the number of cores that the jobs would use if each were placed on the first node that it fits."""
-    free_cpu, free_mb, used = free_cpu.copy(), free_mb.copy(), 0.0
+    free_cpu = free_cpu.copy()
+    free_mb = free_mb.copy()
+    used = 0.0
     for job in jobs:
         for node, cpu in enumerate(free_cpu):
             if job.cpu <= cpu + 1e-9 and job.memory_mb <= free_mb[node]:

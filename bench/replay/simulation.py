@@ -105,7 +105,8 @@ class Worker:
     """The counterpart of `TierExecutor`. It reports events to the state machine, and carries out its instructions."""
 
     def __init__(self, simulation: Simulation, index: int) -> None:
-        node, is_sized = simulation.workload.nodes[index], simulation.workload.is_sized
+        node = simulation.workload.nodes[index]
+        is_sized = simulation.workload.is_sized
         capacity = Capacity(Amount(node.cpu, node.memory_mb), concurrency=0 if is_sized else node.cpu)
         sources: list[Source[Entry]] = []
         for priority, (precedence, placement) in product(PRIORITIES, enumerate(simulation.placements)):
@@ -113,7 +114,8 @@ class Worker:
                 need = capacity.need(_TIERS.largest, least.cpu or None, least.memory_mb or None)
                 is_preferred = placement.always_fits(capacity.size)
             else:
-                need, is_preferred = capacity.need(_TIERS.get(placement.size)), placement.size == _TIERS.largest.name
+                need = capacity.need(_TIERS.get(placement.size))
+                is_preferred = placement.size == _TIERS.largest.name
             sources.append(Source(f"{priority}.{placement}", placement.size, priority, need, precedence, is_preferred))
         self._simulation = simulation
         self._index = index
@@ -149,7 +151,8 @@ class Worker:
         self._step()
 
     def _settle(self, task: Entry) -> None:
-        simulation, subscription = self._simulation, task.subscription
+        simulation = self._simulation
+        subscription = task.subscription
         requeued = task.key if isinstance(task.outcome, Returned) else None
         simulation.send(simulation.queues[subscription.source.queue].settle, self._consumers[subscription], requeued)
         self._state.settled(task, simulation.now)
@@ -161,8 +164,10 @@ class Worker:
             self._step()
 
     def _step(self) -> None:
-        simulation, state = self._simulation, self._state
-        now, round_trip_s = simulation.now, simulation.round_trip_s
+        simulation = self._simulation
+        state = self._state
+        now = simulation.now
+        round_trip_s = simulation.round_trip_s
         for instruction in state.step(now):
             if isinstance(instruction, tuple):
                 action, task = instruction
@@ -228,7 +233,10 @@ class Simulation:
         Raises:
             RuntimeError: The workers stopped making progress.
         """
-        jobs, events, runs, cpu_s = self.workload.jobs, self._events, self.runs, time.process_time()
+        jobs = self.workload.jobs
+        events = self._events
+        runs = self.runs
+        cpu_s = time.process_time()
         serial_s = sum(job.duration_s for job in jobs) / min(node.speed for node in self.workload.nodes)
         deadline = jobs[-1].arrival_s + serial_s + len(jobs) * (1 + 10 * self.round_trip_s)
         self.after(jobs[0].arrival_s - self.now, self._submit, 0)

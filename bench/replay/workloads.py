@@ -91,10 +91,12 @@ def generate(kind: str, count: int, seed: int) -> list[Job]:
         count: The number of jobs.
         seed: The seed of the random number generator.
     """
-    rng, now = random.Random(seed), 0.0
+    rng = random.Random(seed)
+    now = 0.0
     jobs: list[Job] = []
     while len(jobs) < count:
-        cpu, memory_mb = 1.0, 0
+        cpu = 1.0
+        memory_mb = 0
         if kind != "steady":
             cpu = rng.choice((0.25, 0.5, 1.0, 1.0, 1.5, 2.0, 3.0, 4.0))
             memory_mb = int(cpu * rng.choice((256, 1024, 1536, 2048, 3072)))

@@ -13,7 +13,9 @@ import statistics  # noqa: E402
 import sys  # noqa: E402
 import uuid  # noqa: E402
 
-LIBRARY, AMQP_URL, REDIS_URL = os.environ["BENCH_LIBRARY"], os.environ["BENCH_AMQP"], os.environ["BENCH_REDIS"]
+LIBRARY = os.environ["BENCH_LIBRARY"]
+AMQP_URL = os.environ["BENCH_AMQP"]
+REDIS_URL = os.environ["BENCH_REDIS"]
 QUEUE = f"bench-everyday-{LIBRARY}"
 TIMEOUT_S = 120
 
@@ -100,7 +102,8 @@ else:  # Plain pika and redis-py show what the servers alone cost.
 
 def timed(function, count: int) -> tuple[float, float]:
     """Submit tasks one at a time, read their results, and return the elapsed time and the CPU time per task."""
-    began, cpu_began = time.perf_counter(), time.process_time()
+    began = time.perf_counter()
+    cpu_began = time.process_time()
     for handle in [submit(function) for _ in range(count)]:
         result(handle)
     return (time.perf_counter() - began) / count, (time.process_time() - cpu_began) / count

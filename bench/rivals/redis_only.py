@@ -3,7 +3,8 @@
 import os
 import sys
 
-LIBRARY, URL = os.environ["BENCH_LIBRARY"], os.environ["BENCH_REDIS"]
+LIBRARY = os.environ["BENCH_LIBRARY"]
+URL = os.environ["BENCH_REDIS"]
 BATCH = 1000
 
 

@@ -5,7 +5,10 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 COLORS = {"site": "#1f7a5c", "center": "#d98a00", "unfinished": "#8a94a0"}
-WIDTH, HEIGHT, LEFT, TOP = 640, 130, 56, 30
+WIDTH = 640
+HEIGHT = 130
+LEFT = 56
+TOP = 30
 DECADES = -1, 0, 1, 2
 """The latency axis is logarithmic, and has a line at each of these powers of ten."""
 

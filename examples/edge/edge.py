@@ -13,12 +13,15 @@ from fogactors import Durable, File, Service
 
 site = Service("site")
 
-WIDTH, HEIGHT = 320, 240
+WIDTH = 320
+HEIGHT = 240
 SENSORS = ("thermometer", "camera")
 SILENCE_S = 3
 
 sent = Counter[str]()
-measuring, stopped, camera_unplugged = asyncio.Lock(), asyncio.Event(), asyncio.Event()
+measuring = asyncio.Lock()
+stopped = asyncio.Event()
+camera_unplugged = asyncio.Event()
 
 
 @site.actor

@@ -128,7 +128,8 @@ async def tally(name: str) -> bool:
 
 async def analyze_photos(url: str, cable: Cable, chart: Path) -> None:
     """Submit photos at a site in two bursts, cut the uplink during the second one, and plot the results."""
-    points, outage_s = list[Point](), []
+    points = list[Point]()
+    outage_s = []
 
     async def submit(photo: Path) -> None:
         submitted = time.monotonic()
@@ -189,7 +190,8 @@ async def main(folder: Path, chart: Path) -> bool:
                 up(folder / name, "edge:site", "--join", str(token), "--concurrency", "1")
             )
 
-        north, south = await enroll("north", proxy.sockets[0].getsockname()[1]), await enroll("south", cable.port)
+        north = await enroll("north", proxy.sockets[0].getsockname()[1])
+        south = await enroll("south", cable.port)
         os.environ["FOGACTORS_URL"] = center
         async with hub:
             await show(north)

@@ -29,11 +29,13 @@ def thumbnail(photo: File) -> File:
 
 @photos.task
 def contact_sheet(thumbnails: list[Outcome[File]], names: list[str]) -> File:
-    columns, cell = math.ceil(math.sqrt(len(names))), SIZE + MARGIN
+    columns = math.ceil(math.sqrt(len(names)))
+    cell = SIZE + MARGIN
     sheet = Image.new("RGB", (columns * cell + MARGIN, math.ceil(len(names) / columns) * cell + MARGIN), "#222")
     draw = ImageDraw.Draw(sheet)
     for at, (name, outcome) in enumerate(zip(names, thumbnails, strict=True)):
-        left, top = MARGIN + at % columns * cell, MARGIN + at // columns * cell
+        left = MARGIN + at % columns * cell
+        top = MARGIN + at // columns * cell
         if outcome.value is None:
             draw.text((left + SIZE / 2, top + SIZE / 2), "This file is not an image.", "salmon", anchor="mm")
         else:

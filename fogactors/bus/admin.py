@@ -131,7 +131,8 @@ class BrokerAdmin:
         RabbitMQ reports its dead letter settings only to `rabbitmqctl`, so this method tests the behavior. It uses
         temporary queues and exchanges whose names start with `prefix`.
         """
-        name, purpose = f"{prefix}.{random_hex(16)}", "test dead-lettering"
+        name = f"{prefix}.{random_hex(16)}"
+        purpose = "test dead-lettering"
         arguments: dict[str, Any] = {
             "x-queue-type": "quorum",
             "x-message-ttl": 0,
@@ -258,7 +259,8 @@ def _outgoing(message: Message) -> aio_pika.Message:
 def _operation(purpose: str, timeout: float) -> Generator[None]:
     """Apply a timeout to aio-pika calls, and convert their errors to `BusError`."""
     task = cast("asyncio.Task[Any]", asyncio.current_task())
-    cancellations, token = task.cancelling(), _in_operation.set(True)
+    cancellations = task.cancelling()
+    token = _in_operation.set(True)
     try:
         with anyio.fail_after(timeout):
             yield

@@ -115,7 +115,9 @@ class CommandClient:
         with anyio.move_on_after(BUS_TIMEOUT_S):
             await self._bus.wait_open()
         await self._replies.open()
-        id_, key, exchange = self._replies.new_id(), self._replies.key, command_exchange(command)
+        id_ = self._replies.new_id()
+        key = self._replies.key
+        exchange = command_exchange(command)
         control = Control(
             id=id_,
             command=command,

@@ -33,7 +33,8 @@ async def retry_publish(bus: Bus, publish: Callable[[], Awaitable[T]], timeout_s
         BusError: The connection is lost, or the next attempt would start more than `timeout_s` seconds after the
             first failure.
     """
-    delay_s, deadline = FIRST_RETRY_S, math.inf
+    delay_s = FIRST_RETRY_S
+    deadline = math.inf
     while True:
         try:
             return await publish()

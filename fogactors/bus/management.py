@@ -83,7 +83,8 @@ class Management:
         """
         base, user, password = _parsed(url)
         # Disable `trust_env`, because a proxy configured for internet access should not be used to reach the broker.
-        login, trusted = httpx2.BasicAuth(user, password), _tls_verify(url)
+        login = httpx2.BasicAuth(user, password)
+        trusted = _tls_verify(url)
         async with httpx2.AsyncClient(
             base_url=base, auth=login, timeout=TIMEOUT_S, trust_env=False, verify=trusted
         ) as client:
@@ -130,7 +131,8 @@ class Management:
 
     async def put_site_user(self, site: str, password: str) -> None:
         """Create a site's user or change its password, and close its connections."""
-        user, may = quote(site_login(site), safe=""), site_permissions(site)
+        user = quote(site_login(site), safe="")
+        may = site_permissions(site)
         call = partial(self._call, needs="the administrator tag")
         await call("PUT", f"/api/users/{user}", json={"password": password, "tags": SITE_TAG})
         for limit, value in SITE_LIMITS.items():
@@ -254,7 +256,8 @@ def _parsed(url: str) -> tuple[str, str, str]:
         parts = urlsplit(url)
         port = parts.port or (15671 if parts.scheme == "https" else 15672)
     except ValueError:
-        parts, port = urlsplit(""), 0
+        parts = urlsplit("")
+        port = 0
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ConfigError("[bus] management_url must be a URL such as http://user:password@host:15672")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
@@ -299,7 +302,8 @@ def _entity_differences(what: str, name: str, kind: str, actual: dict[str, Any] 
 
 
 def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterator[Difference]:
-    name, wanted = policy_name(queue.name), policy_definition(queue)
+    name = policy_name(queue.name)
+    wanted = policy_definition(queue)
     ours = next((each for each in policies if each["name"] == name), None)
     if ours is None:
         if wanted:
@@ -340,7 +344,8 @@ def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[d
     """
     if not actual.get("operator_policy"):
         return
-    wanted, in_force = policy_definition(queue), actual["effective_policy_definition"]
+    wanted = policy_definition(queue)
+    in_force = actual["effective_policy_definition"]
     todo = f"the operator policy {actual['operator_policy']} sets this: ask the broker's administrator to change it"
     # If the queue's regular policy has the same value, the operator policy is not the cause.
     ordinary = next((each["definition"] for each in policies if each["name"] == actual.get("policy")), wanted)

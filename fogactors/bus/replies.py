@@ -68,7 +68,8 @@ class ReplyQueue(Generic[R]):
         async with self._lock:
             if self.is_open:
                 return
-            bus, connection = self._bus, self._bus.stats.connections
+            bus = self._bus
+            connection = self._bus.stats.connections
             # Use new names for each connection, because the broker may keep a lost connection's queues for a while.
             suffix = f"{self._id}-{connection:x}"
             self.key = reply_key(bus.user, suffix)
@@ -95,6 +96,7 @@ class ReplyQueue(Generic[R]):
             request.on_reply(delivery)
 
     async def _ack(self) -> None:
-        deliveries, self._unacked = self._unacked, []
+        deliveries = self._unacked
+        self._unacked = []
         for delivery in deliveries:
             await delivery.ack()

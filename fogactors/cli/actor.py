@@ -108,11 +108,13 @@ async def send(
     """Send a message to an actor.
 
     Use --wait to find mistakes: a message that no worker accepts blocks the actor until it is skipped or times out."""
-    settings, encoded = remote_settings(), Raw(to_json(task_arguments(arguments, args)))
+    settings = remote_settings()
+    encoded = Raw(to_json(task_arguments(arguments, args)))
     if idempotency_key is not None:
         check_key("idempotency key", idempotency_key)
     message = ActorMessage(id=random_hex(12), address=address, method=method, args=encoded)
-    message.timeout_s, message.idempotency_key = timeout * wait, idempotency_key
+    message.timeout_s = timeout * wait
+    message.idempotency_key = idempotency_key
     async with remote_store("actor", settings) as store:
         name = "/".join(address.split("/")[:2])
         if address.count("/") > 1 and name not in (await ActorInspection(store).summary())[0]:

@@ -99,7 +99,8 @@ async def _set_paused(patterns: list[str], executors: str | None, json: bool, *,
             raise ConfigError(
                 f"no task queue matches {' or '.join(patterns)}; run `fogactors queues --all` to list the queues"
             )
-        store, bus = await clients.open_store(), await clients.open_bus()
+        store = await clients.open_store()
+        bus = await clients.open_bus()
         await set_paused(store, CommandClient(bus), names, paused=paused)
     print_result(json, {done: names}, f"{done} {', '.join(names)}")
 

@@ -123,7 +123,8 @@ async def show(
 
     Exits 1 if the body is no longer available."""
     async with _operator(remote_settings()) as operator:
-        entry, dead_letter = await operator.get(id), None
+        entry = await operator.get(id)
+        dead_letter = None
         try:
             dead_letter = await operator.read(entry)
         except DeadLetterMissing as error:
@@ -337,8 +338,10 @@ async def _operator(
 ) -> AsyncGenerator[Operator]:
     """Connect to the broker and Redis, and yield an `Operator` created with `options`."""
     async with connect(settings, "dlq") as clients:
-        store, bus = await clients.open_store(), await clients.open_bus()
-        timeout_s, ttl_s = settings.bus.publish_timeout_s, settings.store.result_ttl_s
+        store = await clients.open_store()
+        bus = await clients.open_bus()
+        timeout_s = settings.bus.publish_timeout_s
+        ttl_s = settings.store.result_ttl_s
         yield Operator(bus, store, publish_timeout_s=timeout_s, result_ttl_s=ttl_s, report=report, **options)
 
 
@@ -450,7 +453,8 @@ def definition_of(dead_letter: DeadLetter, services: Mapping[str, Registry]) -> 
     Raises:
         UnknownTask: The task has not been imported.
     """
-    name, queue = task_of(dead_letter).name, dead_letter.origin or ""
+    name = task_of(dead_letter).name
+    queue = dead_letter.origin or ""
     if not queue.startswith(WORK_PREFIX):
         return default_registry.get(name)
     service = queue.removeprefix(WORK_PREFIX).partition(".")[0]

@@ -34,7 +34,8 @@ async def print_table(batches: AsyncIterable[list[DeadLetterEntry]], now: dateti
     The column widths are computed from the first batch, so that the whole list does not have to be held in memory.
     """
     columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
-    count, widths = 0, list[int]()
+    count = 0
+    widths = list[int]()
     async for entries in batches:
         rows = [_row(entry, now) for entry in entries]
         if not count:
@@ -46,7 +47,8 @@ async def print_table(batches: AsyncIterable[list[DeadLetterEntry]], now: dateti
 
 
 def _row(entry: DeadLetterEntry, now: datetime) -> tuple[str, ...]:
-    name, queue = entry.name or "-", entry.queue or "-"
+    name = entry.name or "-"
+    queue = entry.queue or "-"
     texts = (entry.id, entry.state, entry.reason, name, queue, str(entry.attempts), age(entry.last, now), entry.error)
     return tuple(printable(text) for text in texts)
 

@@ -76,7 +76,8 @@ def progress_bars() -> Generator[None]:
     from fogactors.runtime.observe.terminal import create_console
 
     columns = (*Progress.get_default_columns(), DownloadColumn(binary_units=True), TransferSpeedColumn())
-    bars, rows = Progress(*columns, console=create_console(stderr=True), transient=True), dict[str, TaskID]()
+    bars = Progress(*columns, console=create_console(stderr=True), transient=True)
+    rows = dict[str, TaskID]()
 
     def report(each: Transfer) -> None:
         if (key := each.direction + each.id) not in rows:

@@ -40,7 +40,8 @@ async def list_(
 ) -> None:
     """List the unfinished flows, largest first. To cancel one, run `fogactors cancel ID`."""
     async with remote_store("flow") as store:
-        found, now = await unfinished(store, limit + 1), store.clock.now()
+        found = await unfinished(store, limit + 1)
+        now = store.clock.now()
     if json:
         print_json(found[:limit])
     elif found:
@@ -74,7 +75,8 @@ async def resume(flow_id: Id, json: Json = False) -> int:
     Exits 1 if the flow is running, has succeeded or was cancelled."""
     settings = remote_settings()
     async with connect(settings, "flow") as clients:
-        store, bus = await clients.open_store(), await clients.open_bus()
+        store = await clients.open_store()
+        bus = await clients.open_bus()
         is_resumed = await Operator(bus, store, result_ttl_s=settings.store.result_ttl_s).resume_flow(flow_id)
     outcome = "was resumed" if is_resumed else "was not resumed, because it is running, has succeeded or was cancelled"
     print_result(json, {"id": flow_id, "resumed": is_resumed}, f"{flow_id} {outcome}")

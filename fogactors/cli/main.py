@@ -63,7 +63,8 @@ def _load(name: str, target: str, panel: str) -> TyperCommand | TyperGroup:
     found = getattr(import_module(f"fogactors.cli.{module}"), attribute)
     if isinstance(found, typer.Typer):
         group = get_group(found)
-        group.name, group.rich_help_panel = name, panel
+        group.name = name
+        group.rich_help_panel = panel
         return group
     alone = typer.Typer(add_completion=False)
     alone.command(name, rich_help_panel=panel, context_settings={"allow_extra_args": name in _EXTRA_ARGS})(found)

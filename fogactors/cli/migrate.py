@@ -52,7 +52,8 @@ async def migrate(
         store = with_tls(store, settings.tls)
         if not is_redis_url(store):
             raise ConfigError("--store must be a Redis URL, such as redis://user:password@host/0")
-    counts, final = Counter[str](), dict[str, MigrationProgress]()
+    counts = Counter[str]()
+    final = dict[str, MigrationProgress]()
     async with _source(settings, to, data) as run:
         for step in (MigrationStep(part=part, to=to, store=store) for part in ("store", "queues", "letters")):
             moved = await run(step)
@@ -62,7 +63,8 @@ async def migrate(
                 moved = await run(replace(step, after=moved.after))
                 counts.update(moved.counts)
             final[step.part] = moved
-    copied, last = final["store"], final["queues"]
+    copied = final["store"]
+    last = final["queues"]
     lines = [f"{count:>9,}  {name}" for name, count in counts.items() if count]
     omitted = {"conflicts": copied.conflicts, "payload_bytes": copied.payload_bytes}
     remaining = {key: value for key, value in omitted.items() if value}

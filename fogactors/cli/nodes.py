@@ -40,7 +40,8 @@ def list_by_default(context: typer.Context, json: Json = False) -> None:
 @in_loop
 async def _list(json: bool) -> int:
     async with remote_store("nodes") as store:
-        beats, now = await store.heartbeats(), store.clock.now()
+        beats = await store.heartbeats()
+        now = store.clock.now()
         if not json and (states := await read_nodes(store, beats)):
             create_console().print(node_table(states, now), "")
     if json:
@@ -84,7 +85,8 @@ def node_table(states: Sequence[NodeState], now: datetime) -> PlainTable:
 
 
 def _node_cells(node: NodeState, now: datetime) -> dict[str, str | Text]:
-    condition, ago_s = condition_of(node), int((now - node.at).total_seconds())
+    condition = condition_of(node)
+    ago_s = int((now - node.at).total_seconds())
     return {
         "node": node.name,
         "state": condition if condition == "up" else Text(condition.upper(), style="bold red"),

@@ -41,8 +41,10 @@ class SourceWatcher:
     """
 
     def __init__(self, targets: Iterable[str], data: Path | None = None) -> None:
-        roots, config = _source_directories(targets), state.config or Path(DEFAULT_FILE)
-        self._stop, self._changed = threading.Event(), deque[Path]()
+        roots = _source_directories(targets)
+        config = state.config or Path(DEFAULT_FILE)
+        self._stop = threading.Event()
+        self._changed = deque[Path]()
         changes = _changes(roots, data and data.resolve(), config, self._stop)
         self._changed += next(changes)
         self._thread = threading.Thread(target=self._collect, args=(changes,), name="fogactors reload", daemon=True)
@@ -86,7 +88,8 @@ def _changes(roots: Sequence[Path], data: Path | None, config: Path, stop: threa
         ):
             paths = sorted({Path(name) for _, name in events})
             changed = [path for path in paths if any(is_source(path, root, data) for root in roots)]
-            previous, content = content, _read(config)
+            previous = content
+            content = _read(config)
             yield changed if content == previous else [config, *changed]
     except OSError as error:
         raise ConfigError(

@@ -31,7 +31,8 @@ async def list_(
     """List the schedules with their next and last runs."""
     settings = remote_settings()
     async with _connected(settings) as client:
-        found, now = await client.list(service), await client.now()
+        found = await client.list(service)
+        now = await client.now()
     if json:
         print_json(found)
     elif found:

@@ -247,7 +247,8 @@ def up(
     targets = with_celery(services, celery, queues, pool, no_beat)
     job = WorkerCommand("up", targets, imports, options, labels, tier, reload)
     with Application.load(job, data) as application:
-        settings, manifest = job.settings(), application.manifest
+        settings = job.settings()
+        manifest = application.manifest
         job.size(settings)
         if (data is not None or memory or address) and not settings.bus.is_embedded:
             raise ConfigError(
@@ -400,9 +401,12 @@ async def _serve(
 
     async with background(stopping.watch_signals), AsyncExitStack() as stack:
         probes = probing(settings.probe.host, settings.probe.port, dead_s=settings.heartbeat.loop_dead_s)
-        health, reachable, site = stack.enter_context(probes), settings, None
+        health = stack.enter_context(probes)
+        reachable = settings
+        site = None
         if roles:
-            label, is_gateway = f"{settings.node.name}/{name}", "dlq-reaper" in roles
+            label = f"{settings.node.name}/{name}"
+            is_gateway = "dlq-reaper" in roles
             stack.enter_context(sharing_connections(settings.bus.url, label, settings.timings, is_exclusive=is_gateway))
             program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
             if journal is not None and settings.uplink.token:
@@ -457,7 +461,8 @@ async def _uplink(program: Program, journal: Journal, services: tuple[str, ...])
     from fogactors.edge.site import Site  # Only an edge site needs this module.
 
     async with Site.start(program, journal, services) as site:
-        center, local = parse_hosts(site.uplink.settings.bus.url), ", ".join(sorted(site.services)) or "none"
+        center = parse_hosts(site.uplink.settings.bus.url)
+        local = ", ".join(sorted(site.services)) or "none"
         address = ", ".join(join_address(*each) for each in center.hosts)
         print_stderr(f"site {site.uplink.name} forwards to {address}; local services: {local}")
         yield site
@@ -470,7 +475,8 @@ async def _share_servers(program: Program, endpoint: Endpoint, services: Sequenc
     from fogactors.ops.migrate import serving_migration
     from fogactors.ops.queues import serving_queues
 
-    broker, keyspace = embedded_broker(program.settings.bus.url), embedded_store(program.settings.store.url)
+    broker = embedded_broker(program.settings.bus.url)
+    keyspace = embedded_store(program.settings.store.url)
     async with (
         Session.open(program.settings.bus.url, "store") as session,
         serving_migration(session, program.settings, broker, keyspace),

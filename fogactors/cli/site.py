@@ -199,7 +199,8 @@ def _print_token(name: str, token: str, json: bool) -> None:
 async def _read_sites() -> tuple[dict[str, tuple[Enrollment, NodeState | None, SiteReport | None]], datetime]:
     """Return each site's enrollment, state and report by name, and the store's time."""
     async with remote_store("site") as store:
-        beats, enrolled = await store.heartbeats(), await store.sites.read()
+        beats = await store.heartbeats()
+        enrolled = await store.sites.read()
         if not enrolled:
             await enrollment.require_center(store)
         nodes = {node.name: node for node in await read_nodes(store, beats) if node.uplink}

@@ -102,7 +102,8 @@ def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
     if snapshot.store.payloads and snapshot.store.payloads.size:
         yield "payloads", size_text(snapshot.store.payloads.size)
     if snapshot.letters:
-        last, count = snapshot.letters.last, count_of(snapshot.letters.count, "dead letter")
+        last = snapshot.letters.last
+        count = count_of(snapshot.letters.count, "dead letter")
         yield "dlq", f"{count}, most recent {age(last.last, snapshot.at)} ago" if last else "no dead letters"
         for each in snapshot.letters.errors:
             yield "error", f"{age(each.last, snapshot.at)} ago, {each.name or each.queue}: {each.error or each.reason}"

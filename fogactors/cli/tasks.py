@@ -96,7 +96,9 @@ async def tasks(
 
 
 async def _running(clients: Clients, limit: int) -> tuple[list[dict[str, Any]], int]:
-    rows, total, store = list[dict[str, Any]](), 0, await clients.open_store()
+    rows = list[dict[str, Any]]()
+    total = 0
+    store = await clients.open_store()
     for reply in await CommandClient(await clients.open_bus()).ask("inspect"):
         with suppress(*BAD_VALUE):
             found = msgspec.json.decode(reply.data or b"", type=Inspection)
@@ -108,8 +110,10 @@ async def _running(clients: Clients, limit: int) -> tuple[list[dict[str, Any]], 
 
 
 async def _search(clients: Clients, wanted: TaskFilter, limit: int) -> tuple[list[dict[str, Any]], int]:
-    store, index = await clients.open_store(), Index(Redactor(clients.settings.console.hide))
-    now, rows = store.clock.now().timestamp(), list[dict[str, Any]]()
+    store = await clients.open_store()
+    index = Index(Redactor(clients.settings.console.hide))
+    now = store.clock.now().timestamp()
+    rows = list[dict[str, Any]]()
     wanted.where(now)  # Reject an invalid search before reading the history.
     try:
         with create_console(stderr=True).status("reading the history"):
@@ -151,7 +155,8 @@ async def logs(
     Exits 1 if the task is neither running nor in the history."""
     if follow and json:
         raise ConfigError("--follow cannot be combined with --json")
-    shown, notes = dict[object, int](), {""}
+    shown = dict[object, int]()
+    notes = {""}
     async with connect(remote_settings(), "logs") as clients:
         commands, redactor = CommandClient(await clients.open_bus()), Redactor(clients.settings.console.hide)
         store, is_known, attempts = await clients.open_store(), False, list[AttemptOutput]()
@@ -189,7 +194,8 @@ async def logs(
                 is_finished = await read_history()
             current = list(attempts)
             if running is not None:
-                status, is_known = running.status, True
+                status = running.status
+                is_known = True
                 current.append(
                     AttemptOutput(
                         running.generation,
@@ -252,7 +258,8 @@ async def stack(id: TaskId, json: Json = False) -> int:  # noqa: A002
 
     Exits 1 if no worker reports that it is running the task."""
     async with connect(remote_settings(), "stack") as clients:
-        commands, redactor = CommandClient(await clients.open_bus()), Redactor(clients.settings.console.hide)
+        commands = CommandClient(await clients.open_bus())
+        redactor = Redactor(clients.settings.console.hide)
         found = await activity_of(commands, "stack", id, redactor, STACK_WAIT_S)
         with suppress(StoreError, WireError):
             if found is None and (result := await (await clients.open_store()).result(id)):

@@ -109,7 +109,8 @@ def start_logging(settings: Settings, role: str) -> Events:
 
 async def check_store(program: Program, roles: tuple[str, ...], stop: Callable[[int], None]) -> None:
     """Check the store as soon as it is reachable, and call `stop` with an exit code if it cannot be used."""
-    store, is_first = program.clients.store, program.context.part.number <= 1
+    store = program.clients.store
+    is_first = program.context.part.number <= 1
     try:
         await wait_for_store(program.settings, store, runs_scripts=runs_scripts(roles))
     except StoreRejected as error:
@@ -149,7 +150,9 @@ class Application:
 
         If the block raises `typer.Exit` with the code `RESTART`, the command starts again.
         """
-        restart, application, hint = restart_command(), cls(command), None
+        restart = restart_command()
+        application = cls(command)
+        hint = None
         ignore_hangups()  # There are no processes to replace yet.
         hide_memory(unless=state.debug)
         with suppress(ConfigError):  # The application may complete the settings by setting environment variables.
@@ -195,10 +198,13 @@ class Application:
 
     def workers(self, settings: Settings) -> Workers | None:
         """Print the capacity, and return the worker processes, or `None` if there is nothing to run."""
-        manifest, command, tier = self.manifest, self._command, self._command.size(settings)
+        manifest = self.manifest
+        command = self._command
+        tier = self._command.size(settings)
         if not (manifest and self._server and self._first):
             return None
-        tiers, capacity = Tiers(settings.tiers), capacity_of(settings, tier)
+        tiers = Tiers(settings.tiers)
+        capacity = capacity_of(settings, tier)
         served = tiers.up_to(tier) if tier else tiers.served_by(capacity.size)
         slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
         single = {
@@ -324,7 +330,9 @@ def _stop_s(settings: Settings, services: Sequence[Service]) -> float:
 async def _serve(
     command: WorkerCommand, settings: Settings, services: list[Service], has_bare: bool, link: ParentLink, stop_s: float
 ) -> int:
-    is_up, tier, health = command.name == "up", command.size(settings), Health()
+    is_up = command.name == "up"
+    tier = command.size(settings)
+    health = Health()
     # Several services are added after startup, so that a resource that does not open delays only its own service.
     service, others = (services[0], []) if len(services) == 1 and not has_bare else (None, services)
     has_executor = bool(service.registry.names()) if service else has_bare

@@ -91,7 +91,8 @@ class _Reporter(Middleware):
 
     @contextmanager
     def submit(self, outgoing: Outgoing) -> Generator[None]:
-        integration, headers = _integration(), outgoing.headers
+        integration = _integration()
+        headers = outgoing.headers
         # Each run of a schedule starts a new trace. Otherwise, all runs would share the trace of their worker.
         is_propagated = integration is not None and integration.propagate_traces and outgoing.due is None
         if is_propagated and "sentry-trace" not in headers and (parent := sentry_sdk.get_traceparent()):

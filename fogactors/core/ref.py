@@ -231,7 +231,9 @@ class Ref(Generic[M]):
             incarnation: The incarnation that has started.
             mailbox: Its mailbox.
         """
-        self._incarnation, self._mailbox, self._state = incarnation, mailbox, "running"
+        self._incarnation = incarnation
+        self._mailbox = mailbox
+        self._state = "running"
         self._starts += 1
         if self._started is not None:
             self._started.set()
@@ -243,7 +245,9 @@ class Ref(Generic[M]):
         Args:
             state: The actor's state, which is included in the error message.
         """
-        self._incarnation, self._mailbox, self._state = None, None, state
+        self._incarnation = None
+        self._mailbox = None
+        self._state = state
 
     def _dead(self) -> ActorDead:
         return ActorDead(f"{self.path} is {self._state}")

@@ -132,7 +132,8 @@ def stopped_by_signals(stop: Stop) -> Generator[None]:
     Args:
         stop: The callback. It runs in a signal handler, so it must not block or acquire a lock.
     """
-    handlers, key = _handlers, object()
+    handlers = _handlers
+    key = object()
     in_main = threading.current_thread() is threading.main_thread()
     handlers.stops[key] = stop
     try:
@@ -148,7 +149,8 @@ def stopped_by_signals(stop: Stop) -> Generator[None]:
 @contextmanager
 def stop_signal() -> Generator[anyio.Event]:
     """Yield an event that is set on SIGINT or SIGTERM. This is the event loop version of `stopped_by_signals`."""
-    event, loop = anyio.Event(), asyncio.get_running_loop()
+    event = anyio.Event()
+    loop = asyncio.get_running_loop()
 
     def stop(reason: str) -> None:
         with suppress(RuntimeError):  # The loop runs in another thread and has just closed.

@@ -305,7 +305,10 @@ class Supervisor(Actor[Any]):
 
     def _escalate(self, child: _Child) -> None:
         limit = self.spec.intensity
-        path, id_, max_restarts, period_s = self.ctx.path, child.spec.id, limit.max_restarts, limit.period_s
+        path = self.ctx.path
+        id_ = child.spec.id
+        max_restarts = limit.max_restarts
+        period_s = limit.period_s
         self.ctx.emit(
             SupervisorEscalated(path=path, at=self.ctx.now(), child=id_, restarts=max_restarts, period_s=period_s)
         )
@@ -321,7 +324,8 @@ class Supervisor(Actor[Any]):
         await self._stop_all(affected)
         for each in affected:
             each.ref.unbind(f"down; its supervisor will retry in {delay_s:.1f} s")
-        path, now = self.ctx.path, self.ctx.now()
+        path = self.ctx.path
+        now = self.ctx.now()
         self.ctx.emit(SupervisorPaused(path=path, at=now, child=child.spec.id, delay_s=delay_s, pauses=child.pauses))
         self._schedule_restart(child, delay_s, after_pause=True)
 
@@ -353,7 +357,8 @@ class Supervisor(Actor[Any]):
                 error = error.__cause__  # Report the descendant's own error, which has the useful traceback.
             slowly = isinstance(child.spec, ChildSpec) and isinstance(error, child.spec.slow_after)
             if slowly != child.failed_slowly:  # The kind of failure changed, so reset the backoff.
-                child.failed_slowly, child.pauses = slowly, 0
+                child.failed_slowly = slowly
+                child.pauses = 0
             path = child.ref.path
             number = self.ctx.system.incarnations.get(path, 0)
             event = RestartFailed(path=path, at=self.ctx.now(), incarnation=number, error=error, pauses=child.pauses)
@@ -388,7 +393,8 @@ class Supervisor(Actor[Any]):
             await incarnation.start_finished.wait()
         self._pending_start = None
         if incarnation.is_up:
-            child.state, child.failed_slowly = "running", False
+            child.state = "running"
+            child.failed_slowly = False
             child.restarts += 1
             child.up_since = self.ctx.now()
             return
@@ -397,7 +403,8 @@ class Supervisor(Actor[Any]):
             if self.ctx.stop_requested:
                 raise StopRequested
             raise StartFailed(f"{child.ref.path} did not start within {child.spec.start_s:g} s")
-        child.state, child.incarnation = "stopped", None
+        child.state = "stopped"
+        child.incarnation = None
         exited = incarnation.exit or Exit("killed")
         raise StartFailed(f"{child.ref.path} did not start: {exited}") from exited.error
 
@@ -429,7 +436,8 @@ class Supervisor(Actor[Any]):
             if not await child.incarnation.stop():
                 self._report_stuck(child, self.ctx.now() - started_at)
                 return False
-        child.state, child.incarnation = "stopped", None
+        child.state = "stopped"
+        child.incarnation = None
         if child.is_removed:
             self._delete(child)
         return True

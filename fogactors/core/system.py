@@ -80,7 +80,8 @@ class ActorSystem:
 
     async def __aenter__(self) -> ActorSystem:
         loop = asyncio.get_running_loop()
-        self.clock, self.new_waiter = loop.time, loop.create_future
+        self.clock = loop.time
+        self.new_waiter = loop.create_future
         self.timers = Timers(self.clock)
         self._group = OwnedTaskGroup("actor system")
         self._tasks = await self._group.__aenter__()

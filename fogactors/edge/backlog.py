@@ -73,7 +73,9 @@ class Backlog:
         self._settings = settings
         self._limit = int(settings.budget_mb * 2**20)
         self._shovels: dict[MemoryQueue, Shovel] = {}
-        self._swept_id, self._sweep_at, self._first_deadline = 0, 0.0, math.inf
+        self._swept_id = 0
+        self._sweep_at = 0.0
+        self._first_deadline = math.inf
         self.is_forwarded = lru_cache(10_000)(partial(_is_forwarded, local))
         journal.put("uplink", "local services", msgspec.json.encode(sorted(local)))  # See `count_stranded`.
         self._declare_event_queue()
@@ -103,7 +105,8 @@ class Backlog:
         if (started := timeline.now()) < self._sweep_at or self.size < SWEEP_FROM * self._limit:
             return
         if started >= self._first_deadline:
-            self._swept_id, self._first_deadline = 0, math.inf
+            self._swept_id = 0
+            self._first_deadline = math.inf
         queues = [queue for queue in self._queues() if queue.name != EVENT_QUEUE]
         unread = {queue: sorted(id_ for id_ in queue.ids() if id_ > self._swept_id) for queue in queues}
         # A message that is being sent may be requeued, so the next sweep must not skip it.
@@ -115,7 +118,8 @@ class Backlog:
         self._sweep_at = started + (timeline.now() - started) / SWEEP_LOAD
 
     async def _sweep_queue(self, queue: MemoryQueue, ids: list[int], record: RecordExpired) -> None:
-        sizes, at = dict[int, int](), 0
+        sizes = dict[int, int]()
+        at = 0
         while at < len(ids) and queue.log is not None:
             last, found = await _read(queue.log, ids[at : at + SWEEP_BATCH])
             at = bisect_right(ids, last)

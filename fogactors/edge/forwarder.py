@@ -71,7 +71,8 @@ class Forwarder:
     def __init__(self, backlog: Backlog, uplink: Uplink, sender: UplinkSender) -> None:
         self._backlog = backlog
         self._sender = sender
-        self._uplink, self._window = uplink, uplink.window
+        self._uplink = uplink
+        self._window = uplink.window
         self._queues: dict[Shovel, _QueueState] = {}
         self._changed = anyio.Event()
         self._rng = new_rng()
@@ -106,7 +107,8 @@ class Forwarder:
 
     def _take(self) -> tuple[_QueueState, Batch, list[asyncio.Event]] | None:
         """Take the next batch, if there is one and the window allows it."""
-        window, now = self._window, loop_time()
+        window = self._window
+        now = loop_time()
         if not window.has_room(0) or sum(each.batches for each in self._queues.values()) >= MAX_BATCHES:
             return None
         self._queues = {each: self._queues.get(each) or _QueueState(each) for each in self._backlog.shovels().values()}
@@ -120,7 +122,8 @@ class Forwarder:
         max_count = 1 if queue.error else BATCH_SIZE
         if not (batch := queue.shovel.take(max_count, window.limit / 4, total_size, window.large_bytes)):
             return None
-        queue.batches, queue.served_at = queue.batches + 1, now
+        queue.batches = queue.batches + 1
+        queue.served_at = now
         queue.unsent.append(asyncio.Event())
         return queue, batch, queue.unsent[:]
 
@@ -157,11 +160,16 @@ class Forwarder:
             queue.error, queue.retry_at = errors[0], loop_time() + backoff.delay(failures, self._rng)
             queue.failures += 1
         else:
-            queue.error, queue.failures = None, 0
+            queue.error = None
+            queue.failures = 0
 
     async def _send(self, queue: _QueueState, outgoing: list[Outbound]) -> Errors:
-        after, number = queue.unconfirmed, next(self._numbers)
-        window, size, rank, started = self._window, _size(outgoing), queue.rank[0], loop_time()
+        after = queue.unconfirmed
+        number = next(self._numbers)
+        window = self._window
+        size = _size(outgoing)
+        rank = queue.rank[0]
+        started = loop_time()
         queue.unconfirmed = number
         window.use(size, rank)
         try:

@@ -98,8 +98,12 @@ class Inbox:
     def __init__(self, uplink: Uplink, journal: Journal, local: Clients, bus: Bus, services: Collection[str]) -> None:
         self.errors: dict[str, FogError] = {}
         self.result_ttl_of: Callable[[str], float | None] = lambda _: None
-        self._uplink, self._journal, self._services = uplink, journal, sorted(services)
-        self._settings, self._store, self._bus = local.settings, local.store, bus
+        self._uplink = uplink
+        self._journal = journal
+        self._services = sorted(services)
+        self._settings = local.settings
+        self._store = local.store
+        self._bus = bus
         self._submitter = cache(partial(create_submitter, local.settings, bus, local.store))
         self._tracker = Tracker(bus, local.store, CLIENT_HOOKS, result_ttl_s=local.settings.store.result_ttl_s)
         entries = journal.entries.get(_COMMANDS, {})
@@ -107,7 +111,8 @@ class Inbox:
         self._awaited: dict[str, float] = {}
         self._lacking_space: dict[str, tuple[str, float]] = {}
         """The key of the last command of each queue that did not fit on the disk, and when it first failed."""
-        self._has_commands, self._must_poll = asyncio.Event(), asyncio.Event()
+        self._has_commands = asyncio.Event()
+        self._must_poll = asyncio.Event()
         self._reset()
 
     def _reset(self) -> None:
@@ -127,7 +132,8 @@ class Inbox:
         Call this before the workers start.
         """
         for task_id, saved in self._commands.items():
-            ticket, now = saved.ticket, self._store.clock.now()
+            ticket = saved.ticket
+            now = self._store.clock.now()
             task = TaskMessage(id=task_id, name=ticket.name, generation=ticket.generation, created=now)
             with suppress(StoreError):
                 if await self._has_result(ticket) or not (await self._store.count_starts(start_of(task))).has_started:
@@ -173,7 +179,10 @@ class Inbox:
                 self._latest = Poll(
                     next(numbers), self._new_results, self._new_tickets, services, receiving, self._saved
                 )
-                self._new_results, self._new_tickets, self._saved, self._is_synchronized = [], [], [], True
+                self._new_results = []
+                self._new_tickets = []
+                self._saved = []
+                self._is_synchronized = True
                 self._tasks.start_soon(self._poll, self._latest, self._tasks)
                 await self._must_poll.wait()
 
@@ -184,7 +193,8 @@ class Inbox:
             if request.number == 0:  # Any other poll also fails if another gateway has taken over.
                 self.errors["receive tasks and results"] = error
                 await anyio.sleep(RETRY_S)
-            mail, self._is_synchronized = Mail(), False
+            mail = Mail()
+            self._is_synchronized = False
         else:
             self.errors.pop("receive tasks and results", None)
         if request is self._latest or not self._is_synchronized:
@@ -230,7 +240,8 @@ class Inbox:
 
     async def _save_commands(self, queue: str) -> None:
         """Save a queue's commands in order. After an error, discard the rest, so that the gateway resends them."""
-        queued, action = self._receiving[queue], f"save the tasks of {queue}"
+        queued = self._receiving[queue]
+        action = f"save the tasks of {queue}"
         while queued:
             command, shift_s = next(iter(queued.values()))
             try:
@@ -259,14 +270,17 @@ class Inbox:
             self._must_poll.set()
 
     async def _save_command(self, command: Command, shift: timedelta) -> None:
-        ticket, rank, known = command.ticket, rank_of(command.queue), self._commands.get(command.ticket.task_id)
+        ticket = command.ticket
+        rank = rank_of(command.queue)
+        known = self._commands.get(command.ticket.task_id)
         if known is None or (known.ticket.generation, known.is_queued) < (ticket.generation, True):
             body = await self._uplink.download_body(command.task, rank)
             oversized = await self._download_arguments(command, body, rank)
             task = decode(body, TaskMessage)
             for name in ("created", "not_before", "deadline"):
                 setattr(task, name, (at := getattr(task, name)) and at + shift)
-            task.tier, task.clock_offset = Placement.parse(task.tier).size, self._store.clock.offset
+            task.tier = Placement.parse(task.tier).size
+            task.clock_offset = self._store.clock.offset
             task.must_register = True
             await self._store.holds.hold(_holder(task.id), [task.id], HOLD_S)
             restarts = known.restarts if known and known.ticket.generation == ticket.generation else 0

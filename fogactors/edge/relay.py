@@ -44,7 +44,10 @@ class Relay:
         self, uplink: Uplink, backlog: Backlog, sender: UplinkSender, inbox: Inbox, status: Callable[[], UplinkStatus]
     ) -> None:
         self._status = status
-        self._uplink, self._backlog, self._sender, self._inbox = uplink, backlog, sender, inbox
+        self._uplink = uplink
+        self._backlog = backlog
+        self._sender = sender
+        self._inbox = inbox
         self._requests = asyncio.Queue[tuple[bytes, Callable[[bytes], None]]]()
         self._replies: dict[str, asyncio.Future[RelayReply]] = {}
         self._slots = asyncio.Semaphore(CONCURRENCY)

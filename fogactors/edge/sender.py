@@ -56,7 +56,10 @@ class UplinkSender:
     """A sender of batches to the center. Call `prepare` and then `send` for each batch; both are safe to repeat."""
 
     def __init__(self, backlog: Backlog, local: Clients, uplink: Uplink, events: Events) -> None:
-        self._backlog, self._local, self._uplink, self._events = backlog, local, uplink, events
+        self._backlog = backlog
+        self._local = local
+        self._uplink = uplink
+        self._events = events
         saved = backlog.journal.entries.get(_CANCELLATIONS, {})
         self._cancelled = {task_id: bool(value) for task_id, (_, value) in saved.items()}
 
@@ -91,7 +94,8 @@ class UplinkSender:
     async def send(self, outgoing: Sequence[Outbound], number: int, after: int) -> Errors:
         """Send the messages, and return the error of each one that must be retried. Raises `FogError`."""
         sent = [each for each in outgoing if each.item is not None]
-        items, size = [each.item for each in sent if each.item], sum(each.payload_bytes for each in sent)
+        items = [each.item for each in sent if each.item]
+        size = sum(each.payload_bytes for each in sent)
         reply: Forwarded = await self._uplink.request(
             Forward(outgoing[0].delivery.queue, items, number, after, size), Forwarded
         )
@@ -146,7 +150,9 @@ class UplinkSender:
 
     def item_of(self, stored: StoredMessage, task: TaskMessage | None, body: Parcel, *, is_resent: bool) -> Item:
         """Return a message with the data that the gateway needs to convert its times."""
-        timeline, saved_at, age_s = self._backlog.journal.timeline, stored.saved_at, self._backlog.age_s(stored)
+        timeline = self._backlog.journal.timeline
+        saved_at = stored.saved_at
+        age_s = self._backlog.age_s(stored)
         epoch = timeline.epochs.at(saved_at)
         if task is not None:  # A task keeps its age, and thus the remaining delay and deadline.
             offset = epoch.offset if task.clock_offset is None else task.clock_offset

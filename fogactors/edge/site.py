@@ -87,8 +87,10 @@ class Site:
     """The uplink of a running `fogactors up`. Create one with `Site.start`."""
 
     def __init__(self, program: Program, journal: Journal, bus: Bus, services: Collection[str]) -> None:
-        settings, clients = program.settings, program.clients
-        self.program, self.services = program, services
+        settings = program.settings
+        clients = program.clients
+        self.program = program
+        self.services = services
         self.backlog = Backlog(embedded_broker(settings.bus.url), journal, settings.uplink, services)
         payloads = Payloads(clients.store, settings.payloads, settings.timings)
         self.uplink = Uplink(center_settings(settings), journal, payloads)
@@ -108,7 +110,8 @@ class Site:
             journal: The broker's journal.
             services: The names of the services that the workers run.
         """
-        settings, root = program.settings, program.system.ref(ROOT)
+        settings = program.settings
+        root = program.system.ref(ROOT)
         site = cls(program, journal, await program.clients.open_bus(), {*services, *settings.uplink.local})
         former = journal.entries.get(NAME, {}).get("name", (0, b""))[1].decode()
         if former not in ("", name := site.uplink.name) and (count := site.backlog.report().messages):
@@ -147,13 +150,15 @@ class Site:
 
     def report(self) -> UplinkReport:
         """Return the state of the uplink, for heartbeats."""
-        error, counts = "; ".join(text for _, text in self.problems())[:1000], self.offloader.counts
+        error = "; ".join(text for _, text in self.problems())[:1000]
+        counts = self.offloader.counts
         report = replace(self.backlog.report(), offload_problem=self.offloader.problem, **counts)
         return replace(report, is_connected=self.uplink.is_connected, error=error)
 
     def status(self) -> UplinkStatus:
         """Return the state of the uplink, for the application."""
-        report, window = self.report(), self.uplink.window
+        report = self.report()
+        window = self.uplink.window
         return UplinkStatus(
             is_connected=report.is_connected,
             error=report.error or report.offload_problem,
@@ -173,12 +178,14 @@ class ConnectionActor(Actor[Any]):
     """
 
     def __init__(self, site: Site) -> None:
-        self._site, self._uplink = site, site.uplink
+        self._site = site
+        self._uplink = site.uplink
         self._round_trip_s: float | None = None
         self._is_skewed = False
 
     async def run(self) -> None:
-        failures, rng = 0, new_rng()
+        failures = 0
+        rng = new_rng()
         async with move_on_when(self._leave_on_stop):
             while True:
                 self._connected_at = math.inf
@@ -198,10 +205,13 @@ class ConnectionActor(Actor[Any]):
         await self._send(await self._heartbeat(), GREETING_S)
 
     async def _work(self) -> None:
-        site, config, self._connected_at = self._site, self._uplink.settings.heartbeat, self.ctx.now()
+        site = self._site
+        config = self._uplink.settings.heartbeat
+        self._connected_at = self.ctx.now()
         site.forwarder = Forwarder(site.backlog, self._uplink, site.sender)
         async with background(site.forwarder.run, site.inbox.run, site.sender.send_cancellations):
-            sent, due = None, 0.0
+            sent = None
+            due = 0.0
             while True:
                 await anyio.sleep(min(1.0, config.interval_s))
                 # Send a heartbeat early if it has new information. On a metered link, task progress is not urgent.
@@ -215,19 +225,25 @@ class ConnectionActor(Actor[Any]):
 
     async def _heartbeat(self) -> Beat:
         """Summarize the heartbeats of the site's own processes."""
-        site, store, uplink = self._site, self._site.program.clients.store, self._uplink
-        now, config = store.clock.now(), uplink.settings.heartbeat
+        site = self._site
+        store = self._site.program.clients.store
+        uplink = self._uplink
+        now = store.clock.now()
+        config = uplink.settings.heartbeat
         beats = [each for each in await store.heartbeats(prune=False) if each.node == uplink.name]
         beat = merge_heartbeats(beats or [Heartbeat(node=uplink.name, role="site", at=now)])
         times = {name: beat.uplink and getattr(beat.uplink, name) for name in ("overflowed_at", "displaced_at")}
         report = site.report()
         beat.uplink = replace(report, is_connected=True, error=report.error if report.is_connected else "", **times)
-        beat.at, beat.interval_s, beat.round_trip_s = now, config.interval_s, self._round_trip_s
+        beat.at = now
+        beat.interval_s = config.interval_s
+        beat.round_trip_s = self._round_trip_s
         beat.services, beat.clock_skew_s = tuple(sorted(site.services)), round(uplink.clock.skew_s, 1)
         return Beat(encode(beat), loop_time() - site.started_at, config.ttl_s, await site.inbox.statuses())
 
     async def _send(self, beat: Beat, timeout_s: float | None = None) -> None:
-        clock, asked = self._uplink.clock, Clock.steady()
+        clock = self._uplink.clock
+        asked = Clock.steady()
         welcome: Welcome = await self._uplink.request(beat, Welcome, timeout_s)
         clock.measured(welcome.unix_time, asked, welcome.epochs)
         self._round_trip_s, skew_s = round(Clock.steady() - asked, 4), round(clock.skew_s, 1)
@@ -263,7 +279,8 @@ class UplinkMonitor(Actor[Any]):
         self._report()  # Sweeping a long backlog can take a minute.
 
     def _report(self) -> None:
-        site, problems = self._site, dict(self._site.problems())
+        site = self._site
+        problems = dict(self._site.problems())
         site.backlog.shovels()  # Attach to new queues even while offline, so that they do not appear to be abandoned.
         site.program.context.uplink.report = report = site.report()
         if disk_error := site.backlog.journal.last_error:

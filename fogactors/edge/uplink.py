@@ -120,7 +120,9 @@ class Window:
             )
         elif now > self._busy_since:
             decay = 0.5 ** ((busy_s := now - self._busy_since) / BANDWIDTH_HALF_LIFE_S)
-            self._bytes, self._busy_s, self._busy_since = self._bytes * decay, self._busy_s * decay + busy_s, now
+            self._bytes = self._bytes * decay
+            self._busy_s = self._busy_s * decay + busy_s
+            self._busy_since = now
         self._used[rank] += size
         if size < 0:
             self.changed.set()
@@ -145,7 +147,8 @@ class Window:
 
     def confirmed(self, size: int, latency_s: float, *, has_backlog: bool) -> None:
         """Adjust the limit after `size` bytes are confirmed. The limit can at most double per round trip."""
-        self.base_s, self._bytes = min(self.base_s, latency_s), self._bytes + size
+        self.base_s = min(self.base_s, latency_s)
+        self._bytes = self._bytes + size
         # Light traffic does not reveal the link's capacity, so it does not enlarge the window.
         factor = min(2 if has_backlog else 1, (self.base_s + TARGET_DELAY_S) / max(latency_s, 0.001))
         self.limit = min(max(self.limit * factor ** min(1, size / self.limit), MIN_WINDOW), MAX_WINDOW)
@@ -167,17 +170,22 @@ class Uplink:
     """
 
     def __init__(self, settings: Settings, journal: Journal, payloads: Payloads) -> None:
-        self.settings, self.payloads, self.name = settings, payloads, settings.node.name
+        self.settings = settings
+        self.payloads = payloads
+        self.name = settings.node.name
         self.is_connected = False
         self.error: FogError | None = None
         self.clock = Clock()
-        self.window, self._download_window = Window(), Window()
-        url, is_metered = settings.bus.url, settings.timings.is_metered
+        self.window = Window()
+        self._download_window = Window()
+        url = settings.bus.url
+        is_metered = settings.timings.is_metered
         connector = Connector(url, f"{self.name}/site", is_metered=is_metered, is_single=True)
         self._bus = AmqpBus(url, max_body=4 * MAX_WINDOW, connector=connector)
         self._journal = journal
         self._priority = int(journal.entries.get("uplink", {}).get("priority", (0, b"0"))[1])
-        self._instance, self._numbers = random_hex(4), count(1)
+        self._instance = random_hex(4)
+        self._numbers = count(1)
         self._pending: dict[str, asyncio.Future[Delivery | FogError]] = {}
         self._uploads = WeakValueDictionary[Blob, asyncio.Lock]()
         self._unacknowledged = asyncio.Queue[Delivery]()
@@ -214,7 +222,8 @@ class Uplink:
         except* FogError as failures:
             self.error = broken.result() if broken.done() else _first(failures)
         finally:
-            self.is_connected, self._broken = False, None
+            self.is_connected = False
+            self._broken = None
             for reply in self._pending.values():
                 resolve(reply, BusUnavailable(f"the uplink of site {self.name} was lost during the request", sent=True))
             await close_bus(self._bus)
@@ -228,7 +237,8 @@ class Uplink:
         """Send a request, and return its reply or raise its error. A missing reply breaks the connection."""
         if self._broken is None:
             self.require_connection()
-        key, timeout_s = f"{self._instance}:{next(self._numbers):x}", timeout_s or timeout_of(request) + TRANSIT_S
+        key = f"{self._instance}:{next(self._numbers):x}"
+        timeout_s = timeout_s or timeout_of(request) + TRANSIT_S
         pending = self._pending[key] = asyncio.get_running_loop().create_future()
         options: dict[str, Any] = {"content_type": "", "persistent": False, "user_id": self._bus.user}
         message = Message(msgpack.encode(request), VERSION, key, correlation_id=key, **options)

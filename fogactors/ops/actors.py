@@ -134,7 +134,8 @@ async def list_keys(store: Store, name: str, limit: int = sys.maxsize, kind: str
 
 async def _busy(store: Store, actor_type: str) -> set[str]:
     """Return the addresses of a type's actors and outboxes that are ready, paused or held."""
-    found, service = await ActorInspection(store).ready(actor_type), actor_type.partition("/")[0]
+    found = await ActorInspection(store).ready(actor_type)
+    service = actor_type.partition("/")[0]
     for kind in ("problems", "holders"):
         found += await list_keys(store, service, kind=kind)
     return {each for each in found if each.startswith(f"{actor_type}/")}
@@ -142,7 +143,8 @@ async def _busy(store: Store, actor_type: str) -> set[str]:
 
 async def plan_removal(store: Store, target: str, *, deletes: bool) -> Removal:
     """Find the data that `remove` would remove from one actor, or from all actors of a type."""
-    inspection, removal = ActorInspection(store), Removal(target=target, deletes=deletes)
+    inspection = ActorInspection(store)
+    removal = Removal(target=target, deletes=deletes)
     if target.count("/") == 1:
         # A class that has been removed from the code may still have outboxes, which no worker would ever publish.
         addresses = {each for each in await _busy(store, target) if deletes or not is_outbox(each)}
@@ -185,7 +187,8 @@ async def report(store: Store, address: str, limit: int) -> ActorReport | None:
     stored = await ActorInspection(store).read(_checked(address), limit)
     if not (stored.record or stored.length):
         return None
-    record, timers = _decode(stored.record, ActorRecord), list[ActorCall]()
+    record = _decode(stored.record, ActorRecord)
+    timers = list[ActorCall]()
     for name, timer in record.timers.items() if record else ():
         timers.append(
             ActorCall(
@@ -216,7 +219,8 @@ async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> ActorCa
         ActorError: The actor is neither blocked nor retrying, its state cannot be read, or it was not paused within
             `timeout_s` seconds.
     """
-    inspection, deadline = ActorInspection(store), loop_time() + timeout_s
+    inspection = ActorInspection(store)
+    deadline = loop_time() + timeout_s
     first = stored = await inspection.read(_checked(address), 1)
     # Compare the messages, so that a later message is not skipped if the first one succeeds in the meantime.
     while stored.problem and stored.bodies and stored.bodies == first.bodies:

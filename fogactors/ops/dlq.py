@@ -112,14 +112,16 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLe
 
     Entries added to the index during the scan are skipped. This excludes replayed messages that fail again.
     """
-    index, now = DeadLetterIndex(store), store.clock.now()
+    index = DeadLetterIndex(store)
+    now = store.clock.now()
     if selection.ids:
         known = [await index.get(id_) for id_ in dict.fromkeys(selection.ids)]
         found = [dead_letter for dead_letter in known if dead_letter is not None]
         if found:
             yield sorted(found, key=lambda dead_letter: dead_letter.offset)
         return
-    left, end = selection.limit, await index.position()
+    left = selection.limit
+    end = await index.position()
     if end is None:
         return
     async for batch in index.scan(selection.page_size):
@@ -241,7 +243,8 @@ class StreamReader:
         if self._consumer is None or not self._next <= offset < self._next + NEAR:
             await self._open(offset)
         while True:
-            delivery, self._ahead = self._ahead or await self._receive(), None
+            delivery = self._ahead or await self._receive()
+            self._ahead = None
             at = stream_offset(delivery)
             if at == offset:
                 self._next = offset + 1
@@ -254,7 +257,8 @@ class StreamReader:
 
     async def _open(self, offset: int | Literal["first"]) -> None:
         await self.aclose()
-        self._incoming, self._ahead = asyncio.Queue(), None
+        self._incoming = asyncio.Queue()
+        self._ahead = None
         put = self._incoming.put_nowait
         self._consumer = await self._bus.consume(DLQ_STREAM, put, prefetch=PREFETCH, on_lost=put, offset=offset)
         self._next = 0 if offset == "first" else offset
@@ -276,7 +280,8 @@ class StreamReader:
 
     async def aclose(self) -> None:
         """Close the consumer, even if the caller is cancelled."""
-        consumer, self._consumer = self._consumer, None
+        consumer = self._consumer
+        self._consumer = None
         if consumer is not None:
             with anyio.move_on_after(CLOSE_S, shield=True), suppress(BusError):
                 await consumer.close()
@@ -336,7 +341,8 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
     Raises:
         TaskArgumentError: The arguments do not match `definition`.
     """
-    task, changes = task_of(dead_letter), dict[str, Any]()
+    task = task_of(dead_letter)
+    changes = dict[str, Any]()
     if task.unique_until is not None:
         changes["unique_until"] = None  # The replay must not claim the unique key of the old arguments.
     if definition is not None:
@@ -448,7 +454,8 @@ class Operator:
     def _flows(self) -> Advancer:
         from fogactors.features.flows.advance import Advancer  # Only the dead letters of flow steps need this.
 
-        store, ttl_s = self.store, self.result_ttl_s
+        store = self.store
+        ttl_s = self.result_ttl_s
         return Advancer(self.bus, store, store.clock.now, ttl_s, self.by, log_event, self.history, DEFAULT_TIMINGS)
 
     async def get(self, id_: str) -> DeadLetterEntry:
@@ -660,7 +667,9 @@ class Operator:
         if replay.exchange != TASKS:
             # Check that the destination exists. A delay queue stalls if it cannot route an expired message.
             await self.bus.inspect(replay.key)
-        where, tries, deadline = replay.key, 0, loop_time() + self.full_wait_s
+        where = replay.key
+        tries = 0
+        deadline = loop_time() + self.full_wait_s
         while True:
             try:
                 await self.bus.publish(replay.exchange, where, replay.message, timeout=self.publish_timeout_s)

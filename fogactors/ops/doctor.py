@@ -78,7 +78,8 @@ async def read_installation(settings: Settings) -> Installation:
 async def _test_dead_lettering(setup: Installation) -> None:
     from fogactors.bus.admin import BrokerAdmin  # aio-pika is slow to import.
 
-    url, what = setup.settings.bus.url, "the broker's dead letter settings (see docs/reference/servers.md)"
+    url = setup.settings.bus.url
+    what = "the broker's dead letter settings (see docs/reference/servers.md)"
     if any(node.alarms for node in setup.snapshot.broker.nodes):
         setup.unchecked.append(f"{what}: the broker blocks publishing")
         return
@@ -238,7 +239,8 @@ def _check_permissions(setup: Installation) -> Iterator[Problem]:
     if not setup.rights:
         return
     existing = {row["user"]: row for row in setup.rights}
-    tiers, vhost = [tier.name for tier in setup.settings.tiers], parse_hosts(setup.settings.bus.url).vhost
+    tiers = [tier.name for tier in setup.settings.tiers]
+    vhost = parse_hosts(setup.settings.bus.url).vhost
     for user in filter(is_on_broker, users_of(setup.settings)):
         found = existing.get(user.name)
         if found is None:  # The users in `[users]` do not have to exist on the broker.

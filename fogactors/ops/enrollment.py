@@ -46,7 +46,8 @@ async def find_site(clients: Clients, name: str) -> Enrollment:
 
 async def add_site(clients: Clients, name: str, addresses: Sequence[str] = (), **grants: Any) -> str:
     """Enroll a site, and return its token. `grants` are fields of `Enrollment`. See `issue_token` for `addresses`."""
-    site, store = checked(Enrollment(name=name, key=secrets.token_hex(16), **grants)), await clients.open_store()
+    site = checked(Enrollment(name=name, key=secrets.token_hex(16), **grants))
+    store = await clients.open_store()
     if name in await store.sites.read():
         raise ConfigError(f"site {name} already exists; for a new token, run `fogactors site rotate {name}`")
     if any(beat.node == name or name in beat.labels for beat in await store.heartbeats() if not beat.uplink):
@@ -83,7 +84,9 @@ async def issue_token(clients: Clients, site: Enrollment, addresses: Sequence[st
         site: The enrollment to store.
         addresses: The brokers' addresses as the site sees them, each as `HOST:PORT`. Defaults to `[bus] url`.
     """
-    settings, password, bus = clients.settings, secrets.token_urlsafe(24), await clients.open_bus()
+    settings = clients.settings
+    password = secrets.token_urlsafe(24)
+    bus = await clients.open_bus()
     token = encode_token(await _site_url(clients, site.name, password, addresses))
     if settings.uses_up:
         site = replace(site, password_sha256=hashlib.sha256(password.encode()).hexdigest())
@@ -117,7 +120,8 @@ async def remove_site(clients: Clients, name: str) -> None:
 
 async def _site_url(clients: Clients, name: str, password: str, addresses: Sequence[str]) -> str:
     broker = parse_hosts(clients.settings.bus.url)
-    pem, options = "", dict[str, str]()
+    pem = ""
+    options = dict[str, str]()
     if clients.settings.uses_up:
         pem = (await clients.store.transport.command("read the certificate", "GET", CERTIFICATE) or b"").decode()
         # A site may boot with a wrong clock, and its token trusts only this certificate.
@@ -128,7 +132,8 @@ async def _site_url(clients: Clients, name: str, password: str, addresses: Seque
     if certificates := PEM_CERTIFICATE.findall(pem):
         options["cadata"] = base64.urlsafe_b64encode(b"".join(map(ssl.PEM_cert_to_DER_cert, certificates))).decode()
     hosts = ",".join(addresses or [join_address(*each) for each in broker.hosts])
-    login, path = f"{site_login(name)}:{password}", quote(broker.vhost, safe="")
+    login = f"{site_login(name)}:{password}"
+    path = quote(broker.vhost, safe="")
     url = f"{'amqps' if options else broker.scheme}://{login}@{hosts}/{path}{'?' * bool(options)}{urlencode(options)}"
     try:
         parse_hosts(url)

@@ -40,11 +40,13 @@ def copy_plan(
         FogError: A worker is running the source's actors.
     """
     actors = ActorSource(source)
-    read, write = source.execute, partial(target.transport.command, _OPERATION)
+    read = source.execute
+    write = partial(target.transport.command, _OPERATION)
 
     async def copy_key(key: bytes) -> None:
         """Copy a string or hash key, preserving its remaining time to live."""
-        ttl_ms, value = read("PTTL", key), source.database.get(key)
+        ttl_ms = read("PTTL", key)
+        value = source.database.get(key)
         if ttl_ms <= 0 or value is None:
             return
         if isinstance(value, bytes):

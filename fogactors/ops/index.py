@@ -183,7 +183,8 @@ class TaskFilter(Paged, frozen=True):
             "at >= ?": self.since and moment(self.since, now),
             "at <= ?": self.until and moment(self.until, now),
         }
-        terms, values = [term for term in given if given[term] != ""], [each for each in given.values() if each != ""]
+        terms = [term for term in given if given[term] != ""]
+        values = [each for each in given.values() if each != ""]
         if len(words := self.q.split()) > WORDS:
             raise ConfigError(f"the search has {len(words)} words; use at most {WORDS}")
         for word in words:
@@ -215,7 +216,8 @@ def _condition(word: str) -> tuple[str, list[str]]:
     if key.isidentifier() and value:
         pairs = [f'"{key}":{each}' for each in (msgspec.json.encode(value).decode(), f"{value},", f"{value}}}")]
         return " OR ".join(["instr(args, ?)"] * len(pairs)), pairs
-    columns, text = ("id", "name", "args", "error", "worker", "traceparent"), re.sub(r"[%_\\]", r"\\\g<0>", word)
+    columns = ("id", "name", "args", "error", "worker", "traceparent")
+    text = re.sub(r"[%_\\]", r"\\\g<0>", word)
     return " OR ".join(rf"{column} LIKE ? ESCAPE '\'" for column in columns), [f"%{text}%"] * len(columns)
 
 
@@ -274,7 +276,8 @@ class Index:
         self.position = page.chunks[-1][0] if page.chunks else self.position
 
     def _add(self, page: Page, now: float) -> None:
-        run, first = self._db.execute, page.first or self.position + 1
+        run = self._db.execute
+        first = page.first or self.position + 1
         records = [(position, each) for position, chunk in page.chunks for each in records_of(chunk)]
         self._db.executemany(_PUT_TASK, [self._task_row(*each) for each in records])
         self._db.executemany(
@@ -297,7 +300,8 @@ class Index:
         rank = 0 if it.state == "queued" else 2 if it.state in FINAL_STATES else 1
         # Cap the timestamp. Otherwise, a task from a node with a fast clock would stay at the top of the list.
         at = min(it.at.timestamp(), position / 1e6)
-        due, started = it.due and it.due.timestamp(), it.started and it.started.timestamp()
+        due = it.due and it.due.timestamp()
+        started = it.started and it.started.timestamp()
         return (
             *(it.id, it.name, it.queue, it.parent, it.traceparent or "", it.created.timestamp(), position),
             *(it.generation, rank, at, it.state, it.attempt, it.worker, due, started, brief(it.error)[:300]),
@@ -393,7 +397,8 @@ class Index:
         if numbers := wanted.numbers:
             query = f"SELECT * FROM {_OF_FLOW} WHERE number BETWEEN ? AND ? ORDER BY number"
             return await self._rows(query, now, wanted.id, numbers[0], numbers[-1])
-        where, order = "number > 0 AND ? IN ('', name) AND ? IN ('', state)", "run_s DESC," if wanted.sort else ""
+        where = "number > 0 AND ? IN ('', name) AND ? IN ('', state)"
+        order = "run_s DESC," if wanted.sort else ""
         query = f"SELECT * FROM {_OF_FLOW} WHERE {where} ORDER BY {order} number LIMIT {ROWS} OFFSET ?"
         return await self._rows(query, now, wanted.id, wanted.name, wanted.state, (wanted.page - 1) * ROWS)
 

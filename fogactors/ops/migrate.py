@@ -164,7 +164,8 @@ async def _move_queues(broker: MemoryBroker, target: BrokerAdmin, deadline: floa
     # Move the delay queues first. Otherwise, a message whose delay expires could be routed to a queue that has already
     # been moved.
     names.sort(key=lambda name: (not delayed_s(name), not is_delay_queue(name)))
-    counts, full = dict[str, int](), tuple[str, ...]()
+    counts = dict[str, int]()
+    full = tuple[str, ...]()
     for name in names:
         if broker.depths()[name].ready and (not counts or loop_time() < deadline):
             moved = await _move(broker, target, name, deadline)
@@ -183,7 +184,8 @@ async def _move(
 
     A stream is copied instead of moved, starting at `offset`.
     """
-    moved, errors = 0, list[FogError]()
+    moved = 0
+    errors = list[FogError]()
     with closing(Shovel(broker, queue, "migrate", offset)) as shovel:
         async with target.forwarding_to(queue) as forward:
 
@@ -203,7 +205,8 @@ async def _move(
         for error in errors:
             if not isinstance(error, QueueFull):
                 raise error
-        counts, full = {queue: moved} if moved else {}, (queue,) if errors else ()
+        counts = {queue: moved} if moved else {}
+        full = (queue,) if errors else ()
         return MigrationProgress(counts=counts, left=shovel.remaining, after=offset, full=full)
 
 

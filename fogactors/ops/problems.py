@@ -180,7 +180,8 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
-    store, memory = snapshot.store, snapshot.store.memory
+    store = snapshot.store
+    memory = snapshot.store.memory
     if store.eviction not in (None, "noeviction"):
         yield Problem(
             "store_eviction",
@@ -295,7 +296,8 @@ def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
         )
 
     silent = [sentinel.address for sentinel in replication.sentinels if not sentinel.is_up]
-    voters, quorum = replication.voters, replication.quorum
+    voters = replication.voters
+    quorum = replication.quorum
     if silent:
         yield Problem(
             "store_sentinel_down",
@@ -355,7 +357,8 @@ def _check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
 def _check_nodes(snapshot: SystemStatus) -> Iterator[Problem]:
     if not (lost := [node for node in snapshot.nodes or () if node.is_lost]):
         return
-    named, others = lost[:NAMED_NODES], len(lost[NAMED_NODES:])
+    named = lost[:NAMED_NODES]
+    others = len(lost[NAMED_NODES:])
     names = ", ".join(
         f"{node.name} (last contact {span((snapshot.at - node.at).total_seconds())} ago)" for node in named
     )
@@ -761,7 +764,8 @@ def _queue(snapshot: SystemStatus, name: str) -> QueueState | None:
 def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
     """Return the queues that need a consumer, excluding the reaper's queues and per-process control queues."""
     queues = snapshot.queues.queues if snapshot.queues else ()
-    others, private = (DLQ, RESULTS_PENDING), (control_queue(""), SITE_REPLIES_PREFIX)
+    others = (DLQ, RESULTS_PENDING)
+    private = (control_queue(""), SITE_REPLIES_PREFIX)
     return [
         queue
         for queue in queues

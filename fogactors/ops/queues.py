@@ -163,7 +163,9 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         BusUnavailable: The broker does not respond.
         AccessRefused: The broker rejected the login.
     """
-    settings, paused, beats = clients.settings, frozenset[str](), list[Heartbeat]()
+    settings = clients.settings
+    paused = frozenset[str]()
+    beats = list[Heartbeat]()
     tiers = tuple(tier.name for tier in settings.tiers)
     try:
         found = await (_read_embedded(settings.bus.url) if settings.uses_up else _read_rabbitmq(settings))
@@ -349,7 +351,8 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
                 known += routes_of(clients.settings, service).queues_of(placement)
     known += [due_queue(name) for name in known if not is_delay_queue(name)]
     found: list[QueueState] = []
-    bus, lacks_dlq = await clients.open_bus(), False
+    bus = await clients.open_bus()
+    lacks_dlq = False
     for name in dict.fromkeys((*known, *names)):
         try:
             info = await bus.inspect(name)
@@ -373,7 +376,8 @@ async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerat
     """Serve requests for an embedded broker's queue statistics."""
 
     async def measure(request: Measure) -> Queues:
-        before, started_at = broker.depths(), loop_time()
+        before = broker.depths()
+        started_at = loop_time()
         await anyio.sleep(request.seconds)
         passed_s = loop_time() - started_at
         # Exclude the internal RPC queues, so that this request is not counted.

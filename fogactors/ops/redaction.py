@@ -89,7 +89,8 @@ class Redactor:
         """Replace each `(hidden)` placeholder in edited arguments with its original value. Raises `BAD_VALUE`."""
         if HIDDEN not in edited:
             return edited
-        parts, before = split_json(edited), split_json(old)
+        parts = split_json(edited)
+        before = split_json(old)
         if 0 in parts:  # List items can be identified only by their position.
             changed = sum(self.shown(task, parts[at]) != self.shown(task, before.get(at, b"")) for at in parts)
             if changed > 1 or len(parts) != len(before):

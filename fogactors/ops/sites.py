@@ -51,11 +51,15 @@ async def send_reports(settings: Settings, uplink: Uplink, version: str) -> None
         uplink: The connection to the center.
         version: The version of the site's application.
     """
-    snapshot, sent, sent_at, check_at = None, None, -math.inf, -math.inf
+    snapshot = None
+    sent = None
+    sent_at = -math.inf
+    check_at = -math.inf
     async with connect(settings, "report") as clients:
         while True:
             if not uplink.is_connected:  # A center that restarts may lose the report.
-                sent, check_at = None, -math.inf
+                sent = None
+                check_at = -math.inf
             elif (now := loop_time()) >= check_at:
                 check_at = now + uplink.settings.heartbeat.interval_s
                 with suppress(FogError):  # `UplinkMonitor` reports an unavailable center.
@@ -66,7 +70,8 @@ async def send_reports(settings: Settings, uplink: Uplink, version: str) -> None
                         failures = await _failures(snapshot, clients.bus, uplink)
                         report = SiteReport(version=version[:MAX_TEXT], problems=content[0], failures=failures)
                         await uplink.request(Health(encode(report)))
-                        sent, sent_at = content, now
+                        sent = content
+                        sent_at = now
             await anyio.sleep(CHECK_S)
 
 
@@ -83,7 +88,8 @@ async def _failures(snapshot: SystemStatus, bus: Bus, uplink: Uplink) -> tuple[S
             with suppress(FogError):  # The stream may have dropped the dead letter.
                 error = (await reader.read(entry)).error
                 traceback = ((error and error.traceback) or "")[-MAX_TRACEBACK:]
-            at, name = uplink.clock.now() - (snapshot.at - entry.last), entry.name or entry.queue or ""
+            at = uplink.clock.now() - (snapshot.at - entry.last)
+            name = entry.name or entry.queue or ""
             error = (entry.error or entry.reason)[:MAX_TEXT]
             failures.append(SiteFailure(id=entry.id, name=name, at=at, error=error, traceback=traceback))
     return tuple(failures)

@@ -290,7 +290,8 @@ async def _read_dead_letters(store: Store, known: DeadLetterSummary | None) -> D
     # Reuse the previous summary if the index is unchanged, because scanning all dead letters is slow.
     if known is not None and known.position == position:
         return known
-    count, newest = 0, dict[str | None, DeadLetterEntry]()
+    count = 0
+    newest = dict[str | None, DeadLetterEntry]()
     async for letters in find(store, Selection()):
         count += len(letters)
         newest |= {entry.name: entry for entry in letters}

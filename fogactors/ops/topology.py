@@ -62,7 +62,8 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
         BusUnavailable: No broker responds.
         AccessRefused: The broker rejected the login.
     """
-    urls, vhost = management_urls(settings), parse_hosts(settings.bus.url).vhost
+    urls = management_urls(settings)
+    vhost = parse_hosts(settings.bus.url).vhost
     for url in urls:
         async with Management.open(url, vhost) as management:
             try:

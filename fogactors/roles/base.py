@@ -155,7 +155,8 @@ def control_tree(context: RoleContext) -> SupervisorSpec:
 
     The process can work without this tree, so the tree affects neither startup nor the readiness check.
     """
-    bus, role = context.create_bus(context.process), context.process
+    bus = context.create_bus(context.process)
+    role = context.process
     factory = partial(
         OptionalControlActor, bus, context.node, role, {"drain": context.on_drain} if context.service else {}
     )

@@ -156,7 +156,9 @@ class _HeartbeatThread:
     def _run_until_stopped(self) -> None:
         config = self._context.heartbeat
         poll_s = min(config.interval_s, config.loop_blocked_s / 4, 1.0)
-        next_beat, reported, reconnects = 0.0, list[tuple[str, ...]](), 0
+        next_beat = 0.0
+        reported = list[tuple[str, ...]]()
+        reconnects = 0
         while True:
             now = time.monotonic()
             tick = self.last_tick
@@ -171,10 +173,12 @@ class _HeartbeatThread:
             if jobs := self.failing_jobs.names():
                 problems.append(jobs)
             if problems and problems != reported:
-                next_beat, reported = now, problems
+                next_beat = now
+                reported = problems
             # A reconnection may mean that `fogactors up` has restarted, which discards all heartbeats.
             if reconnects != self._reconnects:
-                next_beat, reconnects = now, self._reconnects
+                next_beat = now
+                reconnects = self._reconnects
             if now >= next_beat and silent_s < config.loop_dead_s:
                 written = self._beat(max(0.0, silent_s - TICK_S))
                 next_beat = now + (config.interval_s if written else min(config.interval_s, RETRY_S))
@@ -184,13 +188,17 @@ class _HeartbeatThread:
 
     def _beat(self, lag_s: float) -> bool:
         """Write a heartbeat. Return whether that succeeded."""
-        node, ttl_s = self._context.node, self._context.heartbeat.ttl_s
+        node = self._context.node
+        ttl_s = self._context.heartbeat.ttl_s
         load = asdict(total(self.loads))
         beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3), **load)
         beat.interval_s, beat.failing_jobs = self._context.heartbeat.interval_s, self.failing_jobs.names()
-        beat.services, beat.labels = self._context.services, self._context.labels
-        beat.instance, beat.uplink = self._context.instance, self._context.uplink.report
-        beat.process, budget = self._context.part.number, self._context.part.budget
+        beat.services = self._context.services
+        beat.labels = self._context.labels
+        beat.instance = self._context.instance
+        beat.uplink = self._context.uplink.report
+        beat.process = self._context.part.number
+        budget = self._context.part.budget
         if budget is not None and self.loads:  # A task may be as large as the machine, whichever process receives it.
             beat.cpu, beat.memory_mb = round(budget.limit.cpu, 3), int(round(budget.limit.memory_mb, 3))
         # Each call measures the time since this thread's previous call, so the first value is meaningless.
@@ -242,13 +250,16 @@ class _HeartbeatThread:
         """Report that the event loop has been blocked for too long. Each incident is reported only once."""
         limit_s = self._context.heartbeat.loop_blocked_s
         if tick != self._checked_tick:
-            self._checked_tick, self._alarm_after_s, self._alarmed = tick, None, False
+            self._checked_tick = tick
+            self._alarm_after_s = None
+            self._alarmed = False
         if silent_s >= limit_s / 2 and self._alarm_after_s is None:
             # Give the loop time to respond, because the whole process may just have resumed from a suspension.
             self._alarm_after_s = max(limit_s, silent_s + limit_s / 4)
         if self._alarm_after_s is not None and silent_s >= self._alarm_after_s and not self._alarmed:
             self._alarmed = True
-            task, stack = asyncio.current_task(self._loop), thread_stack(self._loop_thread)
+            task = asyncio.current_task(self._loop)
+            stack = thread_stack(self._loop_thread)
             name = task.get_name() if task is not None else "outside any task"
             alarm = loop_blocked(self._clock.now(), self._context.node, silent_s, name, stack)
             log_event(alarm)

@@ -120,7 +120,8 @@ def restart_command() -> Callable[[], NoReturn]:
 
     The command gets the current environment and working directory, even if the application changes them later.
     """
-    environment, directory = dict(os.environ), Path.cwd()
+    environment = dict(os.environ)
+    directory = Path.cwd()
 
     def restart() -> NoReturn:
         sys.stdout.flush()

@@ -141,7 +141,8 @@ class Clients:
         except StoreUnavailable as error:
             if not is_redis_url(self.settings.store.url):
                 raise
-            text, url = str(error), parse_redis_url(self.settings.store.url)
+            text = str(error)
+            url = parse_redis_url(self.settings.store.url)
             if url.primary_name:  # The message already names the server that failed.
                 raise StoreUnavailable(f"{text} ([store] url)") from error
             # redis-py reports the cause only in its message, along with class names and an errno.
@@ -214,7 +215,8 @@ async def wait_for_servers(
 
 async def _poll_servers(clients: Clients, required: Topology, runs_scripts: bool) -> None:
     settings = clients.settings
-    started, boot_wait_s = loop_time(), settings.bus.boot_wait_s
+    started = loop_time()
+    boot_wait_s = settings.bus.boot_wait_s
     for attempt in count():
         try:
             bus = await clients.open_bus(min(CONNECT_TIMEOUT_S, started + boot_wait_s - loop_time()))
@@ -274,5 +276,6 @@ def open_session(settings: Settings, name: str) -> AbstractAsyncContextManager[S
     """Open a broker connection that reconnects automatically. See `Session.open`."""
     from fogactors.features.messaging.session import Session  # Most commands do not need this package.
 
-    bus, name = settings.bus, f"{settings.node.name}-{name}"
+    bus = settings.bus
+    name = f"{settings.node.name}-{name}"
     return Session.open(bus.url, name, timeout=bus.boot_wait_s, max_body=bus.max_body_bytes, timings=settings.timings)

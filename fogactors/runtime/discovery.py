@@ -61,10 +61,8 @@ def find(service: str = "", origin: Path = Path()) -> Path | None:
         origin: The directory of the module that defines the service.
     """
     # For code installed outside its project, locate the project from the main script and the working directory.
-    own, others = (
-        _project_directories(origin),
-        _project_directories(*map(Path, sys.path[:1]), Path()) if service else [],
-    )
+    own = _project_directories(origin)
+    others = _project_directories(*map(Path, sys.path[:1]), Path()) if service else []
     links = [link for each in own for link in (*_service_links([each], service), each / INSTANCE_FILE)]
     links += _service_links([*others, *_user_directories()], service)
     links += [each / INSTANCE_FILE for each in others]
@@ -156,7 +154,8 @@ def data_directory(services: Sequence[str] = ()) -> Path:
         raise ConfigError(f"the data of this project is missing from {_target(last).parent}; restore or mount it")
     if base is None:
         raise ConfigError("the current user has no home directory")
-    first, separate = read_instance(base / "up" / INSTANCE_FILE), base / f"up-{_project_id()}"
+    first = read_instance(base / "up" / INSTANCE_FILE)
+    separate = base / f"up-{_project_id()}"
     is_taken = first is not None and first.project != str(Path.cwd())
     return separate if is_taken or _exists(separate) else base / "up"
 
@@ -178,7 +177,8 @@ def register(path: Path, services: Sequence[str]) -> list[str]:
     Returns:
         Warnings for the operator.
     """
-    path, directories = _target(path), _link_directories(Path.cwd())
+    path = _target(path)
+    directories = _link_directories(Path.cwd())
     services = services or [link.name for link in _all_service_links(directories[0])]
     before = {name: _target(link) for name in services or [""] if (link := find(name))}
     warnings: list[str] = []

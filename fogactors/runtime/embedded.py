@@ -36,7 +36,8 @@ async def embedded_servers(
         size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb)
         settings = replace(settings, tasks=replace(settings.tasks, max_queued_mb=size_mb))
     topology = topology_of(settings, tier_max_length=TIER_MAX_LENGTH if journal is None else WORK_MAX_LENGTH)
-    broker, keyspace = embedded_broker(settings.bus.url, topology), embedded_store(settings.store.url)
+    broker = embedded_broker(settings.bus.url, topology)
+    keyspace = embedded_store(settings.store.url)
     # Declare the topology explicitly, because the broker may have been created earlier without it.
     broker.declare(topology)
     keyspace.max_memory = settings.store.memory_mb << 20

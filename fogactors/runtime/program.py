@@ -138,7 +138,9 @@ class Program:
         Raises:
             ConfigError: The time limit of one of its tasks is too long.
         """
-        context, settings, root = self.context, self.settings, self.system.ref(ROOT)
+        context = self.context
+        settings = self.settings
+        root = self.system.ref(ROOT)
         for finding in overlong(settings, registry):
             raise ConfigError(finding.text)
         # Declare the queues now instead of waiting for the executors, because submitters may lack permission to declare
@@ -240,7 +242,9 @@ def role_context(
     is_alone: bool = False,
 ) -> RoleContext:
     """Build the context for the roles from the settings. `is_alone` means that no other worker can join."""
-    settings, store, tasks = clients.settings, clients.store, clients.settings.tasks
+    settings = clients.settings
+    store = clients.store
+    tasks = clients.settings.tasks
 
     def create_pool(size: int, idle_limit: IdleLimit) -> ProcessPool:
         return ProcessPool(size, idle_limit, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)

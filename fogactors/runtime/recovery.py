@@ -27,7 +27,8 @@ _CONTENTS: Final = {
 
 async def recover(keyspace: Keyspace, journal: Journal) -> None:
     """Handle the journal's `losses`. Call this before any client connects. It is safe to repeat after a crash."""
-    store, database = local_store(keyspace), keyspace.database
+    store = local_store(keyspace)
+    database = keyspace.database
     limit, keyspace.max_memory = keyspace.max_memory, 1 << 62  # A full store must be repaired too.
     for loss in list(journal.losses):
         keyspace.update_time()
@@ -60,7 +61,8 @@ def _name(key: Key) -> str:
 
 def _drop_missing_history(database: Database, journal: Journal) -> None:
     """Delete the stream entries that have lost their chunks, and the chunks that have lost their entries."""
-    saved, used = journal.chunk_positions(), set[int]()
+    saved = journal.chunk_positions()
+    used = set[int]()
     for key, value in list(database.values.items()):
         if isinstance(value, Collection) and value.kind == "stream":
             used.update(value.fields.values())

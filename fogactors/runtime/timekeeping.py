@@ -30,11 +30,13 @@ async def _watch(broker: MemoryBroker, keyspace: Keyspace, timeline: Timeline, t
 
     This is necessary because the event loop's timers do not run while the machine sleeps.
     """
-    epochs, slept_s = timeline.epochs, timeline.now() - loop_time()
+    epochs = timeline.epochs
+    slept_s = timeline.now() - loop_time()
     while True:
         await anyio.sleep(CHECK_S)
         if timeline.check() is not epochs or timeline.now() - loop_time() >= slept_s + STEP_S:
-            epochs, slept_s = timeline.epochs, timeline.now() - loop_time()
+            epochs = timeline.epochs
+            slept_s = timeline.now() - loop_time()
             timers.add_downtime()
             broker.clock_moved()
             for channel in keyspace.channels():
@@ -55,7 +57,8 @@ class _OldTimers:
     def add_downtime(self) -> None:
         """Subtract newly discovered downtime from the due times of the timers that are unchanged since the reboot."""
         downtime_s = self._timeline.epochs.downtime_since(self._timeline.boot_start - 0.001)
-        change_ms, self._added_s = round((downtime_s - self._added_s) * 1000), downtime_s
+        change_ms = round((downtime_s - self._added_s) * 1000)
+        self._added_s = downtime_s
         for key, timers in self._due_ms.items() if change_ms else ():
             current = self._database.collection("zset", key).fields
             self._due_ms[key] = {name: due - change_ms for name, due in timers.items() if current.get(name) == due}

@@ -87,7 +87,8 @@ class ServiceActors:
         """Add work to the caller's turn, and return its service and ID."""
         from fogactors.service.outcomes import check_work
 
-        task, turn = check_work(work, succeeded, failed), required_turn("ctx")
+        task = check_work(work, succeeded, failed)
+        turn = required_turn("ctx")
         if task is None:
             return self._service.name, (await cast("Flow[Any]", work).submit()).id
         service = cast("Service", task.service)
@@ -123,7 +124,10 @@ class TurnLink:
     """The replacement for a service's `Link` and its `Submitter` during a turn. It adds messages to the turn."""
 
     def __init__(self, service: str, link: Link, turn: Turn, holder: str | None = None) -> None:
-        self._service, self._link, self._turn, self._holder = service, link, turn, holder
+        self._service = service
+        self._link = link
+        self._turn = turn
+        self._holder = holder
         self.submitter = self
 
     def __getattr__(self, name: str) -> NoReturn:

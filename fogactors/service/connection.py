@@ -36,7 +36,8 @@ class AsyncOnly(Generic[T]):
     """A wrapper for an asynchronous context manager that raises `TypeError` in a synchronous `with` statement."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T], error: str) -> None:
-        self._manager, self._error = manager, error
+        self._manager = manager
+        self._error = error
 
     async def __aenter__(self) -> T:
         return await self._manager.__aenter__()

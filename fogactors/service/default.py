@@ -16,7 +16,8 @@ class _DefaultService(Service):
 
     def __init__(self) -> None:
         super().__init__("")
-        self.registry, self.origin = default_registry, Path()
+        self.registry = default_registry
+        self.origin = Path()
         self.task = TaskDecorator(default_registry, lambda: self)
 
     def _unsupported(self, *args: Any, **kwargs: Any) -> NoReturn:

@@ -63,13 +63,15 @@ async def report_unfinished(clients: Clients, service: str, subscriptions: Itera
     Args:
         subscriptions: The group and pattern of each of the service's event handlers.
     """
-    broker, routes = embedded_broker(clients.settings.bus.url), routes_of(clients.settings, service)
+    broker = embedded_broker(clients.settings.bus.url)
+    routes = routes_of(clients.settings, service)
     placed = [
         queue for each in await clients.store.members(placements_key(service)) for queue in routes.queues_of(each)
     ]
     task_queues = {name for queue in (*routes.queues, *placed) for name in (queue, routes.retry_routing_key(queue))}
     patterns = {group_queue(group, pattern): pattern for group, pattern in subscriptions}
-    cancelled, counts = await clients.store.cancelled(), Counter[str]()
+    cancelled = await clients.store.cancelled()
+    counts = Counter[str]()
     for queue, key, message in broker.undelivered():
         destination = key if delayed_s(queue) else queue
         if destination in patterns:

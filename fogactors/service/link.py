@@ -197,7 +197,8 @@ async def discover(service: Service, settings: Settings) -> Settings:
 @asynccontextmanager
 async def open_link(service: Service) -> AsyncGenerator[Link]:
     """Connect a service. If no broker is configured, run an embedded broker and the workers in this process."""
-    settings, host = await settings_of(service), current_host.get()
+    settings = await settings_of(service)
+    host = current_host.get()
     is_hosted = host is not None and settings is host.settings
     opener = _open_in_process if settings.bus.is_embedded and not is_hosted else _open_clients
     if opener is _open_in_process and service.missing_broker:
@@ -217,7 +218,8 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
     from fogactors.service.worker import serve_messages
     from fogactors.testing.kit import NODE
 
-    store, ttl_s = fog.scheduler.store, fog.settings.store.idempotency_ttl_s
+    store = fog.scheduler.store
+    ttl_s = fog.settings.store.idempotency_ttl_s
     async with (
         Session.open(fog.url, name := service.name or "default") as session,
         serve_messages(service, session, None, unknown_for_s),
@@ -261,7 +263,8 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
                 await clients.store.check_writable()
         if service.registry.names():
             await _ensure_queues(session, clients.store, routes_of(settings, name))
-        store, is_central = clients.store, await is_forwarded(clients.store, routes_of(settings, name))
+        store = clients.store
+        is_central = await is_forwarded(clients.store, routes_of(settings, name))
         factory = SiteSubmitter if is_central else partial(Submitter, tracker=OffloadTracker)
         submitter = create_submitter(settings, session.bus, store, name, factory=factory)
         await stack.enter_async_context(submitter)

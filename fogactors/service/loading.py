@@ -70,7 +70,8 @@ def importing(module: str) -> Generator[None]:
 def _location(error: BaseException) -> str:
     """Format the innermost line of a traceback that is outside fogactors and the import system, if there is one."""
     for frame, line in reversed(list(walk_tb(error.__traceback__))):
-        package, file = frame.f_globals.get("__name__", "").partition(".")[0], frame.f_code.co_filename
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        file = frame.f_code.co_filename
         if package not in ("fogactors", "importlib") and not file.startswith("<"):
             return f" ({file}, line {line})"
     return ""

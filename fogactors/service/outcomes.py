@@ -57,11 +57,14 @@ def check_work(work: object, succeeded: Method, failed: Method) -> TaskDef[..., 
     """Check that two methods accept the outcome of a call or a flow. Return its first task, if it has any."""
     if isinstance(work, TaskCall):
         task = cast("TaskCall[Any]", work).task
-        name, returns = task.name, task.returns
+        name = task.name
+        returns = task.returns
     elif isinstance(work, Flow):
         for _ in (plan := Plan(cast("Flow[Any]", work), is_trial=True)):
             pass
-        task, name, returns = work.first, work.name, plan.returns
+        task = work.first
+        name = work.name
+        returns = plan.returns
     else:
         raise TaskDefinitionError(f"ctx.submit takes a task.call(...) or a flow, not {work!r:.80}")
     for method, given in ((succeeded, returns), (failed, TaskFailure)):
@@ -76,7 +79,8 @@ def check_work(work: object, succeeded: Method, failed: Method) -> TaskDef[..., 
 
 async def stage_flow(link: Link, flow: Flow[Any]) -> ActorMessage:
     """Check a flow, upload its payloads and run its submit hooks. Return it as a message for an outbox."""
-    encoded, flow_id = outline_nodes(Plan(flow)), link.submitter.new_id() + FLOW
+    encoded = outline_nodes(Plan(flow))
+    flow_id = link.submitter.new_id() + FLOW
     nodes = [decode(each, FlowNode) for each in encoded]
     submission = await link.flows.submission(Outlined(flow.name, nodes), flow_id)
     async with submission.hooks:
@@ -101,7 +105,8 @@ async def publish_work(link: Link, message: ActorMessage, *, is_flow: bool) -> N
             handle = await link.submitter.resubmit(Message(body), redirect=True)
     except (TaskError, MessageTooLarge, WireError) as error:  # The outbox does not retry these errors.
         if message.holder is not None:
-            now, info = link.submitter.direct.now(), error_info(error)
+            now = link.submitter.direct.now()
+            info = error_info(error)
             await link.store.record(TaskResult(task_id=message.id, name="", state="failed", error=info, finished=now))
         raise
     if handle.id != message.id:
@@ -158,7 +163,8 @@ async def read_outcome(service: Service, task_id: str, holder: str) -> tuple[str
 
 
 async def _outcome_of(service: Service, result: TaskResult) -> Raw | TaskFailure:
-    task_id, subject = result.task_id, f"the result of {result.name or result.task_id}"
+    task_id = result.task_id
+    subject = f"the result of {result.name or result.task_id}"
     if result.state == "cancelled":
         return TaskFailure(
             task_id=task_id, state=result.state, error=error_info(TaskCancelled(f"{task_id} was cancelled"))

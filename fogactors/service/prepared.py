@@ -63,7 +63,8 @@ def prepare(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
 
 
 def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
-    service, has_key = cast("Service", call.task.service), call.task.key_for(call.args) is not None
+    service = cast("Service", call.task.service)
+    has_key = call.task.key_for(call.args) is not None
     task_id = service.blocking.ask(lambda _: service.connection.run(lambda link: link.submitter.reserve(call)))
 
     def send() -> BlockingHandle[R]:

@@ -199,7 +199,8 @@ class ProcessLink:
                 except Exception as error:
                     rejected.append(error)
                     break
-                options, stamp = call.options | {"task_id": id_}, (message.headers, message.traceparent)
+                options = call.options | {"task_id": id_}
+                stamp = (message.headers, message.traceparent)
                 entered.append((hooks, outgoing, RelayedCall(call.name, call.args, options, stamp)))
             results = await self._relay([call for _, _, call in entered])
         except BaseException as error:

@@ -117,7 +117,9 @@ class RemoteFunction(Generic[P, R, C]):
             request = self._arguments.encode(args, kwargs)
         except ValueError as error:
             raise WireError(f"call to {self.name}: {error}") from error
-        returns, started, waited_s = self._result.ready(), loop_time(), 0.0
+        returns = self._result.ready()
+        started = loop_time()
+        waited_s = 0.0
         while True:
             try:
                 return await self._calls(self.name, request, timeout=self._timeout - waited_s, returns=returns)

@@ -186,7 +186,8 @@ class Schedules:
     def _define(self, call: TaskCall[Any], timing: Timing) -> Definition:
         if not isinstance(call, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ScheduleError(f"expected a task call, such as report.call(), not {call!r:.80}")
-        task, settings = call.task, call.task.settings
+        task = call.task
+        settings = call.task.settings
         if task.service is not self._service:
             raise ScheduleError(
                 f"task {task.name} does not belong to service {self._service.name}; "

@@ -70,7 +70,8 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
 
 async def _list_subscriptions(service: Service, program: Program) -> None:
     """Record the service's event queues in the store, so that site gateways can avoid overflowing them."""
-    store, timings = program.clients.store, program.settings.timings
+    store = program.clients.store
+    timings = program.settings.timings
     members = {f"{it.pattern} {group_queue(it.group, it.pattern)}" for it in service.event_handlers if it.group}
     while True:
         with suppress(StoreError):

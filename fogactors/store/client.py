@@ -129,7 +129,8 @@ class Store(
             on_subscribed: Called when a subscription starts. Use it to poll for changes that were missed.
             on_lost: Called when a subscription fails or cannot be started.
         """
-        decode, channels = json.Decoder(kind).decode, [channel] if isinstance(channel, str) else channel
+        decode = json.Decoder(kind).decode
+        channels = [channel] if isinstance(channel, str) else channel
         while True:
             with suppress(StoreError):
                 async with self.listen(*channels) as notifications:

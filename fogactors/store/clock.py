@@ -51,7 +51,8 @@ class Clock:
 
     def now(self) -> datetime:
         """Return the current time in UTC. This is about as fast as `datetime.now(UTC)`."""
-        ahead_s, epochs = self._ahead_s, self._epochs
+        ahead_s = self._ahead_s
+        epochs = self._epochs
         if ahead_s is None:
             return utc_now()
         return datetime.fromtimestamp(boot_time() + ahead_s + (epochs.offset if epochs else 0.0), UTC)
@@ -136,11 +137,14 @@ class Clock:
             epochs: The history of the store's clock, if it keeps one.
         """
         now = boot_time()
-        ahead_s, error_s = store_s - (epochs.offset if epochs else 0.0) - (asked + now) / 2, (now - asked) / 2
+        ahead_s = store_s - (epochs.offset if epochs else 0.0) - (asked + now) / 2
+        error_s = (now - asked) / 2
         is_contradicted = self._ahead_s is None or abs(ahead_s - self._ahead_s) > error_s + self._error_s + PRECISE_S
-        self._samples, self._epochs = 1 if is_contradicted else self._samples + 1, epochs
+        self._samples = 1 if is_contradicted else self._samples + 1
+        self._epochs = epochs
         if is_contradicted or error_s <= max(self._error_s, PRECISE_S):
-            self._ahead_s, self._error_s = ahead_s, error_s
+            self._ahead_s = ahead_s
+            self._error_s = error_s
 
 
 @cache

@@ -44,7 +44,8 @@ class HeartbeatOperations(Operations):
 
         With `prune`, expired heartbeats are removed from the index, which requires permission to write.
         """
-        command, operation = partial(self.transport.command, durable=False), "read the heartbeats"
+        command = partial(self.transport.command, durable=False)
+        operation = "read the heartbeats"
         keys: list[bytes] = sorted(await command(operation, "SMEMBERS", _INDEX))
         bodies: list[bytes | None] = await command(operation, "MGET", *keys) if keys else []
         if prune and (expired := [key for key, body in zip(keys, bodies, strict=True) if body is None]):
@@ -58,7 +59,8 @@ class HeartbeatOperations(Operations):
 
     async def write_heartbeat(self, heartbeat: Heartbeat, ttl_s: float) -> None:
         """Write the heartbeat and the node record of an edge site. If `ttl_s` is 0, delete them."""
-        command, key = partial(self.transport.command, "write a site's heartbeat", durable=False), _key(heartbeat)
+        command = partial(self.transport.command, "write a site's heartbeat", durable=False)
+        key = _key(heartbeat)
         if ttl_s:
             await command("SET", key, encode(heartbeat), "PX", ttl_ms(ttl_s))
             await command("SADD", _INDEX, key)

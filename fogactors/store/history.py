@@ -67,11 +67,13 @@ class HistoryStore(Operations):
 
     async def search(self, text: str) -> list[bytes]:
         """Return the chunks that contain a text. The store searches in steps, so that it stays responsive."""
-        position, chunks = 0, list[bytes]()
+        position = 0
+        chunks = list[bytes]()
         while True:
             last, found = await _SEARCH.run(
                 self.transport, "search the history", position=position, text=text, durable=False
             )
             if int(last) == position:
                 return chunks
-            position, chunks = int(last), chunks + found
+            position = int(last)
+            chunks = chunks + found

@@ -109,7 +109,8 @@ class NamedPool(ConnectionPool):
         """
         if connection.is_connected:
             return await connect(*args, **more)
-        queued_at, attempt = loop_time(), object()
+        queued_at = loop_time()
+        attempt = object()
         await self._attempts.acquire_on_behalf_of(attempt)
         started = loop_time()
         try:
@@ -118,7 +119,8 @@ class NamedPool(ConnectionPool):
             await connect(*args, **more)
         except BaseException:
             if loop_time() - started >= SILENCE_S:
-                self._timed_out_at, self._attempts.total_tokens = loop_time(), 1
+                self._timed_out_at = loop_time()
+                self._attempts.total_tokens = 1
             raise
         else:
             self._attempts.total_tokens += 1
@@ -156,7 +158,8 @@ class _Transfers:
             await self._connection.disconnect(nowait=True)
             raise RedisConnectionError("the connection was closed")
         parts = list(command)
-        self._timeout, self._parts = current_timeout(), 0
+        self._timeout = current_timeout()
+        self._parts = 0
         if self._timeout and (delay_s := upload_s(sum(map(len, parts)), self._round_trip.seconds)):
             self._timeout.restart(delay_s)
         await self._send(parts, check_health)

@@ -26,7 +26,8 @@ def tls_mismatch(host: str, port: int, *, uses_tls: bool, is_sentinel: bool) -> 
     # Repeat the original attempt too, because a server that supports both protocols may just have recovered.
     if _hello(host, port, uses_tls=not uses_tls) is None or _hello(host, port, uses_tls=uses_tls) is not None:
         return ""
-    server, suffix = join_address(host, port), "+sentinel://" if is_sentinel else "://"
+    server = join_address(host, port)
+    suffix = "+sentinel://" if is_sentinel else "://"
     if uses_tls:
         return (
             f"{server} does not use TLS, but [store] url or the [tls] settings require it; "
@@ -47,7 +48,8 @@ def _hello(host: str, port: int, *, uses_tls: bool) -> bytes | None:
         connection = stack.enter_context(socket.create_connection((host, port), TIMEOUT_S))
         if uses_tls:
             # Connect again, because `wrap_socket` leaks a connected socket if its peer has already reset it.
-            address, plain = connection.getpeername(), socket.socket(connection.family)
+            address = connection.getpeername()
+            plain = socket.socket(connection.family)
             connection.close()
             connection = stack.enter_context(_unverified().wrap_socket(plain, server_hostname=host))
             connection.settimeout(TIMEOUT_S)
@@ -61,5 +63,6 @@ def _hello(host: str, port: int, *, uses_tls: bool) -> bytes | None:
 
 def _unverified() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context

@@ -65,7 +65,8 @@ class NodeStore(Operations):
         """Return each site's last report, by name. Sites without a report are omitted."""
         if not sites:
             return {}
-        keys, reports = map(_report_key, sites), dict[str, SiteReport]()
+        keys = map(_report_key, sites)
+        reports = dict[str, SiteReport]()
         bodies = await self.transport.command("read the sites' reports", "MGET", *keys, durable=False)
         for site, body in zip(sites, bodies, strict=True):
             with suppress(WireError):

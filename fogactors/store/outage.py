@@ -67,8 +67,11 @@ class ComponentOutage(Struct):
     def update(self, error: str) -> None:
         """Record the error of a request, or an empty string if the request succeeded."""
         if self.is_active != bool(error):
-            now, source = monotonic(), (self.component, self.worker)
-            downtime_s, self.is_active, self._since = round(now - self._since, 1), bool(error), now
+            now = monotonic()
+            source = (self.component, self.worker)
+            downtime_s = round(now - self._since, 1)
+            self.is_active = bool(error)
+            self._since = now
             self.emit(StoreOutageStarted(error, *source) if error else StoreOutageEnded(downtime_s, *source))
 
 
@@ -130,12 +133,15 @@ class OutageMonitor:
         if (report := OutageMonitor.report) is None:
             return
         with self._lock:
-            now, is_down = monotonic(), isinstance(error, StoreUnreachable)
+            now = monotonic()
+            is_down = isinstance(error, StoreUnreachable)
             # Ignore requests that started before the last state change, because their outcomes are out of date.
             if is_down != (self.error is not None) and started >= self._changed_at:
                 downtime_s = round(now - self._changed_at, 1)
                 report(StoreOutageStarted(str(error)) if is_down else StoreOutageEnded(downtime_s))
-                self.error, self._changed_at, self._reports_error = error if is_down else None, now, True
+                self.error = error if is_down else None
+                self._changed_at = now
+                self._reports_error = True
             if is_down:
                 OutageMonitor._failed_at = now
             elif error is not None and self._reports_error:

@@ -208,7 +208,8 @@ class RedisTransport(Transport):
     async def check(self, operation: str, *, runs_scripts: bool) -> Any:
         if runs_scripts in self._passed:
             return await self.command(operation, "TIME", durable=False)
-        is_discovered, required = self._discovery is not None, self._url.min_replicas
+        is_discovered = self._discovery is not None
+        required = self._url.min_replicas
 
         async def probe() -> Any:
             try:
@@ -230,8 +231,10 @@ class RedisTransport(Transport):
         """Raise `StoreUnsupported` if a connection failed because the port does not match the URL's scheme."""
         if self._url.scheme == "unix":
             return
-        options, uses_tls = self._client.connection_pool.connection_kwargs, self._url.scheme == "rediss"
-        host, port = options["host"], options["port"]
+        options = self._client.connection_pool.connection_kwargs
+        uses_tls = self._url.scheme == "rediss"
+        host = options["host"]
+        port = options["port"]
 
         def explain() -> str:
             if isinstance(error, AuthenticationError | ResponseError):  # Sentinels have separate users and no SELECT.
@@ -257,7 +260,8 @@ class RedisTransport(Transport):
     async def _request(self, operation: str, command: Argument, send: Callable[[], Awaitable[T]]) -> T:
         """Wait for a free connection and call `send`, applying the request timeout and translating errors."""
         self.check_open(operation)
-        queued_at, can_end = loop_time(), command not in SERVED_WHILE_LOADING
+        queued_at = loop_time()
+        can_end = command not in SERVED_WHILE_LOADING
         timeout_s = self.round_trip.extend(CALL_TIMEOUT_S)
         is_bounded = anyio.current_effective_deadline() < queued_at + timeout_s  # The caller's timeout is shorter.
         timeout = nullcontext() if is_bounded else _request_timeout(operation, timeout_s)
@@ -305,7 +309,9 @@ class RedisTransport(Transport):
         connection to the end of the replication stream. Unlike a write, it needs no disk access and works on a full
         store.
         """
-        client, address, required = self._client, self._address, self.min_replicas
+        client = self._client
+        address = self._address
+        required = self.min_replicas
         pipeline = client.pipeline(transaction=False)
         pipeline.execute_command(*command).publish(REPLICATION_CHANNEL, "")
         pipeline.wait(required, round(REPLICA_TIMEOUT_S * 1000))

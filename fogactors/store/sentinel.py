@@ -123,7 +123,8 @@ class Discovery:
         knows about it, so this method needs a valid report from every Sentinel that is responding. While the primary is
         healthy, the background queries usually provide these reports.
         """
-        now, timeout_s = time.monotonic(), MAJORITY_WAIT_S + 2 * round_trip_s
+        now = time.monotonic()
+        timeout_s = MAJORITY_WAIT_S + 2 * round_trip_s
         for sentinel in self._sentinels:
             sentinel.retry_if_failed()
         while outdated := [each for each in self._sentinels if each.is_outdated(now, timeout_s)]:
@@ -172,7 +173,8 @@ class Discovery:
         if age_s >= (RETRY_S if self._is_in_doubt else self._refresh_s):
             if self._is_in_doubt or age_s >= 2 * REFRESH_S:
                 self._wait_until = now + MAJORITY_WAIT_S
-            self._asked_at, self._is_in_doubt = now, False
+            self._asked_at = now
+            self._is_in_doubt = False
             for sentinel in self._sentinels:
                 sentinel.refresh()
         if now < self._wait_until and self._awaits_majority():
@@ -250,13 +252,15 @@ class _Sentinel:
         try:
             threading.Thread(target=self._refresh, name="fogactors-redis-sentinel", daemon=True).start()
         except RuntimeError as error:  # The interpreter is exiting, or the process has reached its thread limit.
-            self.reply, self.is_busy = self._translate(error), False
+            self.reply = self._translate(error)
+            self.is_busy = False
 
     def survey(self) -> tuple[int, Replication]:
         """Return this Sentinel's epoch and its view of the other members. This method blocks."""
         fields, replicas, peers, (host, port) = self._ask("MASTER", "REPLICAS", "SENTINELS", "GET-MASTER-ADDR-BY-NAME")
         # The Sentinel that leads a failover lists the servers in their old roles until it has reconfigured them all.
-        group, primary = _mapping(fields), join_address(host, port)
+        group = _mapping(fields)
+        primary = join_address(host, port)
         servers = {_address(state): state for state in (*map(_mapping, replicas), group)}
         return int(group["config-epoch"]), Replication(
             primary=Member(primary, not _is_down(servers.pop(primary, group))),
@@ -276,7 +280,8 @@ class _Sentinel:
         try:
             # During a failover, `MASTER` can show the new epoch with the old address. The second command cannot.
             fields, (host, port) = self._ask("MASTER", "GET-MASTER-ADDR-BY-NAME")
-            state, primary = _mapping(fields), join_address(host, port)
+            state = _mapping(fields)
+            primary = join_address(host, port)
             flags = state["flags"].split(",") if _address(state) == primary else []
             valid_ms = int(state["down-after-milliseconds"]) - int(state["last-ok-ping-reply"])
             self.reply = PrimaryReport(

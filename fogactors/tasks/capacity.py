@@ -43,7 +43,8 @@ class Capacity(Struct, frozen=True):
         Raises:
             NoTierFits: A requirement is negative.
         """
-        size, share = self.size, tier.share
+        size = self.size
+        share = tier.share
         if (cpu or 0) < 0 or (memory_mb or 0) < 0:
             raise NoTierFits(f"{cpu or 0:g} cores and {memory_mb or 0:g} MiB: requirements cannot be negative")
         if cpu is None and memory_mb is None and self.concurrency:
@@ -111,7 +112,9 @@ class Budget:
     @property
     def utilization(self) -> float:
         """The fraction of CPU reserved or the fraction of memory reserved, whichever is larger."""
-        owned, free, size = self.owned, self.free, self.size
+        owned = self.owned
+        free = self.free
+        size = self.size
         return max((owned.cpu - free.cpu) / size.cpu, (owned.memory_mb - free.memory_mb) / size.memory_mb)
 
     def reserve(self, amount: Amount) -> None:

@@ -94,7 +94,8 @@ class AttemptInfo(Struct, frozen=True, array_like=True):
     @classmethod
     def of(cls, task: TaskMessage) -> AttemptInfo:
         """Return the details of a task's next attempt."""
-        correlation_id, attempts = task.correlation_id or task.id, max(1, task.max_attempts)
+        correlation_id = task.correlation_id or task.id
+        attempts = max(1, task.max_attempts)
         identity = task.fingerprint, task.submission, task.generation, task.site
         return cls(task.id, task.attempt, attempts, correlation_id, task.due, current_node.get(), *identity)
 
@@ -179,7 +180,8 @@ class AttemptContext(ProgressReporter):
             The new context.
         """
         context = cls(about.id, about.attempt, about.max_attempts, about.correlation_id, name, about.due, about.node)
-        context._fingerprint, context.origin = about.fingerprint, about.origin
+        context._fingerprint = about.fingerprint
+        context.origin = about.origin
         keep(about.id, context)
         return context
 

@@ -54,13 +54,15 @@ class LossWatcher:
 
     async def check(self, *, must_mark: bool = False) -> DataLoss | None:
         """Return the most recent loss. Raises `StoreError`."""
-        detector, now = self._store.loss, loop_time()
+        detector = self._store.loss
+        now = loop_time()
         if must_mark or now - self._marked_at >= (DISK_IDLE_MARK_S if self._is_up else IDLE_MARK_S):
             await detector.mark()
             self._marked_at = now
         else:
             await detector.check()
-        loss, at = detector.latest, self._store.clock.now()
+        loss = detector.latest
+        at = self._store.clock.now()
         if loss is not None and loss != self._known and at - loss.detected < WARN_FOR:
             error = f"{loss.summary}; results, flows, actors, cancellations and idempotency keys may be affected"
             self._emit(StoreDataLost(at=at, worker=self._worker, error=error))
@@ -69,9 +71,11 @@ class LossWatcher:
 
     async def run(self, on_loss: Callable[[], None], is_urgent: Callable[[], bool]) -> None:
         """Call `on_loss` after each loss, until cancelled. An idle process polls less often, unless `is_urgent()`."""
-        timings, busy_until = self._timings, -math.inf
+        timings = self._timings
+        busy_until = -math.inf
         while True:
-            known, is_touched = self._known, self._touched.is_set()
+            known = self._known
+            is_touched = self._touched.is_set()
             self._touched.clear()
             try:
                 if await self.check(must_mark=is_touched) != known:

@@ -99,11 +99,14 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
     death = delivery.death
     match death.reason if death is not None else "no reason given":
         case "delivery_limit":
-            reason, error = "worker_lost", ErrorInfo(type="WorkerLost", message=DIED)
+            reason = "worker_lost"
+            error = ErrorInfo(type="WorkerLost", message=DIED)
         case "expired":
-            reason, error = "expired", ErrorInfo(type="TaskExpired", message=OVERDUE)
+            reason = "expired"
+            error = ErrorInfo(type="TaskExpired", message=OVERDUE)
         case detail:
-            reason, error = "rejected", ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
+            reason = "rejected"
+            error = ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
     # The broker's delivery count is not an attempt count, because it includes lost connections.
     runs = int(death is not None and death.reason in ("delivery_limit", "rejected"))
     dead_letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)

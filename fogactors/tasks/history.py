@@ -141,7 +141,8 @@ class HistoryWriter:
     ) -> None:
         """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
         # Concatenating with `b""` is twice as fast as `bytes(...)[:JSON_BYTES]`.
-        args, result = b"" + task.args, b"" if value is None else b"" + value
+        args = b"" + task.args
+        result = b"" if value is None else b"" + value
         if task.binary and len(args) <= JSON_BYTES >= len(result):
             self._binary[len(self._records)] = task.binary
         elif task.binary:
@@ -205,7 +206,8 @@ class HistoryWriter:
             record = self._records[position]
             record.args, record.value = (each[:JSON_BYTES] for each in _with_sizes(record.args, record.value, paths))
         self._chunks.extend(_chunks_of(self._records))
-        self._records, self._binary = [], {}
+        self._records = []
+        self._binary = {}
         size = sum(map(len, self._chunks))
         while size > UNWRITTEN_BYTES:
             size -= len(self._chunks.popleft())

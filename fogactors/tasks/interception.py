@@ -45,13 +45,25 @@ _relayed: Final[ContextVar[Stamp | None]] = ContextVar("fogactors relayed stamp"
 def _describe(message: Envelope) -> dict[str, Any]:
     """Return the fields that `Outgoing` and `Execution` share."""
     if isinstance(message, TaskMessage):
-        kind, id_, name, args = "task", message.id, message.name, message.args
+        kind = "task"
+        id_ = message.id
+        name = message.name
+        args = message.args
     elif isinstance(message, EventMessage):
-        kind, id_, name, args = "event", message.event_id, message.event_type, message.data
+        kind = "event"
+        id_ = message.event_id
+        name = message.event_type
+        args = message.data
     elif isinstance(message, ActorMessage):
-        kind, id_, name, args = "actor", message.id, f"{message.address.split('/')[1]}.{message.method}", message.args
+        kind = "actor"
+        id_ = message.id
+        name = f"{message.address.split('/')[1]}.{message.method}"
+        args = message.args
     else:
-        kind, id_, name, args = "call", message.id, message.service, message.args
+        kind = "call"
+        id_ = message.id
+        name = message.service
+        args = message.args
     return {
         "kind": kind,
         "id": id_,
@@ -179,18 +191,21 @@ class Sending:
         await run_in_calling_thread(partial(self.__exit__, *exc_info))
 
     def _enter(self) -> None:
-        outgoing, message = self._outgoing, self._message
+        outgoing = self._outgoing
+        message = self._message
         with ExitStack() as stack:
             for each in tuple(installed):
                 stack.enter_context(_Guard(each, "submit", outgoing))
             _check_headers(outgoing)
-            message.headers, message.traceparent = dict(outgoing.headers) or None, outgoing.traceparent
+            message.headers = dict(outgoing.headers) or None
+            message.traceparent = outgoing.traceparent
             self._stack = stack.pop_all()
 
 
 def _check_headers(outgoing: Outgoing) -> None:
     """Raise `WireError` if a consumer would reject the message as malformed."""
-    subject, headers = f"{outgoing.kind} {outgoing.name}", dict[Any, Any](outgoing.headers)
+    subject = f"{outgoing.kind} {outgoing.name}"
+    headers = dict[Any, Any](outgoing.headers)
     for name, value in headers.items():
         if type(name) is not str or type(value) is not str:
             raise errors.WireError(
@@ -326,7 +341,8 @@ class Interceptor:
 
     async def report(self, error: ErrorInfo, reason: Reason, *, is_final: bool) -> None:
         """Call the `on_failure` hooks for a failure that the worker has detected, unless it was already reported."""
-        exception, interrupted = _exception_of(error), self._interrupted
+        exception = _exception_of(error)
+        interrupted = self._interrupted
         self._interrupted = None  # Its frames refer to this object, and the cycle would keep their variables alive.
         if interrupted is not None and reason == "time_limit":
             exception.__traceback__ = interrupted.__traceback__
@@ -366,7 +382,8 @@ class Interceptor:
 
         if not self._recipients(failure):
             return
-        log, name = logging.getLogger("fogactors.middleware"), self.execution.name
+        log = logging.getLogger("fogactors.middleware")
+        name = self.execution.name
         try:
             with anyio.fail_after(REPORT_S):
                 limiter = anyio.CapacityLimiter(math.inf)  # The application may be using all of the default threads.

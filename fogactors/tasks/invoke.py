@@ -65,7 +65,8 @@ async def invoke(
         limits.start(job, limit_s)
         if in_thread is None:
             return await call()
-        value, in_thread = await in_thread(call), None
+        value = await in_thread(call)
+        in_thread = None
         # A synchronous callable, such as a lambda or a decorator, may return an awaitable.
         return await value if inspect.isawaitable(value) else value
     except BaseException as error:

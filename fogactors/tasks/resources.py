@@ -123,7 +123,8 @@ class Resource(Generic[T]):
 
         from fogactors.core.owner import OwnedTaskGroup
 
-        close, closed = anyio.Event(), anyio.Event()
+        close = anyio.Event()
+        closed = anyio.Event()
 
         async def hold(*, task_status: TaskStatus[None]) -> None:
             # This runs in a dedicated asyncio task, because a resource may hold a cancel scope, which must be entered
@@ -151,7 +152,8 @@ class Resource(Generic[T]):
 
         import anyio
 
-        loop, wait_s = asyncio.get_running_loop(), 0.0
+        loop = asyncio.get_running_loop()
+        wait_s = 0.0
         while True:
             opened_at = loop.time()
             # Suppress the cancellation that this asyncio task receives when a task group inside the generator fails. An

@@ -204,7 +204,8 @@ def delay(policy: RetryPolicy, attempt: int, rng: Random) -> float:
     This is the "full jitter" algorithm from Marc Brooker's "Exponential Backoff And Jitter" (AWS, 2015). Of the
     variants in that article, it causes the least load when many tasks fail together, as in a database outage.
     """
-    first_s, max_s = to_seconds(policy.first_s), to_seconds(policy.max_s)
+    first_s = to_seconds(policy.first_s)
+    max_s = to_seconds(policy.max_s)
     # Cap the exponent, because raising a float to a large power can overflow.
     maximum = math.log(max_s / first_s) / math.log(policy.factor) if policy.factor > 1 else 0.0
     bound = min(max_s, first_s * policy.factor ** min(attempt - 1, maximum))

@@ -104,5 +104,6 @@ def placement_of(queue: str, tiers: tuple[str, ...]) -> tuple[str, Placement] | 
     """Return the service and placement of a queue that is declared on demand, or `None` for any other queue."""
     if (found := _PLACED_QUEUE.fullmatch(queue)) is None:
         return None
-    service, placement = found[1], Placement.parse(found[2])
+    service = found[1]
+    placement = Placement.parse(found[2])
     return (service, placement) if TaskRoutes(tiers, service=service).is_on_demand(placement) else None

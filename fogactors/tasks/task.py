@@ -128,7 +128,9 @@ class Limit(Struct, frozen=True):
     @classmethod
     def parse(cls, options: DefinitionOptions, parameters: Collection[str]) -> Limit | None:
         """Build a limit from the `@task` options, or return `None` if they specify no limit. Raises `ValueError`."""
-        at_once, rate, per = options.get("at_once"), options.get("rate"), options.get("per")
+        at_once = options.get("at_once")
+        rate = options.get("rate")
+        per = options.get("per")
         if at_once is None and rate is None:
             if per is not None:
                 raise ValueError("per= requires a concurrency or rate limit, such as at_once=1 or rate='10/s'")
@@ -353,7 +355,8 @@ class TaskDef(Generic[P, R]):
         delay_on_commit = CeleryMethod("`fogactors.contrib.django.submit_on_commit({task}.call(...))`")
         s = CeleryMethod("`{task}.call(...)`, or `{task}.partial(...)` to receive the previous step's result")
         si = CeleryMethod("`{task}.call(...)`")
-        on_error, __or__ = _ON_ERROR, _reject_pipe
+        on_error = _ON_ERROR
+        __or__ = _reject_pipe
 
     def __init__(self, function: Function, name: str, module: str, mode: Mode, settings: TaskOptions) -> None:
         self.fn: Callable[P, Any] = function.fn
@@ -408,7 +411,8 @@ class TaskDef(Generic[P, R]):
 
     def for_node(self, node: str) -> Self:
         """Return a copy that runs on one node, and has separate keys. `submit_each` uses this method internally."""
-        key, id_ = self.settings.idempotency_key, self.settings.id
+        key = self.settings.idempotency_key
+        id_ = self.settings.id
         derived = self.options(on=node, id=id_ and f"{id_}:{node}", idempotency_key=key and f"{key}@{node}")
         derived._key_suffix = f"@{node}"
         return derived
@@ -729,7 +733,8 @@ class Work(Generic[R_co]):
     __slots__ = ()
 
     if not TYPE_CHECKING:
-        on_error, __or__ = _ON_ERROR, _reject_pipe
+        on_error = _ON_ERROR
+        __or__ = _reject_pipe
 
 
 class Outline(Struct, frozen=True):
@@ -755,7 +760,8 @@ def _result_type(function: Function) -> Any:
 
 def _unwrap_work(hint: Any) -> Any:
     """Replace each `Work[R]` in a return annotation with `R`. Return the same object if there is none."""
-    origin, args = get_origin(hint) or hint, get_args(hint)
+    origin = get_origin(hint) or hint
+    args = get_args(hint)
     if isinstance(origin, type) and issubclass(origin, Work):
         return _unwrap_work(args[0]) if args else Any
     if origin in (Union, UnionType) and (choices := tuple(map(_unwrap_work, args))) != args:
@@ -801,7 +807,8 @@ class PartialCall(Struct, Generic[R], frozen=True):
     open: tuple[str, ...]
 
     if not TYPE_CHECKING:
-        on_error, __or__ = _ON_ERROR, _reject_pipe
+        on_error = _ON_ERROR
+        __or__ = _reject_pipe
 
     def __repr__(self) -> str:
         return f"<partial call of {self.task.name}>"
@@ -1007,7 +1014,8 @@ class TaskDecorator:
             TypeError: An option is unknown.
         """
         _check_option_names("@task", options, DefinitionOptions.__optional_keys__)
-        name, cpu = options.get("name"), options.get("cpu")
+        name = options.get("name")
+        cpu = options.get("cpu")
         common = {key: value for key, value in options.items() if key in _CommonOptions.__optional_keys__}
 
         def define(fn: Callable[..., Any]) -> TaskDef[..., Any]:
@@ -1085,7 +1093,8 @@ def _is_number(value: object) -> bool:
 
 def _check_option_names(caller: str, given: Collection[str], known: frozenset[str]) -> None:
     if not known.issuperset(given):
-        unknown, names = min(set(given) - known), ", ".join(sorted(known))
+        unknown = min(set(given) - known)
+        names = ", ".join(sorted(known))
         raise TypeError(f"{caller} got an unexpected keyword argument {unknown!r}; the options are {names}")
 
 

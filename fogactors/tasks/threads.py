@@ -89,7 +89,8 @@ class ThreadCall:
             release_locals(error)
             self._error = error
         with self._lock:
-            self._state, self._ident = "ended", None
+            self._state = "ended"
+            self._ident = None
             on_exit = self._on_exit
         if on_exit is not None:
             abandoned.discard(self)
@@ -112,7 +113,8 @@ class ThreadCall:
                 if self.scope is not None:
                     self.scope.cancel()
                 return True
-            self._state, self._error = "dropped", None
+            self._state = "dropped"
+            self._error = None
             return False
 
     def stack(self) -> str:
@@ -249,7 +251,8 @@ class ThreadLimiter:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:  # Threads cannot release their slots once their event loop has closed.
             self._loop, self._slots, self._running = loop, asyncio.Semaphore(self._limit), {}
-        slots, running = self._slots, self._running
+        slots = self._slots
+        running = self._running
         while key and key in running:
             await running[key].wait()
         await slots.acquire()

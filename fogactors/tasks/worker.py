@@ -70,7 +70,8 @@ def build_worker(
 
     async def place(control: ControlActor, command: Control) -> bool:
         """Handle the first use of a size class or label. Return `False` if the command is not for this service."""
-        routes, found = config.routes, placement_of(command.queue or "", tiers.names)
+        routes = config.routes
+        found = placement_of(command.queue or "", tiers.names)
         if routes is None or found is None or found[0] != routes.service:
             return False
         if command.reply_to:  # The submitter cannot declare queues, and there may be no eligible worker to do so.
@@ -91,7 +92,8 @@ def build_worker(
     if pause_state is not None:
         handlers["pause"] = lambda control, _: ask(control, Pause())
         handlers["resume"] = lambda control, _: ask(control, Resume())
-    capacity, served = config.capacity_in(tiers), config.tiers_in(tiers)
+    capacity = config.capacity_in(tiers)
+    served = config.tiers_in(tiers)
     budget = budget or Budget(capacity.size)
     slots = max(1, *(budget.size.count(capacity.need(tier)) for tier in served))
     # The executor limits the number of running tasks. The pool must not apply that limit too, because a suspended task

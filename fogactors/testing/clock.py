@@ -132,7 +132,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             return []
         self._busy_iterations = 0
         if self.clock.threads or (self._anyio_threads and self._anyio_threads.borrowed_tokens):
-            started, events = time.monotonic(), select(timeout_s)
+            started = time.monotonic()
+            events = select(timeout_s)
             self.clock.elapsed_s += min(time.monotonic() - started, timeout_s or math.inf)
         elif not (events := select(0)):  # Signals still arrive through the loop's socket.
             self.wait(timeout_s or math.inf)

@@ -64,7 +64,9 @@ class FailingRegistry(Registry):
         definition = super().get(name)
         if definition.mode == "process":
             return definition  # `FailingPool` injects the failures for these tasks.
-        failing, raise_next, fn = copy.copy(definition), self._failures.raise_next, definition.fn
+        failing = copy.copy(definition)
+        raise_next = self._failures.raise_next
+        fn = definition.fn
 
         @functools.wraps(fn)
         async def in_loop(*args: Any, **kwargs: Any) -> Any:

@@ -266,7 +266,8 @@ class Fog:
         await self._wait_for_actors(timeout := to_seconds(timeout))
         end = self.clock.monotonic() + timedelta(days, to_seconds(seconds), 0, 0, minutes, hours).total_seconds()
         while True:
-            timer_s, rest_s = self.store.until_next_timer_s(), end - self.clock.monotonic()
+            timer_s = self.store.until_next_timer_s()
+            rest_s = end - self.clock.monotonic()
             self.advance(max(0.0, min(timer_s, rest_s)))
             if timer_s > rest_s:
                 return
@@ -479,12 +480,14 @@ async def fog(
     events = Events()
     Log().attach(events)
     project = settings or load(None, os.environ, default_ok=True)
-    tiers, max_body = tiers or project.tiers, max_body or 4 * project.bus.max_body_bytes
+    tiers = tiers or project.tiers
+    max_body = max_body or 4 * project.bus.max_body_bytes
     serve = tuple(tier.name for tier in (tiers if service else tiers[:1])) if serve is None else serve
     # Fail unknown tasks immediately, because there is no other worker that could run them.
     defaults = {"drain_s": 2.0, "unknown_for_s": 0.0, "payloads": structs.replace(project.payloads, url="")}
     executor = executor_settings(project) | defaults | executor
-    clock, failures = SkewedClock(start), Failures()
+    clock = SkewedClock(start)
+    failures = Failures()
     registry = FailingRegistry(registry, failures)
     broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)
     url = register_broker(broker)
@@ -614,7 +617,8 @@ async def _skip_rate_waits(system: Fog, tiers: Iterable[str]) -> None:
     """
     while True:
         await system.store.has_rate_waits.wait()
-        change, limited = system.broker.next_change(), 0
+        change = system.broker.next_change()
+        limited = 0
         if not await stays_idle(change):
             continue
         for tier in tiers:

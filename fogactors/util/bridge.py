@@ -80,7 +80,8 @@ async def run_in_calling_thread(function: Callable[[], T]) -> T:
 
     if not thread.offer(job):
         return function()
-    done, loop = asyncio.Event(), asyncio.get_running_loop()
+    done = asyncio.Event()
+    loop = asyncio.get_running_loop()
 
     def wake(_: object) -> None:
         with suppress(RuntimeError):  # The loop is closed.
@@ -240,7 +241,8 @@ def in_event_loop() -> bool:
 
 async def with_calling_thread(function: Callable[[], Awaitable[T]]) -> T:
     """Run a function that has no calling thread, and start a thread to serve its calls to `run_in_calling_thread`."""
-    thread, done = _CallingThread(), Future[None]()
+    thread = _CallingThread()
+    done = Future[None]()
     threading.Thread(target=thread.serve_until, args=(done,), name="fogactors hooks", daemon=True).start()
     token = _calling_thread.set(thread)
     try:

@@ -87,7 +87,8 @@ def expect_thread(done: Future[Any]) -> None:
 def time_source(source: TimeSource) -> Generator[None]:
     """Read the time from `source` within the `with` block. This affects all threads."""
     global _source
-    previous, _source = _source, source
+    previous = _source
+    _source = source
     try:
         yield
     finally:

@@ -33,7 +33,8 @@ def new_rng() -> Random:
 def random_source(source: Random) -> Generator[None]:
     """Generate all IDs and seeds from `source` within the `with` block. This affects all threads."""
     global _source
-    previous, _source = _source, source
+    previous = _source
+    _source = source
     try:
         yield
     finally:

@@ -30,7 +30,8 @@ class Process(NamedTuple):
 
 def current_process() -> Process:
     """Return the identity of this process."""
-    pid, monkey = os.getpid(), sys.modules.get("gevent.monkey")
+    pid = os.getpid()
+    monkey = sys.modules.get("gevent.monkey")
     return Process(pid, _is_preloading(pid), monkey is not None and monkey.is_module_patched("threading"))
 
 

@@ -158,7 +158,8 @@ class Listener:
         """
         while len(self.pending) > self._limit:
             [(host, _)] = Counter(each.host for each in self.pending).most_common(1)
-            oldest, now = next(each for each in self.pending if each.host == host), self.loop.time()
+            oldest = next(each for each in self.pending if each.host == host)
+            now = self.loop.time()
             normal_s = self.timings.login_grace_s
             grace_s = FLOOD_GRACE_S if now - self._evicted_at < normal_s else normal_s
             accepted_at, waits = self.pending[oldest]
@@ -212,7 +213,9 @@ class _Connection(asyncio.Protocol):
         self._listener.loop.call_soon(self._lift_budget)
 
     def _lift_budget(self) -> None:
-        excess, self._excess, self._budget = self._excess, b"", None
+        excess = self._excess
+        self._excess = b""
+        self._budget = None
         if excess and self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
             self._protocol.data_received(excess)

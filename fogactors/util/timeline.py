@@ -73,7 +73,8 @@ class Epochs(Struct, frozen=True, array_like=True):
         """
         start = self.at(steady).start
         written = next((each for each in self.items if each.start >= start and offset in (None, each.offset)), None)
-        then, now = written and written.true_offset, self.last_correct
+        then = written and written.true_offset
+        now = self.last_correct
         return 0.0 if then is None or now is None else max(0.0, (now.true_offset or 0.0) - then)
 
     def skipped_since(self, steady: float) -> float:
@@ -114,16 +115,23 @@ class Timeline:
     """
 
     def __init__(self, saved: SavedTimeline | None = None) -> None:
-        self._boot, wall = boot_id(), unix_time()
+        self._boot = boot_id()
+        wall = unix_time()
         if saved and self._boot and saved.boot == self._boot and saved.base + boot_time() >= saved.now:
-            self.is_new_boot, self._is_verified = False, saved.is_verified
-            self._base, self.boot_start, self.epochs = saved.base, saved.boot_start, saved.epochs
+            self.is_new_boot = False
+            self._is_verified = saved.is_verified
+            self._base = saved.base
+            self.boot_start = saved.boot_start
+            self.epochs = saved.epochs
             self.check()
             return
-        self.is_new_boot, self._is_verified = True, False
+        self.is_new_boot = True
+        self._is_verified = False
         earlier = _merged(saved.epochs.items) if saved else ()
         epoch = _after_reboot(saved, wall) if saved else Epoch(wall, 0.0, 0.0 if wall >= EARLIEST else None)
-        self._base, self.boot_start, self.epochs = epoch.start - boot_time(), epoch.start, Epochs((*earlier, epoch))
+        self._base = epoch.start - boot_time()
+        self.boot_start = epoch.start
+        self.epochs = Epochs((*earlier, epoch))
 
     def now(self) -> float:
         """Return the steady time in seconds."""
@@ -135,10 +143,13 @@ class Timeline:
 
     def check(self) -> Epochs:
         """Start a new epoch if the system clock has been stepped, and return the epochs."""
-        before, wall, after = self.now(), unix_time(), self.now()
+        before = self.now()
+        wall = unix_time()
+        after = self.now()
         if wall - after - STEP_S < self.epochs.offset < wall - before + STEP_S or after - before > STEP_S / 10:
             return self.epochs  # There was no step, or the thread was suspended between the readings.
-        offset, current = wall - before, self.epochs.items[-1]
+        offset = wall - before
+        current = self.epochs.items[-1]
         # A step is presumed to be a correction, unless another machine has provided the correct time.
         true_offset = current.true_offset if self._is_verified else offset if wall >= EARLIEST else None
         self._change((*self.epochs.items, Epoch(before, offset, true_offset)), true_offset)
@@ -146,7 +157,8 @@ class Timeline:
 
     def verify(self, wall: float) -> None:
         """Accept `wall`, the current Unix time on another machine's clock, as the correct time."""
-        true_offset, current = wall - self.now(), self.check().items[-1].true_offset
+        true_offset = wall - self.now()
+        current = self.check().items[-1].true_offset
         self._is_verified = True
         if current is None or abs(true_offset - current) >= STEP_S:
             self._change(self.epochs.items, true_offset)
@@ -158,7 +170,9 @@ class Timeline:
 
 def _after_reboot(saved: SavedTimeline, wall: float) -> Epoch:
     """Return the first epoch of a boot."""
-    last, correct, start = saved.epochs.items[-1], saved.epochs.last_correct, saved.now + UNSAVED_S + 0.001
+    last = saved.epochs.items[-1]
+    correct = saved.epochs.last_correct
+    start = saved.now + UNSAVED_S + 0.001
 
     def continuing(offset: float | None) -> bool:
         """Return whether the clock may have kept running with this offset."""

@@ -209,9 +209,11 @@ def _find_nan(value: Any) -> str | None:
 
 def _nan_path(value: Any) -> str | None:
     if isinstance(value, dict):
-        step, items = ".{}", cast("dict[Any, Any]", value).items()
+        step = ".{}"
+        items = cast("dict[Any, Any]", value).items()
     elif isinstance(value, (list, tuple, set, frozenset)):
-        step, items = "[{}]", enumerate(cast("list[Any]", value))
+        step = "[{}]"
+        items = enumerate(cast("list[Any]", value))
     else:
         return "" if isinstance(value, float) and not math.isfinite(value) else None
     return next((step.format(key) + rest for key, item in items if (rest := _nan_path(item)) is not None), None)
@@ -525,7 +527,8 @@ class Arguments:
             BAD_VALUE: The arguments are invalid.
         """
         # Defaults are excluded because they may not be JSON serializable.
-        values, defaults = self.by_name(raw).items(), self._defaults
+        values = self.by_name(raw).items()
+        defaults = self._defaults
         return fingerprint({name: value for name, value in values if not is_equal(value, defaults.get(name, UNSET))})
 
     def _build(self) -> type[Struct]:

@@ -47,14 +47,17 @@ def _targets(topology: Topology) -> dict[str, list[str]]:
     on the key that the publisher chose, so it cannot be determined from the topology.
     """
     kinds = {each.name: each.type for each in topology.exchanges}
-    keys, bindings = _keys(topology), defaultdict[str, list[Binding]](list)
+    keys = _keys(topology)
+    bindings = defaultdict[str, list[Binding]](list)
     for binding in topology.bindings:
         bindings[binding.exchange].append(binding)
     found: dict[str, list[str]] = {}
     for queue in topology.queues:
-        exchange, key = queue.policy.dead_letter_exchange, queue.policy.dead_letter_routing_key
+        exchange = queue.policy.dead_letter_exchange
+        key = queue.policy.dead_letter_routing_key
         if exchange:
-            own, kind = keys[queue.name] if key is None else [key], kinds[exchange]
+            own = keys[queue.name] if key is None else [key]
+            kind = kinds[exchange]
             found[queue.name] = [
                 each.queue
                 for each in bindings[exchange]
@@ -87,7 +90,8 @@ def _words_overlap(left: list[str], right: list[str]) -> bool:
     for at in range(len(right) - 1, -1, -1):
         row[at] = right[at] == "#" and row[at + 1]
     for word in reversed(left):
-        below, row = row, [False] * len(row)
+        below = row
+        row = [False] * len(row)
         row[-1] = word == "#" and below[-1]
         for at in range(len(right) - 1, -1, -1):
             other = right[at]

@@ -72,7 +72,8 @@ class TaskIds:
 
     def _next_chunk(self) -> list[str]:
         """Return the next 256 IDs in reverse order. Creating them in a batch is several times faster."""
-        b, parts = f"{next(self._chunks) & 0xFFFFFF:06x}", _RANDOM_PART.findall(random_hex(17 * 128))
+        b = f"{next(self._chunks) & 0xFFFFFF:06x}"
+        parts = _RANDOM_PART.findall(random_hex(17 * 128))
         start = f"{self.channel}{b[:2]}-{b[2:]}-8"
         return [f"{start}{n}{r}-{_VARIANTS[v]}{s}-{t}" for n, (r, v, s, t) in zip(_COUNTDOWN, parts, strict=True)]
 

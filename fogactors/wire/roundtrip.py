@@ -107,7 +107,8 @@ def _is_identical(sent: Any, received: Any) -> bool:
 
 
 def _changes(sent: Any, received: Any, path: Path) -> Iterator[Change]:
-    kind, decoded = _class_of(sent), _class_of(received)
+    kind = _class_of(sent)
+    decoded = _class_of(received)
     if sent is UNSET or Raw in (kind, decoded):
         return
     if _field_names(decoded) is not None:
@@ -147,7 +148,8 @@ def _collection_changes(sent: Any, received: Any, path: Path) -> Iterator[Change
 
 def _set_changes(sent: Any, received: Any, path: Path) -> Iterator[Change]:
     """Yield the differences between two sets. Members are matched by equality, because sets are unordered."""
-    members, classes = {each: each for each in received}, set(map(_class_of, received))
+    members = {each: each for each in received}
+    classes = set(map(_class_of, received))
     for index, member in enumerate(sent):
         kind = _class_of(member)
         if kind in _SCALARS or kind.__hash__ is None or (kind in classes and kind.__eq__ is object.__eq__):
@@ -170,7 +172,8 @@ def _item_changes(sent: Mapping[Any, Any], received: Mapping[Any, Any], path: Pa
 def _is_equivalent(sent: Any, received: Any) -> bool:
     """Return whether a scalar survives a round trip unchanged, ignoring coercion to its annotated type."""
     sent = sent.item() if is_scalar(sent) else sent
-    kind, decoded = _class_of(sent), _class_of(received)
+    kind = _class_of(sent)
+    decoded = _class_of(received)
     if kind is not decoded and kind in _SCALARS:
         if kind is str:
             return decoded not in (bytes, bytearray, memoryview)  # The string would be decoded as base64.

@@ -39,7 +39,8 @@ def reply_queue(site: str) -> str:
 
 def site_topology(site: str) -> Topology:
     """Return the exchange, the queues and the bindings of a site."""
-    up, down = ingress(site), reply_queue(site)
+    up = ingress(site)
+    down = reply_queue(site)
     queues = Queue(up, policy=Policy(single_active_consumer=True)), Queue(down)
     return Topology((Exchange(up, "fanout"),), queues, (Binding(up, "", up), Binding(REPLIES, down, down)))
 

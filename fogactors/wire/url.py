@@ -113,7 +113,9 @@ def parse_redis_url(url: str) -> RedisUrl:
     login, at, rest = rest.rpartition("@")
     location, _, query = rest.partition("?")
     hosts, slash, path = location.partition("/")
-    login, options, name = login + at, dict(parse_qsl(query)), ""
+    login = login + at
+    options = dict(parse_qsl(query))
+    name = ""
     if scheme == "unix":
         if hosts or not path:
             raise ConfigError("expected a URL with an absolute path, such as unix:///run/redis/redis.sock?db=0")

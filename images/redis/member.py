@@ -252,7 +252,8 @@ class Group:
             linked = (
                 bool(info["master_sync_in_progress"]) or 0 <= info["master_last_io_seconds_ago"] < self.down_after_s
             )
-            role, primary = "replica" if info["tcp_port"] == PORT else "syncing", str(info["master_host"])
+            role = "replica" if info["tcp_port"] == PORT else "syncing"
+            primary = str(info["master_host"])
         try:
             text = client.get(POSITION_KEY)
         except redis.BusyLoadingError:
@@ -360,13 +361,18 @@ class Member:
 
     def _join(self, local: Any) -> str:
         """Wait until `decide` names a primary, then become that primary or start to replicate from it."""
-        group, me = self._group, self._group.me
-        roles, since, reported = None, 0.0, None
+        group = self._group
+        me = self._group.me
+        roles = None
+        since = 0.0
+        reported = None
         while True:
             self._pause(_TICK_S)
-            now, states = time.monotonic(), group.states()
+            now = time.monotonic()
+            states = group.states()
             if (current := [state and state.role for state in states.values()]) != roles:
-                roles, since = current, now
+                roles = current
+                since = now
             if (own := states[me]) is None or own.role == "loading":
                 continue
             if now - since > 2 * group.grace_s and sum(state is not None for state in states.values()) == 1:
@@ -395,7 +401,8 @@ class Member:
 
     def _serve(self, local: Any) -> None:
         """Record the position while this member is the primary. Return once it has been disconnected for too long."""
-        group, me = self._group, self._group.me
+        group = self._group
+        me = self._group.me
         connected_at = written_at = time.monotonic()
         with group.connect(me, SENTINEL_PORT) as sentinel:
             while (now := time.monotonic()) - connected_at < group.disconnected_s:

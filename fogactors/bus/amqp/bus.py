@@ -123,7 +123,8 @@ class AmqpBus:
         pair.users.append(self._detach)
         self.version = pair.publishing.version
         self.stats.connections += 1
-        opened, self._opened = self._opened, anyio.Event()
+        opened = self._opened
+        self._opened = anyio.Event()
         opened.set()
 
     def _detach(self, reason: str) -> None:
@@ -147,7 +148,8 @@ class AmqpBus:
             scope.cancel()
         async with self._open_lock:
             if (pair := self._pair) is not None:
-                channels, queues = list(self._channels), self._exclusive_queues
+                channels = list(self._channels)
+                queues = self._exclusive_queues
                 pair.users.remove(self._detach)
                 self._detach(BY_CLIENT.text)
                 await (_release(pair.consuming, channels, queues) if pair.users else pair.close())

@@ -128,7 +128,8 @@ class AmqpChannel:
 
     def start_opening(self) -> None:
         """Open the channel without waiting. The broker's immediate reply is used to measure the round trip."""
-        loop, round_trip = self.connection.loop, self.connection.round_trip
+        loop = self.connection.loop
+        round_trip = self.connection.round_trip
         sent_at = loop.time()
         self.pipeline(commands.Channel.Open()).add_done_callback(lambda _: round_trip.record(sent_at, loop.time()))
 
@@ -272,7 +273,8 @@ class AmqpConnection(asyncio.Protocol):
         self.control = ControlChannel(self, address)
         self._unwritten: list[bytes] = []
         self._unwritten_bytes = 0
-        self._keepalive_idle_s, self._keepalive_interval_s = KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S
+        self._keepalive_idle_s = KEEPALIVE_IDLE_S
+        self._keepalive_interval_s = KEEPALIVE_INTERVAL_S
         self._is_paused = False
         self._silent_ticks = 0
         self._has_written = False
@@ -294,7 +296,8 @@ class AmqpConnection(asyncio.Protocol):
 
     def set_keepalive(self, idle_s: int, interval_s: int) -> None:
         """Send the first TCP keepalive probe after `idle_s` seconds of silence, and repeat it every `interval_s`."""
-        self._keepalive_idle_s, self._keepalive_interval_s = idle_s, interval_s
+        self._keepalive_idle_s = idle_s
+        self._keepalive_interval_s = interval_s
         self._set_tcp_timeouts(TCP_USER_TIMEOUT_MS)
 
     def tune(self, frame_max: int, channel_max: int, heartbeat_s: int) -> None:
@@ -487,7 +490,8 @@ class Timeouts(Generic[T]):
 
     def _fire(self) -> None:
         now = self._loop.time()
-        self._timer, self._fires_at = None, math.inf
+        self._timer = None
+        self._fires_at = math.inf
         for item in [item for item, due in self._due.items() if due <= now]:
             del self._due[item]
             self._on_due(item)

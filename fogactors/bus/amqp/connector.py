@@ -85,7 +85,8 @@ class ConnectionPair:
 
     def _on_closed(self, reason: str) -> None:
         if self.is_open:
-            self.is_open, self.is_lost = False, True
+            self.is_open = False
+            self.is_lost = True
             for on_lost in self.users:
                 on_lost(reason)
             self.publishing.abort(reason)
@@ -157,7 +158,8 @@ class Connector:
         opened: list[AmqpConnection] = []
         try:
             for purpose in self._purposes:
-                name, rest = f"{self._name} ({purpose})", max(0.0, deadline - loop_time())
+                name = f"{self._name} ({purpose})"
+                rest = max(0.0, deadline - loop_time())
                 opened.append(await connect(self.hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=rest))
             if (reason := opened[0].close_reason) is not None:
                 raise reason.error(opened[0].control.purpose)

@@ -109,7 +109,8 @@ class AmqpConsumer(AmqpChannel):
                 self._on_delivery = None
 
     async def close(self) -> None:
-        self._on_delivery, self._is_subscribed = None, False
+        self._on_delivery = None
+        self._is_subscribed = False
         with anyio.move_on_after(CLOSE_S):
             try:
                 await self._flush()
@@ -120,7 +121,8 @@ class AmqpConsumer(AmqpChannel):
     async def _flush(self) -> None:
         """Give RabbitMQ time to apply a recent burst of acks and rejections. See `COMMANDS_IN_FLIGHT`."""
         self._send_acks()
-        times, now = self._settled_at, self.connection.loop.time()
+        times = self._settled_at
+        now = self.connection.loop.time()
         if self._is_quorum and len(times) == times.maxlen and now - times[0] < BURST_S:
             with suppress(BusError):
                 # The reply confirms that the broker has read the acks. The broker replies even if the consumer has
@@ -167,7 +169,8 @@ class AmqpConsumer(AmqpChannel):
     def _send_acks(self) -> None:
         if self._ack_timer is not None:
             self._ack_timer.cancel()
-        self._ack_timer, self._will_send_acks = None, False
+        self._ack_timer = None
+        self._will_send_acks = False
         self._unsettled -= len(self._acks)
         now = self.connection.loop.time()
         for tag, multiple in self._acks.take():
@@ -358,7 +361,8 @@ class Acks:
 
     def take(self) -> list[tuple[int, bool]]:
         """Return `(tag, multiple)` for each ack to send now."""
-        acked, self._acked = self._acked, []
+        acked = self._acked
+        self._acked = []
         below = [tag for tag in acked if tag < self._lowest]
         single = [(tag, False) for tag in acked if tag >= self._lowest]
         return [(max(below), len(below) > 1), *single] if below else single

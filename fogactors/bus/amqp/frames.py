@@ -50,7 +50,9 @@ class FrameReader:
     def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
         """Yield `(type, channel, payload)` for each complete frame. Raises `FrameError` if the data is invalid."""
         buffer = self._rest + data if self._rest else data
-        at, size, unpack = 0, len(buffer), _HEAD.unpack_from
+        at = 0
+        size = len(buffer)
+        unpack = _HEAD.unpack_from
         while size - at >= 7:  # The buffer holds the next frame's type, channel and size.
             kind, channel, length = unpack(buffer, at)
             start = at + 7
@@ -201,7 +203,8 @@ def read_properties(header: bytes) -> dict[str, Any]:
         elif kind == "timestamp":
             at += 8
         else:
-            start, at = at, at + 4 + int.from_bytes(header[at : at + 4])
+            start = at
+            at = at + 4 + int.from_bytes(header[at : at + 4])
             try:
                 found[name] = decode.field_table(header[start:at])[1]
             except Exception:  # noqa: S112 - a malformed table can raise many exception types

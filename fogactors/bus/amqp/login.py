@@ -78,7 +78,8 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
     """
     host, port = hosts.hosts[index]
     address = f"{host}:{port}"
-    connection, late = AmqpConnection(address), "did not respond"
+    connection = AmqpConnection(address)
+    late = "did not respond"
     with anyio.CancelScope() as scope:
         timer = start_timeout(connection.loop.time() + timeout, scope.cancel)
         try:

@@ -92,7 +92,8 @@ class Publisher(AmqpChannel):
         except (ValueError, OverflowError) as error:
             text = f"{it}: cannot be encoded as AMQP, which limits names and properties to 255 bytes: {error}"
             raise Unroutable(text, unsent=it.message) from error
-        it.tag, it.checkpoint = 0, None
+        it.tag = 0
+        it.checkpoint = None
         it.outcome = outcome = self.connection.loop.create_future()
         if self._waiting or not self._may_send():
             self._waiting[it] = None
@@ -224,7 +225,9 @@ def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
     specific publish, every publish that was already sent fails. Retrying them instead would repeat the faulty publish
     forever and close the shared channel each time.
     """
-    text, message, size = reason.text, it.message, _SIZE.search(reason.text)
+    text = reason.text
+    message = it.message
+    size = _SIZE.search(reason.text)
     match reason.code:
         case 0:
             return it.unavailable(f"the connection was lost: {text}")

@@ -47,12 +47,14 @@ class Upload(AmqpChannel):
 
     def write(self, channel: int, frames: bytes, body: bytes) -> None:
         """Send a message on a channel. `frames` holds its method and header frames."""
-        connection, start = self.connection, 0
+        connection = self.connection
+        start = 0
         self._bytes_left = max(0, self._bytes_left - len(frames))
         while (end := start + self._bytes_left) <= len(body):
             connection.write(frames + body_frames(channel, body[start:end], connection.frame_max))
             self._write_checkpoint()
-            frames, start = b"", end
+            frames = b""
+            start = end
         connection.write(frames + body_frames(channel, body[start:], connection.frame_max))
         self._bytes_left -= len(body) - start
 
@@ -65,7 +67,8 @@ class Upload(AmqpChannel):
             self._is_open = True
             self.pipeline(commands.Channel.Open())
         self.send(commands.Basic.Qos())
-        self.last_checkpoint, self._bytes_left = Checkpoint(), CHECKPOINT_BYTES
+        self.last_checkpoint = Checkpoint()
+        self._bytes_left = CHECKPOINT_BYTES
         self._pending.append(self.last_checkpoint)
 
     def on_method(self, payload: bytes) -> None:

@@ -65,7 +65,8 @@ def is_on_weekday(schedule: Any, due: datetime) -> bool:
 
 def declare(worker: Worker) -> None:
     """Add the application's periodic tasks to the worker's service."""
-    app, entries = worker.app, entries_of(worker.app)
+    app = worker.app
+    entries = entries_of(worker.app)
 
     @worker.service.task(name="fogactors.celery.beat", priority="high", retry=5)
     def publish(name: str, ctx: Context = Context()) -> str | None:

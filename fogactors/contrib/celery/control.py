@@ -74,7 +74,8 @@ async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]
 
 async def _inspect(link: Link, service: str, method: str) -> dict[str, Any]:
     """Return the reply of each node that runs the service."""
-    nodes, commands = [node.name for node in await link.nodes(None)], CommandClient(link.session.bus)
+    nodes = [node.name for node in await link.nodes(None)]
+    commands = CommandClient(link.session.bus)
     if method == "ping":
         return {node: {"ok": "pong"} for node in nodes}
 

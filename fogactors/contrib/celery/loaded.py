@@ -13,4 +13,5 @@ os.environ.update(options.pop("environment"))
 worker = Worker(**options)
 worker.start()
 fork_safe.add(__name__)  # The application was written for Celery's prefork pool.
-service, registry = worker.service, worker.service.registry
+service = worker.service
+registry = worker.service.registry

@@ -36,9 +36,12 @@ class CeleryTask(SyncTaskDef[..., str]):
     def __init__(self, worker: Worker, task: Any, mode: Mode, settings: TaskOptions, uses: dict[str, Use]) -> None:
         function = Function(SIGNATURE.fn, f"task {task.name}", TaskDefinitionError)
         super().__init__(function, task.name, "fogactors.contrib.celery.loaded", mode, settings)
-        self.fn, self.__doc__, self._uses = self._run, task.__doc__, uses
+        self.fn = self._run
+        self.__doc__ = task.__doc__
+        self._uses = uses
         self.at_most_once = not task.acks_late
-        self._worker, self._task = worker, task
+        self._worker = worker
+        self._task = task
 
     def time_limit_of(self, task: TaskMessage) -> float | None:
         if self.mode != "process":
@@ -63,7 +66,8 @@ class CeleryTask(SyncTaskDef[..., str]):
         return create_tracer(self._worker.app, self._task, self._worker.hostname)
 
     def _run(self, message: Message, run: Run, **_resources: object) -> str:
-        worker, task = self._worker, self._task
+        worker = self._worker
+        task = self._task
         try:
             request = _request_of(worker, message)
         except Exception as error:
@@ -105,7 +109,8 @@ def _raise_outcome(next_run: Message | None, state: str, value: Any) -> NoReturn
 
 def _request_of(worker: Worker, message: Message) -> dict[str, Any]:
     """Decode a message into the fields of Celery's `Context`. Its content type must be in `accept_content`."""
-    body, properties = message.body, message.properties
+    body = message.body
+    properties = message.properties
     if compression := message.headers.get("compression"):
         body = decompress(body, compression)
     accept = prepare_accept_content(worker.app.conf.accept_content)
@@ -127,7 +132,8 @@ def _request_of(worker: Worker, message: Message) -> dict[str, Any]:
 
 def report_abort(worker: Worker, aborted: Aborted) -> None:
     """Report an outcome that bypassed the tracer to the result backend, the error callbacks and the signals."""
-    request, error = {"id": aborted.task.id, "task": aborted.task.name}, aborted.error
+    request = {"id": aborted.task.id, "task": aborted.task.name}
+    error = aborted.error
     with suppress(Exception):  # Invalid arguments may have caused the failure.
         request = (message := Message.decode(aborted.task.args)).headers
         request = _request_of(worker, message)
@@ -155,7 +161,8 @@ def _fail(task: Any, request: Any, error: BaseException) -> None:
         raise error
     except BaseException:
         info = ExceptionInfo()
-    args, kwargs = request.args or (), request.kwargs or {}
+    args = request.args or ()
+    kwargs = request.kwargs or {}
     task.backend.mark_as_failure(request.id, error, info.traceback, request, store_result=_stores_errors(task))
     task.on_failure(error, request.id, args, kwargs, info)
     signals.task_failure.send(

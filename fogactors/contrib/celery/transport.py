@@ -43,8 +43,10 @@ _replies: Final[dict[str, deque[Any]]] = {}
 
 def submit(service: Service, app: Any, message: Message, submission: str) -> None:
     """Submit a message, and wait for the broker's confirm. Raises the errors of `Service.submit`."""
-    headers, run = message.headers, current_run.get()
-    task, task_id = app.tasks.get(headers["task"]), task_id_of(headers["id"])
+    headers = message.headers
+    run = current_run.get()
+    task = app.tasks.get(headers["task"])
+    task_id = task_id_of(headers["id"])
     options = options_of(task)
     fields: dict[str, Any] = {
         "task_id": task_id,
@@ -74,7 +76,8 @@ def submit(service: Service, app: Any, message: Message, submission: str) -> Non
 
 def _priority_of(level: int | None, app: Any) -> Priority:
     """Compare a priority with the default. Without a default, distinguish two levels, as a quorum queue does."""
-    default, level = app.conf.task_default_priority, level or 0
+    default = app.conf.task_default_priority
+    level = level or 0
     above = level - default if default is not None else int(level > 4)
     if above and {"priority_steps", "queue_order_strategy"} & set(app.conf.broker_transport_options or ()):
         above = -above  # These options are for Redis, where 0 is the highest priority.
@@ -97,8 +100,10 @@ class Channel(virtual.Channel):
         return next(own, current_app)
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
-        headers, body = dict(message["headers"]), message["body"]
-        kind, encoding = message["content-type"], message["content-encoding"]
+        headers = dict(message["headers"])
+        body = message["body"]
+        kind = message["content-type"]
+        encoding = message["content-encoding"]
         if exchange and (exchange == self._app.conf.event_exchange or exchange.startswith("reply.")):
             return None  # These exchanges have no consumer.
         if exchange.endswith(".pidbox"):
@@ -109,7 +114,8 @@ class Channel(virtual.Channel):
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         body = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
         # kombu reuses the properties if it retries this publish, so workers can recognize the duplicate.
-        token, service = message["properties"].setdefault("submission", random_hex(8)), connection_of(self._service)
+        token = message["properties"].setdefault("submission", random_hex(8))
+        service = connection_of(self._service)
         for number, queue in enumerate(self._route(exchange, routing_key)):
             submit(service, self._app, Message(headers, properties, kind, encoding, queue, body), f"{token}{number}")
         return None

@@ -53,7 +53,8 @@ class Worker:
     """
 
     def __init__(self, target: str, queues: Sequence[str] = (), pool: str | None = None, has_beat: bool = True) -> None:
-        self.target, self.hostname = target, default_nodename("")
+        self.target = target
+        self.hostname = default_nodename("")
         try:
             self.app: Any = find_app(target)
         except AttributeError as error:
@@ -90,12 +91,15 @@ class Worker:
                 options.setdefault("rate", f"{per_s * 86_400:.3f}/d")
             limits: Any = {name: options.pop(name) for name in ("at_once", "rate") if name in options}
             definition = CeleryTask(self, task, "process" if is_prefork else "thread", TaskOptions(**options), uses)
-            definition.limit, definition.find_service = Limit.parse(limits, ()), lambda: self.service
+            definition.limit = Limit.parse(limits, ())
+            definition.find_service = lambda: self.service
             self.service.registry.add(definition)
 
     def prepare(self, settings: Settings) -> Service:
         """Finish configuring the service in a worker process, and derive its default settings from Celery's."""
-        conf, service, longest_s = self.app.conf, self.service, settings.bus.max_time_limit_s
+        conf = self.app.conf
+        service = self.service
+        longest_s = settings.bus.max_time_limit_s
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)  # This may add queues.
         for each in service.registry.definitions():
             limit_s = each.mode == "process" and self.app.tasks[each.name].time_limit
@@ -147,7 +151,8 @@ class Worker:
             signals.after_setup_logger.send(
                 None, logger=logging.root, format=self.app.conf.worker_log_format, **options
             )
-            logger, format_ = logging.getLogger("celery.task"), self.app.conf.worker_task_log_format
+            logger = logging.getLogger("celery.task")
+            format_ = self.app.conf.worker_task_log_format
             signals.after_setup_task_logger.send(None, logger=logger, format=format_, **options)
 
     def _report(self, aborted: Aborted) -> None:

@@ -316,7 +316,9 @@ class TaskQueue(Connected, TaskQueueOptions):
             BusUnavailable: The broker is unavailable. It may still have received the task. If the task has an
                 `idempotency_key`, it is safe to submit it again.
         """
-        delay, time_limit, deadline = to_seconds(delay), to_seconds(time_limit), to_seconds(deadline)
+        delay = to_seconds(delay)
+        time_limit = to_seconds(time_limit)
+        deadline = to_seconds(deadline)
         check_task_type(task_type)
         if not 0 <= max_retries <= MAX_RETRIES:
             raise ConfigError(f"{self.name}: max_retries must be from 0 to {MAX_RETRIES:,}, not {max_retries!r}")
@@ -530,7 +532,8 @@ class TaskQueue(Connected, TaskQueueOptions):
             feed=False,
             history=self._has_history,
         )
-        role, tiers = f"task-queue-{self.name}", _single_tier(self.name, concurrency)
+        role = f"task-queue-{self.name}"
+        tiers = _single_tier(self.name, concurrency)
         executor, control = build_worker(
             role,
             config,

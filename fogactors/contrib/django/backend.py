@@ -96,7 +96,8 @@ class State(Struct, kw_only=True, omit_defaults=True):
 
     def result(self, task: Task, id: str, outcome: messages.TaskResult | None = None) -> TaskResult:  # noqa: A002
         """Convert the state to a Django `TaskResult`. `outcome` is the recorded result, if the task has finished."""
-        status, errors = TaskResultStatus(self.status), self.errors
+        status = TaskResultStatus(self.status)
+        errors = self.errors
         if outcome is not None:
             status = TaskResultStatus.SUCCESSFUL if outcome.state == "succeeded" else TaskResultStatus.FAILED
             if status == TaskResultStatus.FAILED != self.status:  # The task could not record its own failure.
@@ -267,7 +268,8 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
         context = [TaskContext(task_result=result)] if task.takes_context else []
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
         outcome.value = Raw(to_json(value))
-        outcome.state, state.status = "succeeded", "SUCCESSFUL"
+        outcome.state = "succeeded"
+        state.status = "SUCCESSFUL"
     except BaseException as error:
         state.errors.append(_failure(type(error), error_info(error).traceback or str(error)))
         is_last = ctx.attempt >= ctx.max_attempts or not RetryPolicy().retries(error)

@@ -45,10 +45,14 @@ class SiteGateway(Actor[Any]):
     """The actor that runs a `Session` for each enrolled site."""
 
     def __init__(self, settings: Settings, bus: Bus, store: Store, state: GatewayState) -> None:
-        self._settings, self._bus, self._store, self._state = settings, bus, store, state
+        self._settings = settings
+        self._bus = bus
+        self._store = store
+        self._state = state
 
     async def run(self) -> None:
-        sites, sessions = self._state.sites, self._state.sessions
+        sites = self._state.sites
+        sessions = self._state.sessions
         sessions.clear()
         async with (
             move_on_when(self.ctx.wait_stop),
@@ -69,7 +73,8 @@ class SiteGateway(Actor[Any]):
         raise StopRequested
 
     async def _refresh(self) -> None:
-        sites, stored = self._state.sites, await self._store.sites.read()
+        sites = self._state.sites
+        stored = await self._store.sites.read()
         await self._store.read_clock()
         for name in sorted(sites.keys() - stored.keys()):
             try:
@@ -83,7 +88,8 @@ class SiteGateway(Actor[Any]):
             session.peer.enrollment = sites.get(name, session.peer.enrollment)
 
     async def _serve(self, name: str) -> None:
-        session, logged = self._state.sessions[name], ""
+        session = self._state.sessions[name]
+        logged = ""
         while name in self._state.sites:
             try:
                 await session.run()
@@ -96,7 +102,9 @@ class SiteGateway(Actor[Any]):
 
 def tree(program: Program) -> SupervisorSpec:
     """Return the gateway's supervision tree."""
-    context, settings, state = program.context, program.settings, GatewayState()
+    context = program.context
+    settings = program.settings
+    state = GatewayState()
     bus = context.create_bus(NAME)
 
     async def place(_: ControlActor, command: Control) -> bool:

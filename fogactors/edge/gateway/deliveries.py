@@ -81,7 +81,8 @@ class Deliveries:
         """The awaited tasks whose results may have expired."""
         self._tickets: dict[str, Ticket] = {}
         self._latest: Poll | None = None
-        self._lock, self._changed = asyncio.Lock(), asyncio.Event()
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Event()
         self._consumers: dict[str, Consumer] = {}
         self._services: list[str] = []
         self._searched_at = -math.inf
@@ -95,7 +96,8 @@ class Deliveries:
 
     async def poll(self, request: Poll) -> Mail:
         """Wait until there is something to deliver, the site has sent another poll, or `POLL_S` has elapsed."""
-        previous, self._latest = self._latest, request
+        previous = self._latest
+        self._latest = request
         self._changed.set()
         if request.number == 0:
             self.awaited, self._unchecked, self._tickets = {}, set(), {}
@@ -106,7 +108,8 @@ class Deliveries:
         self.awaited |= added
         self._unchecked.update(added)
         self._tickets |= {each.task_id: each for each in request.tickets if self._peer.is_signed(each)}
-        started, mail = loop_time(), Mail()
+        started = loop_time()
+        mail = Mail()
         async with self._lock:
             for held in [each for each in self._held if each.key in request.saved]:
                 await self._acknowledge(held)
@@ -131,7 +134,8 @@ class Deliveries:
         """Record the outcome of a task, if it was sent to this site."""
         if not self._peer.is_signed(ticket := request.ticket):
             return  # The site may have been removed and added again, so an error would make it retry forever.
-        reported, now = decode(self._peer.unpack(request.result), TaskResult), self._store.clock.now()
+        reported = decode(self._peer.unpack(request.result), TaskResult)
+        now = self._store.clock.now()
         run = reported.finished - reported.started if reported.started else None
         result = TaskResult(
             task_id=ticket.task_id,
@@ -217,7 +221,8 @@ class Deliveries:
 
     async def _consume(self, services: list[str]) -> None:
         """Consume the queues of the tasks that are addressed to this site."""
-        settings, now = self._center.settings, loop_time()
+        settings = self._center.settings
+        now = loop_time()
         # A download can take longer than the broker's consumer timeout. It continues after the requeue.
         if services != self._services or (
             self._held and now > self._held[0].since + settings.bus.consumer_timeout_s / 2
@@ -227,7 +232,9 @@ class Deliveries:
             await self._invalid.pop().reject()  # The broker dead-letters it.
         if now < self._searched_at + QUEUES_S:
             return
-        is_first, self._searched_at, self._services = not self._services, now, services
+        is_first = not self._services
+        self._searched_at = now
+        self._services = services
         for service in services:
             routes = routes_of(settings, service)
             # Also try the tiers, in case the store has lost its list.
@@ -257,25 +264,31 @@ class Deliveries:
             )
 
     async def _release(self) -> None:
-        consumers, self._consumers, self._services, self._searched_at = self._consumers, {}, [], -math.inf
+        consumers = self._consumers
+        self._consumers = {}
+        self._services = []
+        self._searched_at = -math.inf
         with suppress(BusError):
             for consumer in consumers.values():
                 await consumer.cancel()
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         with suppress(BusError):
             for each in held:
                 await each.delivery.release()  # Closing the channel would count as a failed delivery.
         await close_all(consumers.values())
 
     async def _commands(self, receiving: list[str]) -> list[Command]:
-        commands, order = dict[str, Command](), ("high", "normal", "low")
+        commands = dict[str, Command]()
+        order = ("high", "normal", "low")
         paused: set[str] = set()  # The commands of one queue must stay in order.
         for held in sorted(self._held, key=lambda each: order.index(each.task.priority)):
             if held.key in receiving or held.key in commands or len(commands) >= MAIL_ITEMS:
                 continue
             if held.delivery.queue in paused:
                 continue
-            task, clock = held.task, self._store.clock
+            task = held.task
+            clock = self._store.clock
             try:
                 prepared = await self._prepare(held)
                 if prepared is not None:
@@ -284,7 +297,8 @@ class Deliveries:
                     if parcel is None:
                         paused.add(held.delivery.queue)
                         continue
-                    ticket, queue = self._peer.sign(task), held.delivery.queue
+                    ticket = self._peer.sign(task)
+                    queue = held.delivery.queue
                     commands[held.key] = Command(held.key, held.service, queue, ticket, parcel, now.timestamp())
                     continue
             except (TaskResultError, *PERMANENT, *BAD_VALUE) as error:
@@ -302,7 +316,9 @@ class Deliveries:
 
     async def _prepare(self, held: _Held) -> TaskMessage | None:
         """Return a task prepared for the site to run, or `None` if it has finished or was cancelled."""
-        task, store, flows = replace(held.task), self._store, FlowStore(self._store)
+        task = replace(held.task)
+        store = self._store
+        flows = FlowStore(self._store)
         if (result := await store.result(task.id)) is not None and result.generation >= task.generation:
             return None
         if held.delivery.redelivered and await store.expired([task.id], task.generation):
@@ -322,11 +338,10 @@ class Deliveries:
             task.causation_id = task.after = task.parameter = task.sequence = (
                 None  # The site has no record of the flow.
             )
-        rest_s, now = (
-            early_by(task, held.delivery, store.clock.now(), store.clock),
-            now_of(task, store.clock.now(), store.clock),
-        )
-        task.not_before, task.wait_s = now + timedelta(seconds=rest_s) if rest_s else None, None
+        rest_s = early_by(task, held.delivery, store.clock.now(), store.clock)
+        now = now_of(task, store.clock.now(), store.clock)
+        task.not_before = now + timedelta(seconds=rest_s) if rest_s else None
+        task.wait_s = None
         task.idempotency_key = task.unique_until = task.reply_to = task.result_channel = task.result_ttl = None
         return task
 

@@ -83,7 +83,10 @@ class Center:
     """
 
     def __init__(self, settings: Settings, bus: Bus, store: Store, tasks: TaskGroup) -> None:
-        self.settings, self.bus, self.store, self.tasks = settings, bus, store, tasks
+        self.settings = settings
+        self.bus = bus
+        self.store = store
+        self.tasks = tasks
         self.sites: dict[str, Enrollment] = {}
         # Sites retry their requests. A long wait at the gateway would delay their other messages.
         self.payloads = Payloads(store, settings.payloads, replace(settings.timings, payload_retry_s=PAYLOAD_RETRY_S))
@@ -117,7 +120,8 @@ class Center:
         """Return the sender for the asks to a service's actors."""
 
         async def run(task_status: TaskStatus[Sender]) -> None:
-            timings, ttl_s = self.settings.timings, self.settings.store.idempotency_ttl_s
+            timings = self.settings.timings
+            ttl_s = self.settings.store.idempotency_ttl_s
             async with Sender(service, self.store, None, None, timings, ttl_s).open() as sender:
                 task_status.started(sender)
                 await anyio.sleep_forever()
@@ -137,7 +141,9 @@ class Peer:
     """
 
     def __init__(self, center: Center, enrollment: Enrollment) -> None:
-        self.center, self.enrollment, self.name = center, enrollment, enrollment.name
+        self.center = center
+        self.enrollment = enrollment
+        self.name = enrollment.name
         self.ttl_s = center.settings.heartbeat.ttl_s
         self.recent = OrderedDict[str, None]()
         self._leased = OrderedDict[Blob, None]()
@@ -210,7 +216,8 @@ class Peer:
             MessageTooLarge: The message would be too large with its values inlined. Files do not count.
             WireError: A payload is invalid.
         """
-        remaining, pending = MAX_BODY_BYTES, [(body, 0)] if has_references(body) else []
+        remaining = MAX_BODY_BYTES
+        pending = [(body, 0)] if has_references(body) else []
         try:
             for data, depth in pending:  # The loop also visits the payloads that it appends.
                 for each in iter_untrusted(data):

@@ -67,10 +67,12 @@ class Session:
     """The consumer of one site's requests. A request is acknowledged after its reply has been published."""
 
     def __init__(self, peer: Peer) -> None:
-        self.peer, self.deliveries = peer, Deliveries(peer)
+        self.peer = peer
+        self.deliveries = Deliveries(peer)
         self._submissions = Submissions(peer)
         self._center, self._store = peer.center, peer.center.store
-        self._owner, self._started_at = "", -math.inf
+        self._owner = ""
+        self._started_at = -math.inf
         """The instance of the site's process, and its start time. If two machines share a token, the newer is used."""
         self._online_until = math.inf
         self._is_holding: bool | None = None
@@ -79,7 +81,8 @@ class Session:
 
     async def run(self) -> None:
         """Serve the site until its queue is deleted or the connection is lost. Raises `BusError`."""
-        requests, lost = asyncio.Queue[Delivery](), asyncio.Event()
+        requests = asyncio.Queue[Delivery]()
+        lost = asyncio.Event()
         queue = ingress(self.peer.name)
         consumer = await self._center.bus.consume(
             queue, requests.put_nowait, prefetch=PREFETCH, on_lost=lambda _: lost.set()
@@ -97,7 +100,8 @@ class Session:
                     await consumer.close()
 
     async def _handle(self, delivery: Delivery) -> None:
-        name, found = self.peer.name, _CORRELATION.fullmatch(delivery.correlation_id or "")
+        name = self.peer.name
+        found = _CORRELATION.fullmatch(delivery.correlation_id or "")
         if delivery.user_id != site_login(name) or found is None:
             if not self._has_warned:
                 self._has_warned = True
@@ -135,7 +139,8 @@ class Session:
         raise BusUnavailable(f"the site's gateway did not complete the request within {timeout_s:.0f} s")
 
     async def _perform(self, request: AnyRequest) -> object:
-        center, name = self._center, self.peer.name
+        center = self._center
+        name = self.peer.name
         match request:
             case protocol.Forward():
                 return await self._submissions.forward(request)
@@ -178,11 +183,16 @@ class Session:
     # -- heartbeats
 
     async def _beat(self, request: Beat, instance: str) -> Welcome:
-        peer, clock, beat = self.peer, self._store.clock, decode(request.heartbeat, Heartbeat)
-        started_at, now = loop_time() - request.uptime_s, clock.now()
+        peer = self.peer
+        clock = self._store.clock
+        beat = decode(request.heartbeat, Heartbeat)
+        started_at = loop_time() - request.uptime_s
+        now = clock.now()
         if instance == self._owner or started_at > self._started_at or loop_time() > self._online_until:
-            self._owner, self._started_at = instance, started_at
-            self._online_until, peer.ttl_s = loop_time() + request.ttl_s, request.ttl_s or peer.ttl_s
+            self._owner = instance
+            self._started_at = started_at
+            self._online_until = loop_time() + request.ttl_s
+            peer.ttl_s = request.ttl_s or peer.ttl_s
         ttl_s = request.ttl_s if instance == self._owner else CONFLICT_TTL_S
 
         def converted(at: datetime | None) -> datetime | None:
@@ -191,7 +201,11 @@ class Session:
         uplink = beat.uplink or UplinkReport()
         times = {name: converted(getattr(uplink, name)) for name in ("overflowed_at", "displaced_at")}
         beat.uplink = replace(uplink, started_at=now - timedelta(seconds=request.uptime_s), **times)
-        beat.node, beat.role, beat.instance, beat.process, beat.at = peer.name, "site", instance, 1, now
+        beat.node = peer.name
+        beat.role = "site"
+        beat.instance = instance
+        beat.process = 1
+        beat.at = now
         beat.services = tuple(each for each in beat.services if each in peer.enrollment.runs)
         beat.labels = peer.enrollment.labels
         version = round(now.timestamp() * 1e6)
@@ -216,7 +230,8 @@ class Session:
 
     async def _watch_contact(self) -> None:
         """Hold the results of the site's latest tasks while it is offline, so that they do not expire."""
-        holder, store = f"site {self.peer.name}", self._store
+        holder = f"site {self.peer.name}"
+        store = self._store
         while True:
             await anyio.sleep(CHECK_S)
             if not self._owner or (is_offline := loop_time() > self._online_until) == self._is_holding:
@@ -242,7 +257,9 @@ class Session:
         return to_json(await (await self._center.sender(service)).send(message))
 
     async def _call(self, body: bytes, timeout_s: float) -> bytes:
-        request, center, replies = decode(body, RpcRequest), self._center, self._center.replies
+        request = decode(body, RpcRequest)
+        center = self._center
+        replies = self._center.replies
         self.peer.require(request.service)
         await replies.open()
         request = replace(request, id=random_hex(16), reply_to=replies.key, created=self._store.clock.now())

@@ -90,7 +90,9 @@ class Submissions:
 
     async def forward(self, request: Forward) -> Forwarded:
         """Submit a batch in order. After an error that is not permanent, reject the remaining messages too."""
-        queue, errors, displaced = request.queue, dict[int, FogError](), 0
+        queue = request.queue
+        errors = dict[int, FogError]()
+        displaced = 0
         if sum(each.body.size for each in request.items[1:] if isinstance(each.body, Blob)) > MAX_PART_BYTES * 8:
             raise MessageTooLarge("a batch may contain only one large message")
         async with self._in_order(queue):
@@ -169,13 +171,16 @@ class Submissions:
             await self._center.submitter(found[0]).direct.prepare(str(found[1]))
 
     async def _read_task(self, queue: str, item: Item, body: bytes) -> Step:
-        task, clock = decode(body, TaskMessage, item.content_type), self._store.clock
+        task = decode(body, TaskMessage, item.content_type)
+        clock = self._store.clock
         self._check_label(queue.partition("@")[2].partition(".")[0])
         if len(task.id) > MAX_ID or task.id.partition(FLOW)[2]:
             raise WireError("the task's ID is too long, or belongs to a step of a flow in the site's store")
         is_reused = task.hops and is_custom(task.id) and not item.is_resent
         self._restrict(task)
-        task.id, task.origin, task.clock_offset = scoped(task.id, self._peer.name), queue, clock.offset
+        task.id = scoped(task.id, self._peer.name)
+        task.origin = queue
+        task.clock_offset = clock.offset
         _shift(task, item, "created", "not_before", "deadline")
         if task.wait_s:  # Time spent in the backlog counts toward the delay.
             due = task.not_before or task.created + timedelta(seconds=task.wait_s)
@@ -201,13 +206,18 @@ class Submissions:
 
     def _restrict(self, task: TaskMessage) -> None:
         """Clear the fields with which a task could affect other tasks, and add the site's name."""
-        site, settings = self._peer.name, self._center.settings
+        site = self._peer.name
+        settings = self._center.settings
         if task.unique_until in (None, "window"):  # The site has already claimed such a key.
             task.idempotency_key = task.unique_until = None
         task.idempotency_key = task.idempotency_key and f"{task.idempotency_key}@{site}"
         task.revocations = tuple(scoped(each[:MAX_ID], site) for each in task.revocations)
-        task.site, task.reply_to, task.sequence, task.flow_generation = site, None, None, 0
-        task.must_register, task.result_channel = False, None
+        task.site = site
+        task.reply_to = None
+        task.sequence = None
+        task.flow_generation = 0
+        task.must_register = False
+        task.result_channel = None
         # A result must last until the gateway notices that the site is offline, and holds the result.
         if (task.result_ttl or settings.store.result_ttl_s) < 2 * self._peer.ttl_s:
             task.result_ttl = 2 * self._peer.ttl_s
@@ -226,11 +236,10 @@ class Submissions:
 
     async def _publish_unique(self, task: TaskMessage, item: Item) -> None:
         """Publish a task unless its key is held, or was held by a task that was in the backlog at the same time."""
-        settings, queue = self._center.settings, (task.origin or "").removeprefix(WORK_PREFIX)
-        scope, ttl_s = (
-            queue.removesuffix(f".{task.priority}").removesuffix(f".{task.tier}"),
-            settings.store.idempotency_ttl_s,
-        )
+        settings = self._center.settings
+        queue = (task.origin or "").removeprefix(WORK_PREFIX)
+        scope = queue.removesuffix(f".{task.priority}").removesuffix(f".{task.tier}")
+        ttl_s = settings.store.idempotency_ttl_s
         keys = CLIENT_HOOKS.keys(self._store, ttl_s, scope, settings.timings)
         holder, left_at = self._holders.get(key := (scope, task.name, task.idempotency_key), ("", None))
         if left_at is None or task.created > left_at or holder == task.id:
@@ -281,7 +290,8 @@ class Submissions:
             return await self._offer(request.queue, request.item, request.max_queued)
 
     async def _offer(self, queue: str, item: Item, max_queued: int) -> Quote:
-        center, service = self._center, queue.removeprefix(WORK_PREFIX).partition(".")[0]
+        center = self._center
+        service = queue.removeprefix(WORK_PREFIX).partition(".")[0]
         try:
             await self._prepare_queue(queue)
             task = decode(body := self._peer.unpack(item.body), TaskMessage, item.content_type)
@@ -300,7 +310,8 @@ class Submissions:
             await publish()
             return Quote(is_accepted=True)
         async with center.offers.setdefault(queue, asyncio.Lock()):
-            quote, now = await self._quote(queue), self._store.clock.now()
+            quote = await self._quote(queue)
+            now = self._store.clock.now()
             if not quote.refusal and quote.queued <= max_queued:
                 await publish()
                 return Quote(quote.queued, is_accepted=True, unix_time=now.timestamp())
@@ -321,7 +332,8 @@ class Submissions:
     # -- messages for durable actors
 
     async def _read_tells(self, service: str, item: Item, body: bytes) -> Step:
-        batch, settings = decode(body, ActorBatch), self._center.settings
+        batch = decode(body, ActorBatch)
+        settings = self._center.settings
         messages = json.decode(batch.messages, type=list[ActorMessage])
         messages = [replace(self.restrict_message(service, each, item.age_s), timeout_s=0.0) for each in messages]
         items = [batch_item(each, json.encode(each)) for each in messages]
@@ -332,7 +344,9 @@ class Submissions:
 
     def restrict_message(self, service: str, message: ActorMessage, age_s: float = 0.0) -> ActorMessage:
         """Check a message for an actor. Return a copy with the site's name, and without the fields of other senders."""
-        site, address, clock = self._peer.name, message.address, self._store.clock
+        site = self._peer.name
+        address = message.address
+        clock = self._store.clock
         if not (address.startswith(f"{service}/") and address.count("/") >= 2 and address.isprintable()):
             raise WireError(f"{address!r} is not the address of an actor of service {service}")
         if max(len(message.id), len(message.idempotency_key or "")) > MAX_ID or has_references(message.args):
@@ -351,7 +365,9 @@ class Submissions:
         """Publish the events for which their queues have space. Return how many were added to full queues instead."""
         with suppress(StoreError):
             self._subscriptions = [each.split(" ") for each in sorted(await self._store.members(SUBSCRIPTIONS))]
-        room, displaced, reserved = dict[str, tuple[int, bool]](), 0, 0
+        room = dict[str, tuple[int, bool]]()
+        displaced = 0
+        reserved = 0
 
         async def read(item: Item, body: bytes) -> Step:
             nonlocal displaced, reserved
@@ -359,7 +375,8 @@ class Submissions:
             queues = [it[-1] for it in self._subscriptions if topic_matches(it[0], event.event_type)]
             displaced += any([await self._take_room(queue, room) for queue in queues])
             message = Message(encode(event), type="event", correlation_id=event.correlation_id)
-            reserved, self._center.unconfirmed_events = reserved + 1, self._center.unconfirmed_events + 1
+            reserved = reserved + 1
+            self._center.unconfirmed_events = self._center.unconfirmed_events + 1
             return partial(self._center.bus.publish, EVENTS, event.event_type, message, mandatory=False), True
 
         try:
@@ -371,14 +388,17 @@ class Submissions:
         return displaced
 
     async def _read_event(self, item: Item, body: bytes) -> EventMessage:
-        event, peer = decode(body, EventMessage, item.content_type), self._peer
+        event = decode(body, EventMessage, item.content_type)
+        peer = self._peer
         if not fits_property(event.event_type) or len(event.event_id) > MAX_ID:
             raise WireError("the event's type or ID is too long")
         if not any(topic_matches(each, event.event_type) for each in peer.enrollment.publishes):
             raise peer.refusal(
                 f"publish {event.event_type}", "--publishes", peer.enrollment.publishes, event.event_type
             )
-        event.event_id, event.site, event.attempt = scoped(event.event_id, peer.name), peer.name, 1
+        event.event_id = scoped(event.event_id, peer.name)
+        event.site = peer.name
+        event.attempt = 1
         _shift(event, item, "timestamp")
         if has_references(event.data):
             peer.require_payloads(bytes(event.data))
@@ -387,7 +407,8 @@ class Submissions:
 
     async def _take_room(self, queue: str, room: dict[str, tuple[int, bool]]) -> bool:
         """Reserve space for an event, and return whether it displaces another. Raises `QueueFull` if it must wait."""
-        center, deadline = self._center, loop_time() + ROOM_WAIT_S
+        center = self._center
+        deadline = loop_time() + ROOM_WAIT_S
         while queue not in room:
             try:
                 info = await center.bus.inspect(queue)
@@ -423,7 +444,8 @@ def _level(task: TaskMessage) -> int | None:
 
 def _is_consistent(nodes: list[FlowNode]) -> bool:
     """Return whether the nodes are numbered consecutively and form an acyclic graph, as the store's scripts assume."""
-    steps, graph = sum(node.number > START for node in nodes), TopologicalSorter[int]()
+    steps = sum(node.number > START for node in nodes)
+    graph = TopologicalSorter[int]()
     numbers = set(range(steps - len(nodes), steps + 1))
     if {node.number for node in nodes} != numbers - {START} or sum(abs(node.members) for node in nodes) > len(nodes):
         return False

@@ -129,12 +129,19 @@ class Offloader:
     """
 
     def __init__(self, backlog: Backlog, uplink: Uplink, sender: UplinkSender, inbox: Inbox, local: Clients) -> None:
-        self.counts, self._failures = Counter[str](), Counter[str]()
-        self._problem, self._problem_at = "", -math.inf
+        self.counts = Counter[str]()
+        self._failures = Counter[str]()
+        self._problem = ""
+        self._problem_at = -math.inf
         self._avoided: dict[str, tuple[str, float]] = {}
         """The reason and the expiry time for each task name that is excluded from offloading."""
-        self._backlog, self._uplink, self._sender, self._inbox = backlog, uplink, sender, inbox
-        self._journal, self._store, self._settings = backlog.journal, local.store, local.settings
+        self._backlog = backlog
+        self._uplink = uplink
+        self._sender = sender
+        self._inbox = inbox
+        self._journal = backlog.journal
+        self._store = local.store
+        self._settings = local.settings
         self._history = HistoryWriter(local.store, CENTER) if local.settings.history.retention_s else None
         self._now = local.store.clock.now
         self._withdrawn: dict[str, _Task] = {}
@@ -185,7 +192,8 @@ class Offloader:
                 if self._history is not None:
                     tasks.start_soon(self._history.run)
                 while True:
-                    started, self._changed = loop_time(), asyncio.Event()
+                    started = loop_time()
+                    self._changed = asyncio.Event()
                     is_waiting = self._scan(tasks)
                     while self._unowned:
                         tasks.start_soon(self._own, self._unowned.pop(0))
@@ -231,7 +239,8 @@ class Offloader:
 
     def _read(self, queue: MemoryQueue, stored: StoredMessage) -> _Task | None:
         if stored.annotation is None:
-            stored.annotation, body = False, stored.message.body
+            stored.annotation = False
+            body = stored.message.body
             with suppress(WireError):
                 message = decode(body, TaskMessage, stored.message.content_type) if b"offload" in body else None
                 if message and message.offload and not (message.generation or message.crashes or FLOW in message.id):
@@ -242,12 +251,16 @@ class Offloader:
         return task.message.not_before is None or self._seconds_until(task, "not_before") < 1
 
     def _seconds_until(self, task: _Task, name: str) -> float:
-        clock, at = self._store.clock, getattr(task.message, name)
+        clock = self._store.clock
+        at = getattr(task.message, name)
         return math.inf if at is None else (at - clock.now_for(task.message.clock_offset, clock.now())).total_seconds()
 
     def _is_too_large(self, task: _Task) -> bool:
-        message, sizes, tiers = task.message, self._workers.get(_service_of(task.queue)), tiers_of(self._settings)
-        need, placement = Amount(message.cpu or 0, message.memory_mb or 0), Placement.parse(message.tier)
+        message = task.message
+        sizes = self._workers.get(_service_of(task.queue))
+        tiers = tiers_of(self._settings)
+        need = Amount(message.cpu or 0, message.memory_mb or 0)
+        placement = Placement.parse(message.tier)
         return bool(sizes) and not any(
             size.fits(need) and placement.suits([tier.name for tier in tiers.served_by(size)], size, ())
             for size in sizes
@@ -257,18 +270,22 @@ class Offloader:
 
     def _scan(self, tasks: TaskGroup) -> bool:
         """Evaluate the waiting tasks in the order in which they would start. Return whether any task is waiting."""
-        queues, is_waiting = self._queues(), False
+        queues = self._queues()
+        is_waiting = False
         for service, group in groupby(queues if self._uplink.is_connected else (), _service_of):
-            own, ahead = list(group), 0
+            own = list(group)
+            ahead = 0
             slots = sum(each.unsettled for each in own) - sum(it.queue in own for it in self._withdrawn.values())
             slot_s = (self._averages["slot", service].get() or 0) / slots if slots > 0 else 0.0
             for queue in (each for each in own if each.name not in self._paused):
                 overdue = self._overdue(queue)
                 for stored in list(queue.in_memory()):
                     # Redelivered tasks are skipped because they may have started.
-                    task, now = None if stored.returns else self._read(queue, stored), loop_time()
+                    task = None if stored.returns else self._read(queue, stored)
+                    now = loop_time()
                     if task is not None and now >= task.retry_at and self._is_due(task):
-                        is_waiting, stalled_s = True, now - max(task.seen_at, self._finished_at[service])
+                        is_waiting = True
+                        stalled_s = now - max(task.seen_at, self._finished_at[service])
                         if now - task.seen_at >= SCAN_S and (slots > 0 or stalled_s >= IDLE_WORKER_S):
                             wait_s = max((ahead + 0.5) * slot_s, stalled_s)
                             if self._consider(tasks, task, wait_s, overdue):
@@ -290,9 +307,12 @@ class Offloader:
 
     def _consider(self, tasks: TaskGroup, task: _Task, wait_s: float, overdue: dict[str | None, float]) -> bool:
         """Offload a task if it should run at the center, and return whether it was withdrawn."""
-        name, queue, window = task.message.name, task.queue.name, self._uplink.window
+        name = task.message.name
+        queue = task.queue.name
+        window = self._uplink.window
         quote, quoted_at = self._quotes.get(queue, (None, -math.inf))
-        is_too_large, reserved = self._is_too_large(task), sum(each.size for each in self._uploading)
+        is_too_large = self._is_too_large(task)
+        reserved = sum(each.size for each in self._uploading)
         budget = math.inf if is_too_large else self._uplink.settings.uplink.offload_mb * 2**20 - self.spent - reserved
         if task.size <= budget:
             if (
@@ -317,8 +337,10 @@ class Offloader:
             self._report("the daily budget is exhausted; increase [uplink] offload_mb")
         if is_too_large:
             return self._withdraw(task, TOO_LARGE)
-        local_run_s, central_run_s = self._averages["site", name].get(), self._averages["center", name].get()
-        pace_s, rank = self._averages["pace", queue].get(), rank_of(queue)
+        local_run_s = self._averages["site", name].get()
+        central_run_s = self._averages["center", name].get()
+        pace_s = self._averages["pace", queue].get()
+        rank = rank_of(queue)
         round_trips = 1 + (task.size > len(task.stored.message.body)) + (task.size > window.large_bytes)
         conditions = Conditions(
             size=task.size,
@@ -351,7 +373,8 @@ class Offloader:
 
     def _spend(self, size: int) -> None:
         now = self._journal.timeline.now()
-        self._day_ends, self._spent = self._day_ends if now < self._day_ends else now + DAY_S, self.spent + size
+        self._day_ends = self._day_ends if now < self._day_ends else now + DAY_S
+        self._spent = self.spent + size
         self._journal.put("uplink", "offload bytes", msgpack.encode((self._day_ends, self._spent)))
 
     # -- transferring ownership
@@ -416,8 +439,12 @@ class Offloader:
             await anyio.sleep(RETRY_S)
 
     async def _offer(self, task: _Task) -> None:
-        message, queue, is_resent, uplink = task.message, task.queue.name, task.may_have_left, self._uplink
-        decision, rank = task.decision or TOO_LARGE, rank_of(queue)
+        message = task.message
+        queue = task.queue.name
+        is_resent = task.may_have_left
+        uplink = self._uplink
+        decision = task.decision or TOO_LARGE
+        rank = rank_of(queue)
         uplink.require_connection()
         if decision is TOO_LARGE and not is_resent and (refusal := (await self._renew_quote(queue)).refusal):
             self._report(f"task {message.name} is too large for the site, and {refusal}")
@@ -436,7 +463,8 @@ class Offloader:
         self._uploading.discard(task)
         if quote.is_accepted:
             self.counts["offloaded"] += 1
-            task.accepted_at, task.quote = loop_time(), quote
+            task.accepted_at = loop_time()
+            task.quote = quote
             self._save(task)
             self._inbox.await_results([message.id])
             self._explain(task, f"{OFFLOADED} as {scoped(message.id, uplink.name)}, because {decision.reason}")
@@ -464,7 +492,8 @@ class Offloader:
 
     async def _depart(self, task: _Task) -> None:
         """Record on disk that a task may be sent to the center. If this raises an error, the site still owns it."""
-        message, store = task.message, self._store
+        message = task.message
+        store = self._store
         await self._require_unfinished(task)
         if message.unique_until == "started":  # The task may start as soon as it is sent.
             await UniqueStore(store).release(scoped_key(_service_of(task.queue), message), message.id)
@@ -486,15 +515,18 @@ class Offloader:
 
     async def _stay(self, task: _Task) -> None:
         """Undo `_depart`."""
-        task.may_have_left, message = False, task.message
+        task.may_have_left = False
+        message = task.message
         self._journal.drop(_KIND, str(task.stored.id))
         if message.unique_until == "started":
-            key, times = scoped_key(_service_of(task.queue), message), (lock_s(message, 0), 0)
+            key = scoped_key(_service_of(task.queue), message)
+            times = (lock_s(message, 0), 0)
             await UniqueStore(self._store).renew(key, message.id, 0, *times, may_acquire=True)
 
     async def _finish(self, task: _Task) -> None:
         """Handle the result of a task that the center owns, and remove its message."""
-        message, result = task.message, await self._store.result(task.message.id)
+        message = task.message
+        result = await self._store.result(task.message.id)
         if await self._store.has_cancelled([(message.id, 0)]):
             await self._sender.cancel(message.id)
         if result is not None:
@@ -506,7 +538,8 @@ class Offloader:
     def _measure(self, task: _Task, result: TaskResult) -> None:
         self._spend(total_size(bytes(result.value or b"")) + REQUEST_BYTES)
         run = result.started and max(result.finished - result.started, timedelta())
-        name, has_failed = task.message.name, result.state in ("failed", "worker_lost")
+        name = task.message.name
+        has_failed = result.state in ("failed", "worker_lost")
         self._failures[name] = (self._failures[name] + 1) * has_failed
         if self._failures[name] >= MAX_FAILURES:
             self._avoided[name] = "its recent runs at the center had failed", loop_time() + FORGET_S
@@ -516,8 +549,10 @@ class Offloader:
                 wait_s = max(0.0, result.started.timestamp() - task.quote.unix_time)
                 self._averages["pace", task.queue.name].add(wait_s / (task.quote.queued + 1))
         if self._history is not None:
-            ran, now = replace(task.message, attempt=max(1, result.attempts)), self._now()
-            started, worker = None if run is None else now - run, result.worker or CENTER
+            ran = replace(task.message, attempt=max(1, result.attempts))
+            now = self._now()
+            started = None if run is None else now - run
+            worker = result.worker or CENTER
             self._history.add(
                 ran, task.queue.name, result.state, now, started, result.value, result.error, worker=worker
             )
@@ -531,12 +566,15 @@ class Offloader:
 
     async def _follow(self) -> None:
         """Detect results and cancellations, and read the state of the site's workers."""
-        store, workers_at, statuses_at = self._store, 0.0, 0.0
+        store = self._store
+        workers_at = 0.0
+        statuses_at = 0.0
         while True:
             with suppress(StoreError):
                 if loop_time() >= workers_at:
                     workers_at, beats = loop_time() + QUOTE_S, await store.heartbeats(prune=False)
-                    self._paused, self._workers = set(await store.members(PAUSED_QUEUES)), {}
+                    self._paused = set(await store.members(PAUSED_QUEUES))
+                    self._workers = {}
                     for beat in beats:
                         for service in beat.services if beat.cpu else ():
                             self._workers.setdefault(service, []).append(Amount(beat.cpu, beat.memory_mb))
@@ -551,7 +589,8 @@ class Offloader:
             await anyio.sleep(CHECK_S)
 
     async def _write_statuses(self, tasks: list[_Task]) -> None:
-        now, updates = self._now(), list[StatusUpdate]()
+        now = self._now()
+        updates = list[StatusUpdate]()
         for each in tasks:
             since = now - timedelta(seconds=loop_time() - each.seen_at)
             state = "waiting" if each.quote and each.quote.queued else "running"

@@ -77,7 +77,8 @@ def decide(it: Conditions) -> Decision:
     central_run_s = it.central_run_s or local_run_s
     pace_s = max(central_run_s if it.pace_s is None else it.pace_s, 0.001)
     transfer_s = it.latency_s + (it.uploading + it.size) / (it.bytes_per_s or math.inf)
-    local_s, central_s = it.local_wait_s + local_run_s, transfer_s + it.queued * pace_s + central_run_s
+    local_s = it.local_wait_s + local_run_s
+    central_s = transfer_s + it.queued * pace_s + central_run_s
     slack_s = local_s - central_s
     reason = f"it was expected to take {local_s:.2f} s at the site, and {central_s:.2f} s at the center"
     if slack_s > 0 and it.local_wait_s <= it.deadline_s:

@@ -137,7 +137,8 @@ class MemoryBroker:
             existing = (self._exchanges if isinstance(each, Exchange) else self._queues).get(each.name)
             return existing is None or existing.type == each.type  # If the type has changed, the new declaration wins.
 
-        exchanges, queues = filter(is_ours, topology.exchanges), filter(is_ours, topology.queues)
+        exchanges = filter(is_ours, topology.exchanges)
+        queues = filter(is_ours, topology.queues)
         self.declare(Topology(tuple(exchanges), tuple(queues)))
         for binding in topology.bindings:
             if binding.exchange in self._exchanges and self._has_target(binding):  # Source and target must both exist.
@@ -529,7 +530,8 @@ class MemoryBroker:
         queues, exchanges = routes.route(key, message)
         if not exchanges:
             return queues
-        found, reached = dict[str, None](), [exchange]
+        found = dict[str, None]()
+        reached = [exchange]
         for name in reached:  # The list grows during the loop.
             queues, exchanges = self._exchanges[name].route(key, message)
             found |= dict.fromkeys(queues)

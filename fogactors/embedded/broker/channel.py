@@ -63,7 +63,8 @@ class MemoryDelivery:
     """The embedded implementation of `fogactors.bus.base.Delivery`. Message fields are copied for faster access."""
 
     def __init__(self, subscription: MemoryConsumer, tag: int, stored: StoredMessage) -> None:
-        message, source = stored.message, subscription.source
+        message = stored.message
+        source = subscription.source
         self.subscription = subscription
         self.stored = stored
         self._tag = tag
@@ -180,14 +181,16 @@ class MemoryConsumer:
 
     def stop(self) -> bool:
         """Stop receiving deliveries. Return false if the consumer was already stopped."""
-        was, self.active = self.active, False
+        was = self.active
+        self.active = False
         if was:
             self.source.detach(self)
         return was
 
     def return_unsettled(self) -> None:
         """Requeue the unsettled messages in the order they were delivered."""
-        stored, self._unsettled = list(self._unsettled.values()), {}
+        stored = list(self._unsettled.values())
+        self._unsettled = {}
         if stored:
             self.source.returned(stored)
 
@@ -197,7 +200,8 @@ class MemoryConsumer:
 
     def source_deleted(self, reason: str) -> None:
         """Stop the consumer because its queue was deleted. Its unsettled messages are discarded."""
-        was, self.active = self.active, False
+        was = self.active
+        self.active = False
         self._unsettled = {}
         self.connection.subscriptions.pop(self, None)
         if was:
@@ -232,7 +236,8 @@ class MemoryConnection:
         """Close the connection. Its consumers are stopped first, so that they do not receive the requeued messages."""
         self.reason = reason
         self.lost = not by_client
-        subscriptions, self.subscriptions = list(self.subscriptions), {}
+        subscriptions = list(self.subscriptions)
+        self.subscriptions = {}
         stopped = [each for each in subscriptions if each.stop()]
         for each in subscriptions:
             each.return_unsettled()

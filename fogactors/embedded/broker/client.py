@@ -78,7 +78,8 @@ class MemoryBus:
             return
         self._connection = self._broker.connect(self.name, self.stats)
         self.stats.connections += 1
-        opened, self._opened = self._opened, anyio.Event()
+        opened = self._opened
+        self._opened = anyio.Event()
         opened.set()
 
     async def wait_open(self) -> None:

@@ -85,7 +85,8 @@ class QueueLog:
 
     def add_downtime(self, in_memory: Iterable[StoredMessage]) -> None:
         """Age messages by the downtime that has become known since the last call. The others age when they are read."""
-        previous, self._epochs = self._epochs, self.journal.timeline.epochs
+        previous = self._epochs
+        self._epochs = self.journal.timeline.epochs
         if previous is not self._epochs:
             self.journal.save_time()
             for each in in_memory:

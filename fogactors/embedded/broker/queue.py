@@ -387,7 +387,8 @@ class MessageSource:
         self.unsettled -= len(stored)
 
     def delete(self, reason: str) -> None:
-        consumers, self._consumers = list(self._consumers), {}
+        consumers = list(self._consumers)
+        self._consumers = {}
         if self.log is not None:
             self.log.emptied(self.name)
         for each in consumers:
@@ -613,7 +614,8 @@ class MemoryQueue(MessageSource):
 
         This order ensures that a message that is delivered immediately never counts toward the length limit.
         """
-        ready, ring = self._ready, self._ring
+        ready = self._ready
+        ring = self._ring
         now = self._timers.clock() if self._expiring else 0.0
         while (stored := ready.peek()) is not None:
             if stored.expires <= now:
@@ -716,7 +718,8 @@ class MemoryQueue(MessageSource):
         return None
 
     def _retry(self) -> None:
-        rejected, self._rejected = self._rejected, []
+        rejected = self._rejected
+        self._rejected = []
         for dead_letter in rejected:
             self._send(dead_letter)
         while self._waiting and len(self._rejected) < _IN_FLIGHT:
@@ -771,13 +774,16 @@ class MemoryQueue(MessageSource):
         return QueueInfo(self.name, len(self._ready), len(self._consumers) + leaving)
 
     def depth(self) -> QueueDepth:
-        info, policy = self.info(), self._policy
+        info = self.info()
+        policy = self._policy
         counts = (info.ready, info.consumers, self.unsettled, self.stalled, self.taken)
-        drops, size = policy.overflow != "reject-publish", self.size - self._unsettled_size
+        drops = policy.overflow != "reject-publish"
+        size = self.size - self._unsettled_size
         return QueueDepth(self.name, *counts, policy.max_length, drops, size, policy.max_bytes)
 
     def purge(self) -> int:
-        purged, self._ready = self._ready, ReadyList()
+        purged = self._ready
+        self._ready = ReadyList()
         self.size = self._unsettled_size + sum(each.stored.size for each in (*self._rejected, *self._waiting))
         if self.log is not None:
             for id_ in purged.ids():

@@ -32,17 +32,20 @@ def _fits(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
     # This is glob matching with one backtrack point (the last `#`), which takes linear time in practice. Recursing over
     # several `#` could take exponential time on a key crafted by a peer.
     at = word = 0
-    hash_at, hash_word = -1, 0
+    hash_at = -1
+    hash_word = 0
     while word < len(words):
         if at < len(pattern) and pattern[at] == "#":
-            hash_at, hash_word = at, word
+            hash_at = at
+            hash_word = word
             at += 1
         elif at < len(pattern) and pattern[at] in ("*", words[word]):
             at += 1
             word += 1
         elif hash_at >= 0:
             hash_word += 1
-            at, word = hash_at + 1, hash_word
+            at = hash_at + 1
+            word = hash_word
         else:
             return False
     return all(rest == "#" for rest in pattern[at:])
@@ -118,7 +121,8 @@ class Router:
 
 
 def _targets(bindings: Iterable[Binding]) -> Targets:
-    queues, exchanges = dict[str, None](), dict[str, None]()
+    queues = dict[str, None]()
+    exchanges = dict[str, None]()
     for each in bindings:
         (exchanges if each.to_exchange else queues)[each.queue] = None
     return list(queues), list(exchanges)

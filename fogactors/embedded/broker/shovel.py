@@ -42,7 +42,8 @@ class Shovel:
         self.source = broker.queue(queue)
         self._broker = broker
         self._batch: list[MemoryDelivery] = []
-        self._max_count, self._bytes_left = 0, 0.0
+        self._max_count = 0
+        self._bytes_left = 0.0
         self._connection = broker.connect(name, BusStats())
         self._connection.is_paused = True
         self._consumer = broker.subscribe(
@@ -73,10 +74,14 @@ class Shovel:
 
         A message that is larger than `alone_bytes` is not combined with others. `size_of` returns a body's size.
         """
-        self._max_count, self._bytes_left, self._size_of, self._alone_bytes = max_count, max_bytes, size_of, alone_bytes
+        self._max_count = max_count
+        self._bytes_left = max_bytes
+        self._size_of = size_of
+        self._alone_bytes = alone_bytes
         self._connection.resume()  # The broker delivers the messages during this call.
         self._connection.is_paused = True
-        batch, self._batch = self._batch, []
+        batch = self._batch
+        self._batch = []
         return batch
 
     def _on_delivery(self, delivery: Delivery) -> None:
@@ -115,7 +120,8 @@ async def attempt_all(function: Callable[[T], Awaitable[object]], items: Iterabl
 
 def message_of(delivery: MemoryDelivery) -> Message:
     """Convert a delivery to a message, preserving its remaining time to live."""
-    stored, left_s = delivery.stored, None
+    stored = delivery.stored
+    left_s = None
     if math.isfinite(stored.expires) and delivery.offset is None:
         left_s = max(0.0, stored.expires - loop_time())
     return replace(stored.message, message_id=stored.message_id, expiration=left_s)

@@ -90,7 +90,8 @@ class MemoryStream(MessageSource):
         self._bytes += len(stored.message.body)
 
     def _remove_old(self) -> None:
-        old, max_bytes = 0, self._policy.max_bytes or math.inf
+        old = 0
+        max_bytes = self._policy.max_bytes or math.inf
         now = -math.inf if self._policy.max_age_s is None else self._timers.clock()
         while old < len(self._log) and (self._log[old].expires <= now or self._bytes > max_bytes):
             self._bytes -= len(self._log[old].message.body)

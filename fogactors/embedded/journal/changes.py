@@ -49,7 +49,8 @@ class Changes(Struct, array_like=True):
 
     def write(self, connection: sqlite3.Connection) -> None:
         """Execute merged changes in the current transaction. This is idempotent."""
-        run, removed = connection.executemany, _ranges(self.removed)
+        run = connection.executemany
+        removed = _ranges(self.removed)
         # Delete first, because the ID of a removed message can be used again after a restart.
         run("DELETE FROM messages WHERE id BETWEEN ? AND ?", removed)
         run("DELETE FROM delivered WHERE id BETWEEN ? AND ?", removed)

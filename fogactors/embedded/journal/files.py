@@ -163,7 +163,8 @@ def copy(folder: Path, target: Path) -> int:
         ConfigError: The source journal is missing, is damaged or has another format, or the target already has a
             journal or is not writable.
     """
-    source, copied = folder / NAME, target / NAME
+    source = folder / NAME
+    copied = target / NAME
     if not source.is_file():
         raise ConfigError(f"{folder} has no journal; specify a directory used by `fogactors up --data`")
     if copied.exists():

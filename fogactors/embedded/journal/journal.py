@@ -261,17 +261,20 @@ class Journal:
 
     def save_time(self) -> None:
         """Save the timeline. Commits do this automatically."""
-        previous, saved = self._saved_timeline, self.timeline.save()
+        previous = self._saved_timeline
+        saved = self.timeline.save()
         self._saved_timeline = saved
         for kind in _TIMELINE_KINDS[: 1 if previous and previous.epochs is saved.epochs else 2]:
             self.put(kind, "", msgspec.json.encode(saved))
 
     def _submit(self) -> None:
-        saved, timeline = self._saved_timeline, self.timeline
+        saved = self._saved_timeline
+        timeline = self.timeline
         is_outdated = not saved or saved.epochs is not timeline.epochs or timeline.now() > saved.now + UNSAVED_S
         if self._open is not None and is_outdated:
             self.save_time()
-        commit, self._open = self._open, None
+        commit = self._open
+        self._open = None
         if commit is None:
             return
         if not commit.must_sync:
@@ -287,7 +290,8 @@ class Journal:
 
     def add(self, message: SavedMessage) -> None:
         """Save a message. Its ID must be higher than all previous IDs."""
-        each, self.last_id = message, message.id
+        each = message
+        self.last_id = message.id
         self._now().changes.added[each.id] = (each.id, each.queue, each.seq, each.expires, each.record, each.priority)
 
     def mark_delivered(self, id: int, returns: int) -> None:  # noqa: A002
@@ -453,7 +457,10 @@ class Journal:
 
     def _serve_reads(self, reads: list[_Read]) -> None:
         while reads:
-            read, found, size, last = reads[0], list[SavedMessage](), 0, 0
+            read = reads[0]
+            found = list[SavedMessage]()
+            size = 0
+            last = 0
             for last in read.ids:
                 message = self._read_message(last)
                 if message is not None:  # The message may have been removed since the read was requested.
@@ -469,7 +476,8 @@ class Journal:
         """Commit the changes of several event loop iterations together."""
         if not commits:
             return
-        changes, now = Changes(), commits[-1].time
+        changes = Changes()
+        now = commits[-1].time
         for each in commits:
             changes.merge(each.changes)
             self._unapplied.merge(each.changes)  # After a failure, it has messages that `changes` omits as removed.

@@ -61,7 +61,9 @@ class RedoLog:
 
     def restart(self, salt: bytes | None) -> None:
         """Continue at the start of the file with a new salt, or accept no frames if `salt` is `None`."""
-        self._salt, self.size, self.synced = salt, 0, 0
+        self._salt = salt
+        self.size = 0
+        self.synced = 0
 
     def append(self, changes: Changes, *, sync: bool) -> bool:
         """Write a frame. Return `False` if the log is full or not writable; the caller must then restart it."""
@@ -129,7 +131,10 @@ def recover(data: bytes, is_readable: bool, connection: sqlite3.Connection) -> R
     salts = [row[-1] for row in ENTRIES.select(connection, "kind IN (?, ?)", *SALT_KINDS)]
     if not salts:
         return Recovered(None, Changes(), [], bool(data))
-    changes, later, end, most_synced = Changes(), list[Changes](), 0, 0
+    changes = Changes()
+    later = list[Changes]()
+    end = 0
+    most_synced = 0
     for start, stop, synced, frame in _frames(data, salts[0]):
         most_synced = synced
         if start == end:

@@ -32,7 +32,10 @@ LAST_KEY: Final[Key] = ("\uffff", "")
 _WAL_HEADER: Final = 32
 _FRAME_HEADER: Final = 24
 _WAL_MAGIC: Final = b"\x37\x7f\x06"
-_INDEX_INTERIOR, _TABLE_INTERIOR, _INDEX_LEAF, _TABLE_LEAF = 2, 5, 10, 13
+_INDEX_INTERIOR = 2
+_TABLE_INTERIOR = 5
+_INDEX_LEAF = 10
+_TABLE_LEAF = 13
 _MAX_DEPTH: Final = 20
 _MALFORMED: Final = (ValueError, LookupError, struct.error)
 
@@ -88,15 +91,19 @@ class WriteAheadLog:
         is_intact = data.startswith(_WAL_MAGIC) and _wal_checksum(data[:24], bytes(8), byte_order) == data[24:32]
         # The salt distinguishes the current frames from those of an earlier use of the file.
         salt = data[16:24] if is_intact else data[_WAL_HEADER + frame_bytes :][8:16]
-        log, checksum, pending = cls(), data[24:32], dict[int, bytes]()
+        log = cls()
+        checksum = data[24:32]
+        pending = dict[int, bytes]()
         doubtful: list[tuple[dict[int, bytes], int]] = []
         for start in starts:
-            header, page = data[start : start + _FRAME_HEADER], data[start + _FRAME_HEADER : start + frame_bytes]
+            header = data[start : start + _FRAME_HEADER]
+            page = data[start + _FRAME_HEADER : start + frame_bytes]
             if header[8:16] != salt:
                 is_intact = False
                 continue
             is_intact = is_intact and _wal_checksum(header[:8] + page, checksum, byte_order) == header[16:]
-            checksum, page_count = header[16:], int.from_bytes(header[4:8])
+            checksum = header[16:]
+            page_count = int.from_bytes(header[4:8])
             pending[int.from_bytes(header[:4])] = page
             if page_count:  # This frame ends a transaction.
                 doubtful.append((pending, page_count))
@@ -138,7 +145,8 @@ def _read_block(descriptor: int, offset: int) -> bytes:
 def salvage(source: Path, target: sqlite3.Connection, kept_as: str) -> Loss:
     """Insert the intact records of a damaged database into an empty one."""
     log = WriteAheadLog.of(source)
-    gaps, ranges = dict[str, int](), list[tuple[Key, Key]]()
+    gaps = dict[str, int]()
+    ranges = list[tuple[Key, Key]]()
     with source.open("rb") as file:
         for table in TABLES:
             reader = _TableReader(table, file.fileno(), log)
@@ -172,7 +180,8 @@ class _TableReader:
 
     def rows(self) -> Iterator[Row]:
         """Yield the intact records, and fill `gaps`."""
-        previous, is_in_gap = None, False
+        previous = None
+        is_in_gap = False
         for row in self._walk(self._table.root, 0):
             if row is not None:
                 if is_in_gap:
@@ -207,7 +216,8 @@ class _TableReader:
         kind, first_free, count, content_start, fragments, last_child = struct.unpack_from(">BHHHBI", page)
         if kind not in (interior, leaf):
             return [None]
-        contents, sizes = list[Row | int | None](), dict[int, int]()
+        contents = list[Row | int | None]()
+        sizes = dict[int, int]()
         pointers = range(12 if kind == interior else 8, PAGE_BYTES, 2)[:count]
         for start in (int.from_bytes(page[at : at + 2]) for at in pointers):
             try:
@@ -241,8 +251,10 @@ class _TableReader:
         least = (PAGE_BYTES - 12) * 32 // 255 - 23
         local = size if size <= most else least + (size - least) % (PAGE_BYTES - 4)
         local = local if local <= most else least
-        payload, end = bytearray(page[at : at + local]), at + local + 4 * (local < size)
-        following, seen = int.from_bytes(page[at + local : end]), set[int]()
+        payload = bytearray(page[at : at + local])
+        end = at + local + 4 * (local < size)
+        following = int.from_bytes(page[at + local : end])
+        seen = set[int]()
         while following and following not in seen and len(payload) < size:
             seen.add(following)
             overflow = self._page(following)
@@ -272,7 +284,8 @@ def _values(record: bytes) -> Iterator[object]:
     while at < header_end:
         serial, at = _varint(record, at)
         size = (serial - 12) // 2 if serial >= 12 else (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)[serial]
-        data, start = record[start : start + size], start + size
+        data = record[start : start + size]
+        start = start + size
         if serial >= 12:
             yield data.decode() if serial % 2 else data
         elif serial == 7:

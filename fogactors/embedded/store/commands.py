@@ -298,7 +298,8 @@ def _lex_rank(zset: Collection, bound: bytes, *, is_upper: bool) -> int:
 
 @_command("reads")
 def zrange(db: Database, key: bytes, low: bytes, high: bytes, *words: bytes) -> list[bytes]:
-    zset, options = db.collection("zset", key), _options(words, BYSCORE=0, BYLEX=0, LIMIT=2, WITHSCORES=0)
+    zset = db.collection("zset", key)
+    options = _options(words, BYSCORE=0, BYLEX=0, LIMIT=2, WITHSCORES=0)
     if "BYSCORE" in options or "BYLEX" in options:
         rank = _score_rank if "BYSCORE" in options else _lex_rank
         ranks = range(rank(zset, low, is_upper=False), rank(zset, high, is_upper=True))
@@ -340,7 +341,8 @@ def zadd(db: Database, key: bytes, *words: bytes) -> int:
     start = 0
     while words[start].isalpha() and words[start].lower() != b"inf":
         start += 1
-    options, added = _options(words[:start], NX=0, XX=0, LT=0, GT=0), 0
+    options = _options(words[:start], NX=0, XX=0, LT=0, GT=0)
+    added = 0
     if ("NX" in options and len(options) > 1) or options.keys() >= {"LT", "GT"}:
         raise ReplyError("ERR these ZADD options are not compatible")
     for score, member in [(_float(score), member) for score, member in _pairs(words[start:])]:
@@ -434,7 +436,8 @@ def _format_id(field: bytes) -> bytes:
 
 @_command("reads")
 def xrange(db: Database, key: bytes, low: bytes, high: bytes, *words: bytes) -> list[Any]:
-    stream, options = db.collection("stream", key), _options(words, COUNT=1)
+    stream = db.collection("stream", key)
+    options = _options(words, COUNT=1)
     inclusive = not low.startswith(b"("), not high.startswith(b"(")
     fields = stream.order.irange(_parse_id(low.lstrip(b"(")), _parse_id(high.lstrip(b"("), _MAX_ID), inclusive)
     count = _integer(options["COUNT"][0]) if options else None
@@ -454,7 +457,8 @@ def xadd(db: Database, key: bytes, entry_id: bytes, *words: bytes) -> bytes:
 
 @_command("writes")
 def xtrim(db: Database, key: bytes, *words: bytes) -> int:
-    order, options = db.collection("stream", key).order, _options(words, MINID=1, MAXLEN=1)
+    order = db.collection("stream", key).order
+    options = _options(words, MINID=1, MAXLEN=1)
     if "MINID" in options:
         count = order.bisect_left(_parse_id(options["MINID"][0]))
     else:

@@ -78,7 +78,9 @@ class Keyspace:
 
     def follow(self, timeline: Timeline) -> None:
         """Measure durations in a timeline's steady time, and tell clients about steps of the system clock."""
-        self.timeline, self._clock, self._epoch = timeline, timeline.now, 0.0
+        self.timeline = timeline
+        self._clock = timeline.now
+        self._epoch = 0.0
 
     @property
     def offset_s(self) -> float:
@@ -110,7 +112,8 @@ class Keyspace:
                 return self._submit(commands, respond, durable)
 
     def _submit(self, commands: Sequence[Sequence[bytes]], respond: Callable[[Any], None], durable: bool) -> None:
-        database, response = self.database, None
+        database = self.database
+        response = None
         if self.timeline is not None:
             self.timeline.check()
         with self._lock:
@@ -121,7 +124,8 @@ class Keyspace:
                 response = self.transact(commands)
             except StoreError as error:
                 response = error
-            notifications, self._outbox = self._outbox, []
+            notifications = self._outbox
+            self._outbox = []
             must_save = durable and database.writes > writes
 
         def finish(error: str) -> None:
@@ -155,7 +159,8 @@ class Keyspace:
         """
         with self._lock:
             self.update_time()
-            self._has_written, self._wall_clock = False, True
+            self._has_written = False
+            self._wall_clock = True
             try:
                 name, *args = to_bytes(command)
                 reply = self._run_script(*args) if name == b"EVALSHA" else self._dispatch(name, args)
@@ -209,7 +214,8 @@ class Keyspace:
         With a timeline, a reply with the wall-clock time has two further items: the seconds that the clock has recently
         skipped, which must not count toward retention periods, and the JSON of the `Epochs`.
         """
-        now, extra = self.database.now, []
+        now = self.database.now
+        extra = []
         if self._wall_clock and self.timeline is not None:
             epochs = self.timeline.epochs
             extra = [b"%d" % max(0, epochs.offset - epochs.at(now - RECENT_STEPS_S).offset), json.encode(epochs)]

@@ -70,7 +70,8 @@ class RemoteTransport(Transport):
 
     @asynccontextmanager
     async def listen(self, *channels: str) -> AsyncGenerator[Notifications]:
-        connection, inbox = await self._connect("listen"), Inbox(channels)
+        connection = await self._connect("listen")
+        inbox = Inbox(channels)
         connection.inboxes.add(inbox)
         try:
             _values("listen", await connection.update_subscriptions())
@@ -167,7 +168,8 @@ class _StoreClientProtocol(asyncio.Protocol):
             return future
         if len(data) >= SEGMENT_BYTES:
             self._uploads[request_id] = upload_s(len(data), self._round_trip.seconds)
-        delay_s, timeout = sum(self._uploads.values()), current_timeout()
+        delay_s = sum(self._uploads.values())
+        timeout = current_timeout()
         self._pending[request_id] = _Pending(future, self._start_timer(delay_s), timeout)
         if timeout and delay_s:
             timeout.restart(delay_s)

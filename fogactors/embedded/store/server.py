@@ -79,7 +79,8 @@ def site_accounts(keyspace: Keyspace) -> Generator[SiteAccounts]:
     def changed(*_: str) -> None:
         loop.call_soon(update)  # The keyspace may be in the middle of a transaction.
 
-    accounts, loop = SiteAccounts(), asyncio.get_running_loop()
+    accounts = SiteAccounts()
+    loop = asyncio.get_running_loop()
     update()
     keyspace.subscribe(SITES, changed)
     try:
@@ -130,13 +131,15 @@ class StoreServerProtocol(asyncio.Protocol):
                 break
 
     def _log_in(self) -> None:
-        header, rest = self._buffer[: len(HEADER)], self._buffer[len(HEADER) :]
+        header = self._buffer[: len(HEADER)]
+        rest = self._buffer[len(HEADER) :]
         if not HEADER.startswith(header):
             self._reject("unknown store protocol; run the same version of fogactors in `fogactors up` and its clients")
         elif (password := pop_frame(rest)) is None:
             return
         elif hmac.compare_digest(password, self._password):
-            self._is_logged_in, self._buffer = True, rest
+            self._is_logged_in = True
+            self._buffer = rest
             self._on_login()
             self._send(StoreReply(0))
         else:
@@ -165,7 +168,8 @@ class StoreServerProtocol(asyncio.Protocol):
 
     def _respond(self, request_id: int, response: list[Any] | StoreError) -> None:
         if isinstance(response, StoreError):
-            is_rejected, is_full = isinstance(response, StoreRejected), isinstance(response, StoreFull)
+            is_rejected = isinstance(response, StoreRejected)
+            is_full = isinstance(response, StoreFull)
             self._send(StoreReply(request_id, error=str(response), is_rejected=is_rejected, is_full=is_full))
         else:
             self._send(StoreReply(request_id, response))

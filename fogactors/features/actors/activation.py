@@ -125,10 +125,14 @@ class Activation:
     """
 
     def __init__(self, host: Host, kind: ActorType, address: str, claim: ActorClaim) -> None:
-        self._host, self._kind, self._claim, self.address = host, kind, claim, address
+        self._host = host
+        self._kind = kind
+        self._claim = claim
+        self.address = address
         self.path = kind.path
         self.is_outbox = is_outbox(address)
-        self.crashes, self.has_started = 0 if self.is_outbox else claim.crashes, False
+        self.crashes = 0 if self.is_outbox else claim.crashes
+        self.has_started = False
         self._problem = _read_problem(claim.problem)
         self._unknown_s = self._problem.unknown_s if self._problem else 0.0
         """The time in seconds that the actor has waited for a compatible worker."""
@@ -145,7 +149,9 @@ class Activation:
 
     async def run(self, deadline: float) -> None:
         """Handle the claimed messages, and release the actor. No turn starts after the monotonic time `deadline`."""
-        host, pause_s, yielded = self._host, 0.0, monotonic()
+        host = self._host
+        pause_s = 0.0
+        yielded = monotonic()
         try:
             for index, body in enumerate(self._claim.bodies, 1):
                 if (now := monotonic()) - yielded > YIELD_S:
@@ -202,7 +208,9 @@ class Activation:
         if timer is None:  # The timer has changed or already run.
             self._remove(body)
             return False
-        self._timer_name, message.args, message.headers = name, timer.args, timer.headers
+        self._timer_name = name
+        message.args = timer.args
+        message.headers = timer.headers
         if timer.period_ms:
             message.id = f"{timer.series}.{timer.tick_ms}"
         if (awaited := timer.awaited) is None:
@@ -217,7 +225,8 @@ class Activation:
             self._reschedule(body, message, next_check(timer, awaited, self._now_ms))
             return False
         if isinstance(outcome, TaskFailure):
-            message.method, message.args = awaited.on_failure, awaited.failure_args
+            message.method = awaited.on_failure
+            message.args = awaited.failure_args
         method = self._kind.methods.get(message.method)
         message.args = with_outcome(message.args, outcome, next(iter(method.function.parameters), "") if method else "")
         return True
@@ -237,7 +246,8 @@ class Activation:
 
     def _load(self) -> Exception | None:
         """Decode and upgrade the stored state. If that fails, return the error, and leave the state as it is."""
-        kind, subject = self._kind, f"the state of {self._kind.name}"
+        kind = self._kind
+        subject = f"the state of {self._kind.name}"
         if self._stored == MAYBE_LOST.encode():
             return StoreError(f"{subject} may have been lost; restore a backup or run `fogactors damage acknowledge`")
         try:
@@ -253,7 +263,8 @@ class Activation:
                     upgraded = to_json(kind.cls.upgrade(record.version, from_json(record.state)))
                     record.version, record.state = kind.version, Raw(keep_unset(upgraded, bytes(record.state)))
                 self._record, self._stored_bytes = record, record_bytes(self.address, self._stored, len(record.timers))
-            self._actor, self._is_loaded = kind.state.decode(self._record.state), True
+            self._actor = kind.state.decode(self._record.state)
+            self._is_loaded = True
         except Exception as cause:  # `upgrade` and validators may raise anything.
             fix = "deploy a class that accepts it, or increase its version and convert the state in upgrade()"
             error = WireError(f"{subject} cannot be decoded: {brief(error_info(cause))}; {fix}")
@@ -271,7 +282,8 @@ class Activation:
         return self._remove(body)
 
     async def _run_turn(self, body: bytes, message: ActorMessage) -> None:
-        kind, turn = self._kind, self._new_turn(message)
+        kind = self._kind
+        turn = self._new_turn(message)
         try:
             if (method := kind.methods.get(message.method)) is None:
                 raise UnknownMethod(f"actor {kind.name} has no method {message.method!r} on this worker")
@@ -287,8 +299,10 @@ class Activation:
         running.set(turn)
         try:
             # The instance is reused only after a successful turn, because a failed turn may have changed it.
-            actor, self._actor = self._actor or kind.state.decode(self._record.state), None
-            call, subject = partial(getattr(actor, method.name), *args, **kwargs), method.function.subject
+            actor = self._actor or kind.state.decode(self._record.state)
+            self._actor = None
+            call = partial(getattr(actor, method.name), *args, **kwargs)
+            subject = method.function.subject
             if (wrap_turn := self._host.config.wrap_turn) is not None:
                 call = wrap_turn(f"{kind.name}.{method.name}", call)
             before = method.is_query and to_json(actor)
@@ -306,7 +320,8 @@ class Activation:
                 raise
             if self._host.is_interrupted:
                 raise asyncio.CancelledError from None
-            turn.is_over, self._actor = True, None
+            turn.is_over = True
+            self._actor = None
             running.set(None)
             await self._retry(body, message, _without_cancellation(error), interceptor)
         finally:
@@ -341,7 +356,8 @@ class Activation:
             # Encoding does not check types, and a field of the wrong type would block the actor once it was stored.
             self._actor = self._kind.state.decode(state)
             for name, annotation, is_untyped in self._kind.fields:
-                sent, received = getattr(actor, name), getattr(self._actor, name)
+                sent = getattr(actor, name)
+                received = getattr(self._actor, name)
                 if is_untyped or not is_equal(sent, received):  # Equality is much faster than the full check.
                     check_unchanged(name, sent, received, annotation)
         except BAD_VALUE as error:
@@ -386,7 +402,8 @@ class Activation:
 
     def _timers_after(self, turn: Turn, *, was_skipped: bool = False) -> dict[str, ActorTimer]:
         """Return the actor's timers as they will be after a turn."""
-        timers, changes = self._record.timers, turn.timers
+        timers = self._record.timers
+        changes = turn.timers
         if (name := self._timer_name) is not None:
             changes = {name: next_tick(timers[name], self._now_ms, was_skipped=was_skipped)} | changes
         return {name: timer for name, timer in (timers | changes).items() if timer} if changes else timers
@@ -399,15 +416,18 @@ class Activation:
         if stored != self._stored:
             size = record_bytes(self.address, stored, len(record.timers))
             self._host.add_bytes(len(stored) - len(report.record))
-            report.record, report.growth = stored.decode() or DELETE, report.growth + size - self._stored_bytes
-            self._stored, self._stored_bytes = stored, size
+            report.record = stored.decode() or DELETE
+            report.growth = report.growth + size - self._stored_bytes
+            self._stored = stored
+            self._stored_bytes = size
         self._record = record
 
     def _timer_changes(
         self, turn: Turn, before: dict[str, ActorTimer], after: dict[str, ActorTimer]
     ) -> list[tuple[str, int, bool]]:
         """Return the items for `TurnReport.timers`, and release the results that are no longer needed."""
-        changes, kept = list[tuple[str, int, bool]](), {timer.id for timer in after.values()}
+        changes = list[tuple[str, int, bool]]()
+        kept = {timer.id for timer in after.values()}
         for timer in (*before.values(), *filter(None, turn.timers.values() if turn.forgets else ())):
             if timer.id not in kept:
                 changes.append((member := timer_name(self.address, timer.method, timer.id), -1, False))
@@ -430,7 +450,8 @@ class Activation:
         report.done += 1
         report.done_bytes += len(body)
         if self._problem is not None:
-            self._problem, report.problem = None, DELETE
+            self._problem = None
+            report.problem = DELETE
         if turn is not None:
             report.tells += turn.tells
             self._host.add_bytes(turn.size + len(reply))
@@ -448,11 +469,13 @@ class Activation:
             raise self._block(message, error)
         if isinstance(error, Skip) and not message.reply_to:
             return self._discard(body, message, self._new_turn(message), ActorReply(id=reply_id(message)))
-        policy, attempt = NO_RETRIES if message.reply_to else self._kind.retry, self._attempts + 1
+        policy = NO_RETRIES if message.reply_to else self._kind.retry
+        attempt = self._attempts + 1
         cause = reason_of(type(error).__name__)
         if (delay_s := delay_after(error, policy, attempt, self._host.ctx.system.rng)) is None:
             return await self._fail(body, message, error, cause, attempts=attempt, interceptor=interceptor)
-        info, timer = error_info(error), self._timer
+        info = error_info(error)
+        timer = self._timer
         if timer is not None and timer.period_ms:
             delay_s = min(delay_s, timer.period_ms / 1000)
         if interceptor is not None:
@@ -479,13 +502,15 @@ class Activation:
             # Fail immediately. Otherwise, a periodic timer for a removed method would block its actor on every tick.
             return await self._fail(body, message, error, cause)
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
-        waited_s, limit_s = self._unknown_s, self._host.config.unknown_for_s
+        waited_s = self._unknown_s
+        limit_s = self._host.config.unknown_for_s
         asked_s = waited_s if message.sent_ms is None else max(waited_s, (self._now_ms - message.sent_ms) / 1000)
         is_abandoned = message.reply_to is not None and asked_s > message.timeout_s
         if waited_s < (min(limit_s, EXPIRED_ASK_S) if is_abandoned else limit_s) or self._early_s:
             raise self._block(message, error, is_unknown=True)
         if is_abandoned:  # No caller would receive the error, so keep the message as a dead letter.
-            message.reply_to, message.timeout_s = None, 0.0
+            message.reply_to = None
+            message.timeout_s = 0.0
         self._expired = ActorProblem(str(error), waited_s=waited_s, unknown_s=waited_s)
         return await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
 
@@ -500,14 +525,18 @@ class Activation:
         interceptor: Interceptor | None = None,
     ) -> None:
         """Fail a message permanently. The caller of an ask receives the error, and a tell becomes a dead letter."""
-        host, turn, info, config = self._host, self._new_turn(message), error_info(error), self._host.config
+        host = self._host
+        turn = self._new_turn(message)
+        info = error_info(error)
+        config = self._host.config
         if not self.is_outbox and (interceptor := interceptor or self._intercept(message, is_started=False)):
             await interceptor.report(info, cause, is_final=True)
         if message.reply_to:
             host.ctx.emit(AskFailed(address=self.address, method=message.method, error=info))
         else:
             # A replay is a new message, so it must not be discarded as a duplicate or as a cancelled timer.
-            id_, now = random_hex(12), config.now()
+            id_ = random_hex(12)
+            now = config.now()
             replay = replace(message, id=id_, address=self.address, idempotency_key=None, due_ms=None, depth=0)
             replay.sent_ms = replay.holder = None
             dead_letter = DeadLetter(
@@ -543,7 +572,8 @@ class Activation:
 
     def _block(self, message: ActorMessage, error: Exception, *, is_unknown: bool = False) -> _Pause:
         """Return the pause for a problem that the message did not cause. The pause does not count as an attempt."""
-        before, info = self._problem or ActorProblem(), error_info(error)
+        before = self._problem or ActorProblem()
+        info = error_info(error)
         # If a handoff interrupted a pause, wait only for the remainder. `waited_s` already includes the whole pause.
         delay_s = 0 if self._early_s else min(next_delay_s(before.waited_s), MAX_PAUSE_S)
         unknown_s = before.unknown_s + (delay_s if is_unknown else 0)

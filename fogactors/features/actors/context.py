@@ -47,7 +47,8 @@ class TurnContext:
     """
 
     def __init__(self, kind: ActorType, turn: Turn) -> None:
-        self._kind, self._turn = kind, turn
+        self._kind = kind
+        self._turn = turn
 
     @property
     def message_id(self) -> str:
@@ -134,9 +135,13 @@ class TurnContext:
             TaskArgumentError: The result's type or the arguments do not match a method's signature.
             FogError: Any error that submitting the work raises.
         """
-        kind, turn, timer_id = self._kind, required_turn("ctx"), random_hex(8)
-        succeeded, failed = kind.method(on_result), kind.method(on_failure)
-        result_args, failure_args = _outcome_args(succeeded, args), _outcome_args(failed, args)
+        kind = self._kind
+        turn = required_turn("ctx")
+        timer_id = random_hex(8)
+        succeeded = kind.method(on_result)
+        failed = kind.method(on_failure)
+        result_args = _outcome_args(succeeded, args)
+        failure_args = _outcome_args(failed, args)
         holder = HOLDER + timer_name(turn.address, succeeded.name, timer_id)
         service, task_id = await kind.client().submit(work, succeeded, failed, holder)
         now_ms = turn.clock.latest_ms()
@@ -151,7 +156,8 @@ class TurnContext:
 def _outcome_args(method: Method, args: tuple[Any, ...]) -> Raw:
     """Encode the arguments of a method that receives an outcome. The first argument is a placeholder for it."""
     method.arguments.ready()
-    names, subject = list(method.arguments.parameters), method.function.subject
+    names = list(method.arguments.parameters)
+    subject = method.function.subject
     required = [name for name in names[1 + len(args) :] if method.arguments.parameters[name].is_required]
     if len(names) <= len(args) or required:
         raise TaskArgumentError(
@@ -178,7 +184,10 @@ class NamedTimer:
     """
 
     def __init__(self, kind: ActorType, name: str, *, replaces: bool, is_named: bool) -> None:
-        self._kind, self._name, self._replaces, self._is_named = kind, name, replaces, is_named
+        self._kind = kind
+        self._name = name
+        self._replaces = replaces
+        self._is_named = is_named
 
     @property
     def due(self) -> datetime | None:
@@ -243,8 +252,10 @@ class NamedTimer:
     def _set(
         self, function: Any, args: Any, kwargs: Any, delay_ms: int, *, due_ms: int = 0, period_ms: int = 0
     ) -> None:
-        turn, method = required_turn("ctx"), self._kind.method(function)
-        encoded, earlier = method.encode(args, kwargs), turn.timers.get(self._name)
+        turn = required_turn("ctx")
+        method = self._kind.method(function)
+        encoded = method.encode(args, kwargs)
+        earlier = turn.timers.get(self._name)
         if not self._replaces and turn.timer(self._name) is not None:
             return
         if not self._is_named and earlier is not None and earlier.args != encoded:

@@ -262,7 +262,8 @@ class ActorType:
     run_blocking: Callable[[Callable[[], Awaitable[Any]]], Any]
 
     def __post_init__(self) -> None:
-        cls, self.path = self.cls, f"{self.service}/{self.name}"
+        cls = self.cls
+        self.path = f"{self.service}/{self.name}"
         self._check()
         names = [name for name in dir(cls) if not name.startswith("_") and _is_async(inspect.getattr_static(cls, name))]
         self.methods = {name: Method(cls, name) for name in names}
@@ -298,7 +299,8 @@ class ActorType:
         self.fields = [(each.name, each.type, has_untyped_parts(each.type)) for each in fields(self.cls)]
         annotated = {name for base in self.cls.__mro__ for name in inspect.get_annotations(base)}
         for name in dir(self.cls):
-            value, is_field = inspect.getattr_static(self.cls, name), name in self.cls.__struct_fields__
+            value = inspect.getattr_static(self.cls, name)
+            is_field = name in self.cls.__struct_fields__
             is_exempt = name.startswith("_") or name.isupper() or name in annotated or callable(value)
             # Fields, properties and class methods are descriptors, unless a subclass has assigned a plain value.
             if not hasattr(value, "__get__") and (is_field or not is_exempt):
@@ -308,7 +310,8 @@ class ActorType:
                 )
 
     def _check(self) -> None:
-        cls, subject = self.cls, f"actor {self.name}"
+        cls = self.cls
+        subject = f"actor {self.name}"
         if not _NAME.fullmatch(self.name):
             raise ConfigError(f"{subject}: use a name of 1-100 letters, digits and _ . -", code="invalid_name")
         if cls in _types:
@@ -533,7 +536,9 @@ class ActorRef(Generic[A]):
             UsageError: The caller is a turn.
             FogError: Any error that `ask` raises.
         """
-        found, client, deadline = self._type.method(method), self._type.client(), loop_time() + self._timeout
+        found = self._type.method(method)
+        client = self._type.client()
+        deadline = loop_time() + self._timeout
         if not found.is_query:
             raise ConfigError(f"wait_until requires a query; decorate {found.function.subject} with @fogactors.query")
         _check_may_wait(found)

@@ -56,7 +56,8 @@ class FallbackConsumer(ConsumerActor):
 
     def __init__(self, queue: FallbackQueue, store: ActorStore) -> None:
         super().__init__(queue.bus)
-        self._queue, self._service = queue, queue.service
+        self._queue = queue
+        self._service = queue.service
         self._store = store
 
     async def on_start(self) -> None:

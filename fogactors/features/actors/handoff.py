@@ -79,7 +79,8 @@ class Handoff:
         """Remove and encode the outgoing offers. Return an empty string if there are none."""
         if monotonic() >= self._forget_at or len(self._tried) > MAX_OFFERS:
             self._tried, self._forget_at = {}, monotonic() + FORGET_S
-        offers, self._outgoing = self._outgoing, []
+        offers = self._outgoing
+        self._outgoing = []
         return json.encode(ActorsReady(offers)).decode() if offers else ""
 
     def receive(self, offers: list[Offer]) -> bool:

@@ -126,7 +126,8 @@ class Host(Actor[Any]):
         self.config = config
         self.clock = ActorClock(config.now, lambda: config.store.clock.offset)
         self.accepts_state = self.holds_timers = True
-        self._had_outage, self._has_timer_memory = asyncio.Event(), True
+        self._had_outage = asyncio.Event()
+        self._has_timer_memory = True
         self._spare = self._overdraft = 0
         self.is_store_full = self.is_interrupted = False
         self._types = {kind.path: kind for kind in config.types}
@@ -148,7 +149,9 @@ class Host(Actor[Any]):
         self._replies = defaultdict[str, dict[str, float]](dict)
         """The replies in the next commit, grouped by sender. Each reply maps to the timeout of its ask."""
         self._committed_replies: list[Replies] = []
-        self._wake, self._has_replies, self._stopped = asyncio.Event(), asyncio.Event(), threading.Event()
+        self._wake = asyncio.Event()
+        self._has_replies = asyncio.Event()
+        self._stopped = threading.Event()
         self._warned_at: dict[str, float] = {}
         self._bug: BaseException | None = None
 
@@ -267,9 +270,12 @@ class Host(Actor[Any]):
     # -- steps
 
     async def _step(self, *, is_last: bool = False) -> Stepped:
-        config, is_open = self.config, not self.ctx.stop_requested
+        config = self.config
+        is_open = not self.ctx.stop_requested
         self._wake.clear()
-        reports, self._reports, self._report_bytes = list(self._reports.values()), {}, 0
+        reports = list(self._reports.values())
+        self._reports = {}
+        self._report_bytes = 0
         self._step_started.set()
         self._number, self._slots = self._number + 1, min(SLOTS, self._slots + 1)
         replies = self._take_replies()
@@ -298,7 +304,8 @@ class Host(Actor[Any]):
         if replies and not config.store.transport.publishes_after_commit:
             self._committed_replies += replies
             self._has_replies.set()
-        config.former, config.pardoned = [], []
+        config.former = []
+        config.pardoned = []
         if reports:
             self._loss.touch()
         if self.handoff.requeue(step.wanted[stepped.checked :]) and slots > len(stepped.claims):
@@ -306,8 +313,10 @@ class Host(Actor[Any]):
         self._token, self._renewed_at = stepped.token, monotonic()
         if not stepped.fires_timers and self._may_warn("timers"):
             self.ctx.emit(ActorTimersDelayed(service=config.service, error="the store is full; run `fogactors status`"))
-        self.accepts_state, self.is_store_full = stepped.accepts_state, stepped.is_full
-        self._spare, self._overdraft = stepped.spare - self._report_bytes, stepped.overdraft
+        self.accepts_state = stepped.accepts_state
+        self.is_store_full = stepped.is_full
+        self._spare = stepped.spare - self._report_bytes
+        self._overdraft = stepped.overdraft
         for claim in stepped.claims:
             self._activate(claim)
         self._pending, self._needs_isolation = None, stepped.needs_isolation and not self._runs_alone()
@@ -316,7 +325,8 @@ class Host(Actor[Any]):
 
     def _claim_limits(self) -> tuple[int, int, bool]:
         """Return the `slots`, `suspect_slots` and `is_isolated` of the next step."""
-        isolation, budget = self._isolation, self.config.budget
+        isolation = self._isolation
+        budget = self.config.budget
         if self._runs_alone():
             return 0, 0, False
         if not self._needs_isolation:
@@ -338,7 +348,8 @@ class Host(Actor[Any]):
         self.config.budget.leave_line(self)
 
     def _take_replies(self) -> list[Replies]:
-        id_, replies = f"{self._id}.{self._number}", list[Replies]()
+        id_ = f"{self._id}.{self._number}"
+        replies = list[Replies]()
         while self._replies:
             sender, timeouts = self._replies.popitem()
             body = f'["{id_}",[{",".join(timeouts)}]]'
@@ -346,13 +357,15 @@ class Host(Actor[Any]):
         return replies
 
     async def _until_stored(self, step: HostStep, replies: list[Replies]) -> Stepped:
-        store, outage = self.config.store, ComponentOutage("actors", self.config.service, self.ctx.emit)
+        store = self.config.store
+        outage = ComponentOutage("actors", self.config.service, self.ctx.emit)
         actors = ActorStore(store, self.config.idempotency_ttl_s)
         while True:
             try:
                 if not store.clock.is_shared:  # Turns must not see this machine's clock, which may be wrong.
                     await store.read_clock()
-                asked, asked_ms = monotonic(), self.clock.latest_ms()
+                asked = monotonic()
+                asked_ms = self.clock.latest_ms()
                 stepped = await actors.step(step, replies, publishes=store.transport.publishes_after_commit)
             except LeaseLost:
                 if outage.is_active:  # Another worker has counted a crash, but only the connection was lost.
@@ -370,7 +383,8 @@ class Host(Actor[Any]):
                 was_stalled = min(monotonic() - asked, (stepped.now_ms - asked_ms) / 1000) > SLOW_STEP_S
                 self.clock.adjust(stepped.now_ms, asked)
                 # Senders also use the fallback queue while the store is full.
-                was_full, self._has_timer_memory = not self._has_timer_memory, stepped.fires_timers
+                was_full = not self._has_timer_memory
+                self._has_timer_memory = stepped.fires_timers
                 if outage.is_active or was_stalled or (was_full and stepped.fires_timers):
                     self.holds_timers = True
                     self._had_outage.set()
@@ -421,7 +435,8 @@ class Host(Actor[Any]):
             if not ready.offers or self.handoff.receive(ready.offers):
                 self._wake.set()
 
-        channel, retry_s = wake_channel(self.config.service), self.config.timings.retry_s
+        channel = wake_channel(self.config.service)
+        retry_s = self.config.timings.retry_s
         await self.config.store.subscribe(channel, ActorsReady, receive, retry_s=retry_s, on_subscribed=self._wake.set)
 
     async def _wait_for_backlog(self) -> None:
@@ -453,13 +468,15 @@ class Host(Actor[Any]):
 
     async def _send_replies(self) -> None:
         """Publish committed replies. Some stores can still lose a commit in a crash just after its script finishes."""
-        replies, self._committed_replies = self._committed_replies, []
+        replies = self._committed_replies
+        self._committed_replies = []
         for each in replies:
             await self.config.store.notify(each.channel, each.body)
 
     def _keep_lease(self) -> None:
         """Renew the lease while steps are overdue, so that a turn may block the event loop up to its time limit."""
-        limit_s, transport = max(kind.time_limit for kind in self.config.types), self.config.store.transport.blocking()
+        limit_s = max(kind.time_limit for kind in self.config.types)
+        transport = self.config.store.transport.blocking()
         try:
             while not self._stopped.wait(RENEW_S):
                 if self._token and 1.5 * RENEW_S < monotonic() - self._renewed_at < limit_s + RENEW_S:

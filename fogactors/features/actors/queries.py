@@ -70,7 +70,8 @@ async def run_query(
     """Run a query on a decoded actor. The result and the errors are the same as if a worker had run it."""
     clock = ActorClock(lambda: snapshot.now, lambda: snapshot.offset)
     message.sent_ms = clock.to_ms(snapshot.now)
-    turn, before = Turn(message.address, message, clock, record.timers), to_json(actor)
+    turn = Turn(message.address, message, clock, record.timers)
+    before = to_json(actor)
     args, kwargs = method.arguments.decode(message.args)
     token = running.set(turn)
     try:

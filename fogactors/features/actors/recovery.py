@@ -26,7 +26,8 @@ def release_actors(database: Database) -> None:
     actors = PREFIX.encode()
     for box in _keys(database, f"{PREFIX}box:"):
         address = box.removeprefix(actors + b"box:")
-        service, name = address.partition(b"/")[0], b"/".join(address.split(b"/")[:2])
+        service = address.partition(b"/")[0]
+        name = b"/".join(address.split(b"/")[:2])
         is_paused = b"paused " + address in database.collection("zset", actors + b"wakeups:" + service).fields
         if not is_paused and address not in database.collection("list", actors + b"suspects:" + name).fields.values():
             rpush(
@@ -38,7 +39,8 @@ def release_actors(database: Database) -> None:
 
 def damaged_classes(database: Database, loss: Loss) -> list[str]:
     """Return the actor classes whose states may have been lost."""
-    states, types = f"hash:{PREFIX}state:", f"{PREFIX}types"
+    states = f"hash:{PREFIX}state:"
+    types = f"{PREFIX}types"
     if loss.may_include(f"set:{CLASSES}") and database.exists(REPORTS.encode()):  # Earlier damage is unacknowledged.
         return [ALL_CLASSES]
     if loss.may_include(states, is_prefix=True) and loss.may_include(f"set:{types}"):

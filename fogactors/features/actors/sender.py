@@ -127,16 +127,23 @@ class Sender:
         idempotency_ttl_s: float = IDEMPOTENCY_TTL_S,
         now: Callable[[], datetime] | None = None,
     ) -> None:
-        self.location, self._clock = location, ActorClock(now or store.clock.now, lambda: store.clock.offset)
-        self._service, self._store, self._bus, self._timings = service, store, bus, timings
+        self.location = location
+        self._clock = ActorClock(now or store.clock.now, lambda: store.clock.offset)
+        self._service = service
+        self._store = store
+        self._bus = bus
+        self._timings = timings
         self._has_own_clock = now is not None
         self._actors = ActorStore(store, idempotency_ttl_s)
         self._watchers: dict[str, set[asyncio.Event]] = {}
         self._has_watched = asyncio.Event()
-        self._id, self._loop = random_hex(8), asyncio.get_running_loop()
+        self._id = random_hex(8)
+        self._loop = asyncio.get_running_loop()
         self._number = self._after = 0
         self._unsent: deque[_Call] = deque()
-        self._has_unsent, self._has_asked, self._poll_now = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._has_unsent = asyncio.Event()
+        self._has_asked = asyncio.Event()
+        self._poll_now = asyncio.Event()
         self._outage: tuple[StoreUnavailable, float] | None = None
         """The last error from the store, and the time until which batches go directly to the broker."""
         self._waiting: dict[str, list[_Call]] = {}
@@ -167,7 +174,9 @@ class Sender:
         """Restore the previous sender's position, and save the new position after the last batch is numbered."""
         key = os.getpid(), self._service, self.location
         if (last := _positions.pop(key, None)) and unix_time() - last.closed_at < POSITION_S:
-            self._id, self._number, self._after = last.id, last.number, last.after
+            self._id = last.id
+            self._number = last.number
+            self._after = last.after
         try:
             yield
         finally:
@@ -237,7 +246,9 @@ class Sender:
         Raises:
             StoreUnavailable: `known` is `None` and the store did not reply in time, or the sender was closed.
         """
-        record, changed, cause = known, asyncio.Event(), "the store is not responding"
+        record = known
+        changed = asyncio.Event()
+        cause = "the store is not responding"
         watchers = self._watchers.setdefault(address, set())
         watchers.add(changed)
         if (watch_s := None if known is None else 2 * WATCH_S) is not None:
@@ -247,9 +258,11 @@ class Sender:
                 while not self._is_closed:
                     changed.clear()
                     try:
-                        record, wait_s = (await self._actors.record(address, watch_s)).decode(errors="replace"), WATCH_S
+                        record = (await self._actors.record(address, watch_s)).decode(errors="replace")
+                        wait_s = WATCH_S
                     except StoreUnavailable as error:
-                        cause, wait_s = str(error), self._timings.retry_s
+                        cause = str(error)
+                        wait_s = self._timings.retry_s
                     if record != known:
                         break
                     with anyio.move_on_after(wait_s):
@@ -287,7 +300,8 @@ class Sender:
             await self._has_unsent.wait()
             count = size = 0
             for each in self._unsent:
-                count, size = count + 1, size + each.size
+                count = count + 1
+                size = size + each.size
                 if count >= BATCH_MESSAGES or size >= BATCH_BYTES:
                     break
             self._number += 1
@@ -308,7 +322,8 @@ class Sender:
         self._number += 1
         with suppress(StoreError):
             if (await self._actors.post(Batch(self._id, self._number, self._after, []))).status != "early":
-                self._after, self._outage = 0, None
+                self._after = 0
+                self._outage = None
 
     def _settle(self, count: int, error: FogError | None) -> None:
         for _ in range(min(count, len(self._unsent))):
@@ -324,7 +339,8 @@ class Sender:
         if self._outage is None or loop_time() >= self._outage[1]:
             try:
                 if await self._post_batch(unsent):
-                    self._after, self._outage = 0, None
+                    self._after = 0
+                    self._outage = None
                     return
                 early = StoreUnavailable("earlier messages are still in the broker")
                 self._outage = self._outage[0] if self._outage else early, 0.0

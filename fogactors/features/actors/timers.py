@@ -124,12 +124,14 @@ class ActorClock:
     """
 
     def __init__(self, now: Callable[[], datetime], offset: Callable[[], float | None]) -> None:
-        self.now, self._offset = now, offset
+        self.now = now
+        self._offset = offset
         self._ahead_ms = 0.0
 
     def adjust(self, store_ms: int, asked: float) -> None:
         """Synchronize with the time in a reply from the store. `asked` is the monotonic time of the request."""
-        most_ms, elapsed_s = store_ms - asked * 1000, monotonic() - asked
+        most_ms = store_ms - asked * 1000
+        elapsed_s = monotonic() - asked
         if elapsed_s < PRECISE_S or not most_ms - elapsed_s * 1000 <= self._ahead_ms <= most_ms:
             self._ahead_ms = most_ms  # A slow reply is imprecise, so it only replaces a value that it contradicts.
 

@@ -136,7 +136,8 @@ class DLQIndexer(Actor[IndexerMessage]):
         self._timings = config.timings
         self._worker = config.worker
         self._dlq = dlq
-        self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
+        self._publish_s = config.publish_timeout_s
+        self._result_ttl_s = config.result_ttl_s
         self._now = config.now
         self._consumer: Consumer | None = None
         self._waiting: deque[Delivery] = deque()
@@ -245,7 +246,8 @@ class DLQIndexer(Actor[IndexerMessage]):
         records = [record for record in map(self._read, fresh) if record is not None]
         if self._lookahead is not None:  # Add each dead letter and its latest state in the same request.
             records += self._lookahead.updates_for(records)
-        upto, checksum = stream_offset(fresh[-1]), _checksum(fresh[-1])
+        upto = stream_offset(fresh[-1])
+        checksum = _checksum(fresh[-1])
         try:
             position = await self._call_store(
                 DeadLetterIndex(self._store).apply(self._position, records, upto, checksum)
@@ -259,7 +261,8 @@ class DLQIndexer(Actor[IndexerMessage]):
         if position == upto:
             if self._rewound and self._position is not None and stream_offset(fresh[0]) <= self._position:
                 self._emit_reset(None)
-            self._position, self._rewound = upto, False
+            self._position = upto
+            self._rewound = False
             return True
         if self._is_behind(position):
             await self._reread(position)
@@ -279,7 +282,8 @@ class DLQIndexer(Actor[IndexerMessage]):
             return entry_of(decode(delivery.body, DeadLetter, delivery.content_type), offset)
         except Exception as error:
             self._skipped += 1
-            at, text = self._now(), str(error)
+            at = self._now()
+            text = str(error)
             self.ctx.emit(
                 DeadLetterRecordSkipped(at=at, worker=self._worker, offset=offset, error=text, total=self._skipped)
             )
@@ -305,7 +309,9 @@ class DLQIndexer(Actor[IndexerMessage]):
             if len(waiting) == 1:
                 self._post(RecordsArrived(is_lookahead=False))
 
-        self._waiting, self._position, self._rewound = waiting, position, rewind
+        self._waiting = waiting
+        self._position = position
+        self._rewound = rewind
         from_start = rewind or position is None
         self._unverified_since = None if from_start else self.ctx.now()
         self._consumer = await self._bus.consume(
@@ -317,7 +323,8 @@ class DLQIndexer(Actor[IndexerMessage]):
         )
 
     async def _close(self) -> None:
-        consumer, self._consumer = self._consumer, None
+        consumer = self._consumer
+        self._consumer = None
         self._waiting = deque()
         if consumer is not None:
             await consumer.close()
@@ -376,7 +383,8 @@ class DLQIndexer(Actor[IndexerMessage]):
         A dead letter expires when the stream discards it, or when the retention period for its failure reason ends.
         Any that cannot be removed in time are left for the next sweep. Raises `StoreError`.
         """
-        now, index = self._now(), DeadLetterIndex(self._store)
+        now = self._now()
+        index = DeadLetterIndex(self._store)
         if (epochs := self._store.clock.epochs) is not None:  # Time that the clock has skipped is not retention time.
             now -= timedelta(seconds=epochs.skipped_since(now.timestamp() - epochs.offset - self._dlq.retention_s))
         await self._call_store(index.sweep(now - timedelta(seconds=self._dlq.retention_s)))

@@ -164,11 +164,14 @@ class DeadLetterIndex(FeatureStore):
         # The cursor is an offset rather than a rank, so concurrent purges cannot cause entries to be skipped. Each page
         # rereads the last offset, because several entries share an offset if the stream was deleted and recreated.
         # `seen` filters out the resulting duplicates.
-        offset, skip, seen = b"-inf", 0, set[bytes]()
+        offset = b"-inf"
+        skip = 0
+        seen = set[bytes]()
         page = min(batch, LARGEST_PAGE)
         while True:
             ranked, entries, updates = await self._run("read dead letters", _PAGE, offset=offset, skip=skip, count=page)
-            ids, offsets = ranked[::2], ranked[1::2]
+            ids = ranked[::2]
+            offsets = ranked[1::2]
             found = [
                 _decode_entry(entry, at, update)
                 for id, entry, at, update in zip(ids, entries, offsets, updates, strict=True)  # noqa: A001
@@ -176,7 +179,8 @@ class DeadLetterIndex(FeatureStore):
             ]
             seen.update(ids)
             if found:
-                offset, skip = offsets[-1], 0
+                offset = offsets[-1]
+                skip = 0
                 yield [entry for entry in found if entry is not None]
             elif len(ids) < page:
                 return
@@ -220,7 +224,10 @@ def _decode_entry(body: bytes | None, offset: bytes | None, update_body: bytes |
     except WireError:
         return entry
     if update is not None and update.generation == entry.generation:
-        entry.state, entry.since, entry.by, entry.replayed_as = update.state, update.at, update.by, update.replayed_as
+        entry.state = update.state
+        entry.since = update.at
+        entry.by = update.by
+        entry.replayed_as = update.replayed_as
     return entry
 
 

@@ -105,9 +105,11 @@ class Advancer:
         try:
             if not self.store.clock.is_shared:
                 await self.store.read_clock()
-            published, window = 0, self.timings.flow_window
+            published = 0
+            window = self.timings.flow_window
             while True:
-                taken, turn = await self.flows.take(flow_id, window, self.timings.flow_lease_s, turn), None
+                taken = await self.flows.take(flow_id, window, self.timings.flow_lease_s, turn)
+                turn = None
                 if taken.is_finished:
                     await self._finish(flow_id, taken)
                 elif taken.handlers:
@@ -115,7 +117,9 @@ class Advancer:
                 elif taken.steps:
                     await self._publish_all(flow_id, taken.steps)
                 elif not taken.in_flight:
-                    store, now, ttl_s = self.store, self.now(), self.result_ttl_s
+                    store = self.store
+                    now = self.now()
+                    ttl_s = self.result_ttl_s
                     await finish_if_lost(
                         store, flow_id, now, ttl_s, self.worker, self.emit, is_cancelled=is_cancelled, has_step=has_step
                     )
@@ -180,7 +184,9 @@ class Advancer:
             await self.flows.close(flow_id, self.result_ttl_s)
 
     async def _publish_all(self, flow_id: str, steps: Sequence[ReadyStep]) -> None:
-        now, published, errors = self.now(), list[int](), dict[int, FogError]()
+        now = self.now()
+        published = list[int]()
+        errors = dict[int, FogError]()
 
         async def publish(position: int, step: ReadyStep) -> None:
             try:
@@ -198,13 +204,16 @@ class Advancer:
         for number, error in errors.items():
             if not isinstance(error, (MessageTooLarge, WireError)):  # These errors are permanent and fail the step.
                 raise error
-            step_id, info = f"{flow_id}.{number}", error_info(error)
+            step_id = f"{flow_id}.{number}"
+            info = error_info(error)
             failed = TaskResult(task_id=step_id, name="", state="failed", error=info, finished=now)
             failed.generation = next(step.generation for step in steps if step.number == number)
             await self.store.record(failed, ttl_s=self.result_ttl_s)
 
     async def _publish_handlers(self, flow_id: str, runs: Sequence[HandlerRun]) -> None:
-        now, done, errors = self.now(), list[str](), list[FogError]()
+        now = self.now()
+        done = list[str]()
+        errors = list[FogError]()
 
         async def publish(name: str, task: TaskMessage) -> None:
             try:
@@ -239,7 +248,9 @@ class Advancer:
             self.history.add(task, queue, "queued", task.created)
 
     async def _finish(self, flow_id: str, taken: FlowWork) -> None:
-        flows, state, page = self.flows, taken.state, taken.last_results
+        flows = self.flows
+        state = taken.state
+        page = taken.last_results
         if state is None or state.end is None:
             return
         last = page.items[0] if page is not None else None
@@ -250,7 +261,9 @@ class Advancer:
         elif isinstance(last, TaskResult):
             if state.end == START or last.state == "succeeded":
                 result = replace(result, state=last.state, error=last.error, value=last.value, note=last.note)
-                result.skipped, result.code, result.see = last.skipped, last.code, last.see
+                result.skipped = last.skipped
+                result.code = last.code
+                result.see = last.see
             elif last.code == "flow_cancelled":
                 result = replace(result, state="cancelled", error=None)
             else:
@@ -300,7 +313,8 @@ def _handler_of(flow_id: str, run: HandlerRun, now: datetime, clock_offset: floa
         if run.failure:
             result = decode(run.failure, TaskResult)
             step_id = None if result.task_id in ("", flow_id) else result.task_id
-            error, name = error_of(result) or _ABANDONED, result.name if step_id else ""
+            error = error_of(result) or _ABANDONED
+            name = result.name if step_id else ""
             failure = FlowFailure(flow_id=flow_id, step_id=step_id, name=name, state=result.state, error=error)
         task.args = Raw(to_json(from_json(task.args, dict[str, Raw]) | {task.parameter: failure}))
     return replace(task, id=f"{flow_id}.error{run.name}", after=None, parameter=None, is_optional=False)
@@ -316,8 +330,12 @@ def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> Task
         if task.hops:  # This is a copy of a published message, and its delay has already elapsed.
             task.not_before = task.wait_s = task.deadline = None
         task.generation = task.flow_generation = step.generation
-        task.attempt, task.crashes, task.unknown_s, task.sequence = 1, 0, 0.0, None
-    was_deferred, task.sequence = task.sequence is not None, step.sequence or None
+        task.attempt = 1
+        task.crashes = 0
+        task.unknown_s = 0.0
+        task.sequence = None
+    was_deferred = task.sequence is not None
+    task.sequence = step.sequence or None
     if was_deferred:  # The times were set when the step was first published.
         return task
     if task.deadline is not None:
@@ -328,7 +346,8 @@ def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> Task
         # Give each duplicate message a different start time, so that only one of them can start (see `AttemptStart`).
         # This prevents the step that follows a `gather` from running twice.
         task.not_before = task.not_before + timedelta(microseconds=now.microsecond) if task.not_before else now
-    task.created, task.clock_offset = now, clock_offset
+    task.created = now
+    task.clock_offset = clock_offset
     # A nonzero hop count makes the executor check for an existing result before it runs a duplicate.
     task.hops = int(step.is_repeat)
     return task

@@ -147,7 +147,8 @@ class _Gather(Flow[R]):
             self.known = members
             super().__init__("gather", members)
         else:  # An iterable that is not a sequence, such as a progress bar, may wrap a generator.
-            self.known, rest = (known := list[object]()), iter(members)
+            self.known = (known := list[object]())
+            rest = iter(members)
             super().__init__("gather", (known.append(member) or member for member in rest))
             self._rest = rest if self.first else None
         self._is_read = False
@@ -169,7 +170,8 @@ class _Guarded(Flow[R]):
     """A flow with an error handler."""
 
     def __init__(self, flow: Flow[R], handler: TaskCall[Any] | PartialCall[Any]) -> None:
-        self.first, self.name = flow.first, flow.name
+        self.first = flow.first
+        self.name = flow.name
         self.flow = flow
         self.handler = handler
 
@@ -178,7 +180,8 @@ class Outlined(Flow[Any]):
     """A flow that a task has returned. It is already planned, and its nodes have the messages from `draft`."""
 
     def __init__(self, name: str, nodes: list[FlowNode]) -> None:
-        self.first, self.name = None, name
+        self.first = None
+        self.name = name
         self.nodes = nodes
 
 
@@ -384,14 +387,17 @@ class Plan:
         return (yield from self._part(flow.flow, before, exits._replace(handler=node.number)))
 
     def _gather(self, flow: _Gather[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
-        number, members, types = next(self._gathers), 0, dict[Any, str]()
+        number = next(self._gathers)
+        members = 0
+        types = dict[Any, str]()
         for member in flow.known if self._is_dry_run else flow.read():
             own = f"{number}:{members}"
             # A failure that the gather returns as a value does not reach the enclosing handlers.
             inner = _Exits(own, own, own) if flow.returns_errors else exits._replace(slot=own, skip_slot=own)
             types |= (yield from self._part(member, before, inner)).types
             members += 1
-        after, returns_errors = START if members else before.node, flow.returns_errors
+        after = START if members else before.node
+        returns_errors = flow.returns_errors
         yield Planned(
             FlowNode(number=number, slot=exits.slot, after=after, members=members, returns_errors=returns_errors)
         )
@@ -400,7 +406,8 @@ class Plan:
         return _Output(number, {list[kind]: f"gather({name})" for kind, name in types.items()}, may_be_gather=True)
 
     def _planned(self, node: FlowNode, call: TaskCall[Any] | PartialCall[Any], before: _Output) -> Planned:
-        task, first = call.task, self._flow.first or call.task
+        task = call.task
+        first = self._flow.first or call.task
         if task.service is not first.service:
             raise FlowDefinitionError(f"a flow cannot mix tasks from different services: {first.name}, {task.name}")
         if task.settings.id is not None:

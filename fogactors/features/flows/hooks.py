@@ -68,7 +68,8 @@ class FlowHooks(ExecutorHooks):
 
     def __init__(self, executor: ExecutorContext) -> None:
         super().__init__(executor)
-        config, store = executor.config, executor.store
+        config = executor.config
+        store = executor.store
         self._advancer = Advancer.of(executor.bus, store, config, executor.emit, executor.history, config.step_ttl_s)
         longest = longest_s(config.consumer_timeout_s)
         options: dict[str, Any] = {"max_time_limit_s": longest, "routes": config.routes, "timings": config.timings}
@@ -181,7 +182,8 @@ class FlowHooks(ExecutorHooks):
             await asyncio.sleep(HEAD_START_S)
             await self._advancer.advance(flow_id, is_cancelled=self._executor.is_cancelled(flow_id), has_step=True)
 
-        now, round_trip_s = loop_time(), self._advancer.store.round_trip.seconds
+        now = loop_time()
+        round_trip_s = self._advancer.store.round_trip.seconds
         is_due = isinstance(outcome, Succeeded) and REMOTE_S <= round_trip_s <= now - self._advanced_early_at
         if is_due and (flow_id := flow_of(held.task)) is not None and not self._store.is_unavailable:
             self._advanced_early_at = now
@@ -227,7 +229,10 @@ class FlowHooks(ExecutorHooks):
 
     async def _release(self, queue: str) -> None:
         """Report a queue's progress to the store, and advance the flows that are waiting for its window."""
-        advancer, timings, reported, turns = self._advancer, self._advancer.timings, 0, list[WindowTurn]()
+        advancer = self._advancer
+        timings = self._advancer.timings
+        reported = 0
+        turns = list[WindowTurn]()
         while turns or reported < self._received[queue]:
             sequence = self._received[queue]
             release = partial(self._flows.release, queue, sequence, self._window, timings.flow_lease_s, TURNS)
@@ -236,7 +241,8 @@ class FlowHooks(ExecutorHooks):
                     break
                 await asyncio.sleep(timings.retry_s)
                 continue
-            reported, turns = sequence, reply
+            reported = sequence
+            turns = reply
             async with anyio.create_task_group() as group:
                 for turn in turns:
                     group.start_soon(advancer.advance, turn.flow_id, turn)

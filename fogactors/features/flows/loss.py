@@ -69,13 +69,15 @@ async def repair_flows(store: Store, database: Database, loss: Loss) -> None:
 
 def _fail_damaged_flows(database: Database, loss: Loss) -> list[str]:
     """Replace each flow that may have lost a record with a failure, and return the other unclosed flows."""
-    due, is_due_damaged = database.collection("zset", _DUE).fields, loss.may_include(f"zset:{_DUE.decode()}")
+    due = database.collection("zset", _DUE).fields
+    is_due_damaged = loss.may_include(f"zset:{_DUE.decode()}")
     keys: dict[bytes, list[bytes]] = {flow_id: [] for flow_id in due}
     for found in filter(None, map(_FLOW_KEY.fullmatch, database.values)):
         keys.setdefault(found[1], []).append(found[0])
     unclosed: list[str] = []
     for name, flow_keys in keys.items():
-        flow_id, flow = name.decode(), f"fog:flow:{name.decode('latin-1')}"
+        flow_id = name.decode()
+        flow = f"fog:flow:{name.decode('latin-1')}"
         if loss.may_include(f"hash:{flow}") or loss.may_include(f"zset:{flow}:", is_prefix=True):
             for key in filter(database.exists, flow_keys):
                 database.delete(key)

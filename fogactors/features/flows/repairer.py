@@ -74,7 +74,8 @@ class FlowRepairer(Actor[None]):
 
     async def _mark_resumed(self) -> None:
         """Mark the dead letters of resumed steps as replayed. Raises `StoreError` and `BusError`."""
-        store, now = self._store, self._advancer.now()
+        store = self._store
+        now = self._advancer.now()
         for step in (
             await within(self._timings.store_timeout_s, FlowStore(store).resumed()) if self._bus.is_open else ()
         ):

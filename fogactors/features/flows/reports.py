@@ -89,20 +89,24 @@ async def report(store: Store, flow_id: str, limit: int) -> FlowReport:
         TaskResultError: The store has neither the flow nor its result.
         StoreError: The store cannot be read.
     """
-    flow, result = await FlowStore(store).state(flow_id), await store.result(flow_id)
+    flow = await FlowStore(store).state(flow_id)
+    result = await store.result(flow_id)
     if (named := flow.head if flow else result) is None:
         raise TaskResultError(
             f"flow {flow_id} not found: it has expired or was evicted from the store, or it never existed; "
             "run `fogactors dlq list` to find the dead letters of its failed steps"
         )
-    counts, failed, start = Counter[StepState](), list[FailedStep](), 1
+    counts = Counter[StepState]()
+    failed = list[FailedStep]()
+    start = 1
     while page := await FlowStore(store).steps(flow_id, start):
         for step in page:
             counts[step.state] += 1
             if step.state in ("failed", "expired", "worker_lost") and len(failed) < limit:
                 failed.append(FailedStep(step.task_id, step.name, step.state, await _error_of(store, flow_id, step)))
         start = _number_of(page[-1]) + 1
-    state, created = state_of(flow, result) or "unknown", flow.head.created if flow else None
+    state = state_of(flow, result) or "unknown"
+    created = flow.head.created if flow else None
     return FlowReport(flow_id, named.name, state, created, result.error if result else None, dict(counts), failed)
 
 

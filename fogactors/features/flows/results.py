@@ -138,9 +138,13 @@ async def _read_from(read: ReadPage, node: int, page: ResultPage) -> AsyncGenera
     while True:
         for item in page.items:
             if isinstance(item, int):
-                value, error, skipped = await read_value(read, item), None, False
+                value = await read_value(read, item)
+                error = None
+                skipped = False
             else:
-                value, error, skipped = bytes(item.value or b"null"), error_of(item), item.skipped
+                value = bytes(item.value or b"null")
+                error = error_of(item)
+                skipped = item.skipped
             if page.returns_errors:
                 yield to_json(Outcome(Raw(value), error, skipped))
             elif error is not None:

@@ -104,7 +104,8 @@ class Replacer:
             traceparent=step.traceparent,
             headers=step.headers,
         )
-        nodes, placements = list[FlowNode](), set[str]()
+        nodes = list[FlowNode]()
+        placements = set[str]()
         for each in returned.nodes:
             node = decode(each, FlowNode)
             if node.name:
@@ -119,7 +120,8 @@ class Replacer:
             await store_payloads(self.direct, flow_id, uploads, f"returned {number} ")
         except StoreUnreachable:
             return "wait"
-        token, deadline = random_hex(8), loop_time() + self.direct.timings.flow_submit_s
+        token = random_hex(8)
+        deadline = loop_time() + self.direct.timings.flow_submit_s
 
         async def attempt() -> Replacement:
             with suppress(StoreUnavailable, BusUnavailable):
@@ -168,7 +170,8 @@ def _moved(node: FlowNode, reserved: Reservation, head: FlowHead) -> FlowNode:
         gather, _, position = slot.partition(":")
         return end if slot == END else slot and f"{number_of(int(gather))}:{position}"
 
-    is_step, is_empty_gather = node.number > START, not node.name and not node.members
+    is_step = node.number > START
+    is_empty_gather = not node.name and not node.members
     filled = slot_of(node.slot, own)
     skip_slot = slot_of(node.skip_slot or node.slot, step.skip_slot or own) if is_step else filled
     inherited = step.handler if node.name and node.error_slot == END else 0
@@ -191,11 +194,13 @@ def _moved(node: FlowNode, reserved: Reservation, head: FlowHead) -> FlowNode:
 
 
 def _batches(nodes: Iterator[FlowNode]) -> Iterator[list[FlowNode]]:
-    batch, size = list[FlowNode](), 0
+    batch = list[FlowNode]()
+    size = 0
     for node in nodes:
         if len(batch) == PAGE or size >= PAGE_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(node)
         size += len(node.task)
     yield batch

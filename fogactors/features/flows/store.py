@@ -363,7 +363,8 @@ class FlowStore(FeatureStore):
 
     async def largest(self, limit: int) -> dict[str, int]:
         """Return the IDs and sizes in bytes of up to `limit` flows that have not been closed, largest first."""
-        found, last = dict[str, int](), -1
+        found = dict[str, int]()
+        last = -1
         while len(found) < limit:
             if not (page := await _SIZES.run(self.transport, "list the flows", last=last, durable=False)):
                 break

@@ -48,7 +48,10 @@ class FlowSubmitter:
     def __init__(self, submitter: Submitter) -> None:
         self._direct = direct = submitter.direct
         self._new_id = submitter.new_id
-        bus, store, now, ttl_s = direct.bus, direct.store, direct.now, direct.result_ttl_s
+        bus = direct.bus
+        store = direct.store
+        now = direct.now
+        ttl_s = direct.result_ttl_s
         self.advancer = Advancer(bus, store, now, ttl_s, "submitter", log_event, direct.history, direct.timings)
 
     async def new_id(self) -> str:
@@ -82,7 +85,8 @@ class Submission(Generic[R]):
             correlation_id=correlation_id() or id_,
             causation_id=causation_id(),
         )
-        self._head, self._whole = head, as_task(head)
+        self._head = head
+        self._whole = as_task(head)
         self.hooks = sending(self._whole, flow.name, is_flow=True)
         """The submit middleware. It wraps the whole flow, and `add` also runs it for each step."""
         self._flow = flow
@@ -121,7 +125,9 @@ class Submission(Generic[R]):
         self._head = replace(self._head, traceparent=self._whole.traceparent, headers=self._whole.headers)
         for _ in Plan(self._flow, is_trial=True):
             pass
-        batch, size, until = list[FlowNode](), 0, monotonic() + self._advancer.timings.flow_batch_s
+        batch = list[FlowNode]()
+        size = 0
+        until = monotonic() + self._advancer.timings.flow_batch_s
         has_step = False  # The first step creates the flow.
         for node in map(self._with_task, self._nodes):
             has_step = has_step or node.number > 0
@@ -132,13 +138,16 @@ class Submission(Generic[R]):
                 yield batch
                 if self._is_finished:
                     return
-                batch, size, until = list[FlowNode](), 0, monotonic() + self._advancer.timings.flow_batch_s
+                batch = list[FlowNode]()
+                size = 0
+                until = monotonic() + self._advancer.timings.flow_batch_s
         if batch:
             yield batch
 
     async def add(self, batch: list[FlowNode]) -> None:
         """Store a batch of nodes, and publish the steps that are ready. Raises `StoreError` if the store fails."""
-        advancer, head = self._advancer, self._head
+        advancer = self._advancer
+        head = self._head
         while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
             await self._direct.prepare(self._new_placements.pop())
         if uploads := [node for node in batch if has_references(node.task)]:
@@ -146,7 +155,8 @@ class Submission(Generic[R]):
                 await store_payloads(self._direct, head.id, uploads)
         self._last_batch = batch
         async with announcing(batch):
-            is_first, self._has_started = not self._has_started, True
+            is_first = not self._has_started
+            self._has_started = True
             self._is_finished = not await self._store(batch)
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
@@ -166,8 +176,10 @@ class Submission(Generic[R]):
         The caller cannot retry safely, because a new submission has a new ID. An outage that started before the
         submission causes no retries here, because creating the flow's ID requires the store and fails first.
         """
-        head, timings = self._head, self._advancer.timings
-        deadline, is_in_doubt = loop_time() + timings.flow_submit_s, False
+        head = self._head
+        timings = self._advancer.timings
+        deadline = loop_time() + timings.flow_submit_s
+        is_in_doubt = False
         while True:
             try:
                 return await FlowStore(self._advancer.store).add(head, batch, timings.flow_abandoned_s)
@@ -244,7 +256,9 @@ def draft(planned: Planned, now: datetime) -> TaskMessage | None:
 def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
     """Complete a node's message, and add it to the node. `Advancer` publishes the message when the node is ready."""
     task.id, task.causation_id = f"{head.id}.{node.number}", head.id
-    task.correlation_id, task.traceparent, task.headers = head.correlation_id, head.traceparent, head.headers
+    task.correlation_id = head.correlation_id
+    task.traceparent = head.traceparent
+    task.headers = head.headers
     task.is_optional = node.error_slot != END
     body = encode(task)
     if len(body) > MAX_STEP_BYTES:

@@ -52,7 +52,8 @@ def fits(given: Any, wanted: Any) -> bool:
         return compared[pair]
 
     def parts_fit(source: Schema, want: Schema) -> bool:
-        fields, wanted_fields = source.get("properties"), want.get("properties", {})
+        fields = source.get("properties")
+        wanted_fields = want.get("properties", {})
         if fields is None:
             return all(all_fit(source.get(part), want.get(part)) for part in ("items", "additionalProperties"))
         has_required = all(name in fields for name in want.get("required", ()))

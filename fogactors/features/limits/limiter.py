@@ -220,7 +220,8 @@ class Limiter(ExecutorHooks):
             TaskArgumentError: The task's arguments do not include the value that `per` refers to.
         """
         request = self._requests.get(held) or self._add(held, self._permit(held))
-        permit, asked = request.permit, self._loop.time()
+        permit = request.permit
+        asked = self._loop.time()
         # Set before the call, because a notification may arrive before the reply.
         request.retry_at = asked + self._config.timings.limit_poll_s * max(1.0, len(self._waiting) / LISTS_PER_POLL)
         deadline_s = self._until_deadline_s(held)
@@ -264,7 +265,8 @@ class Limiter(ExecutorHooks):
         return (task.deadline - now_of(task, self._config.now(), self._store.clock)).total_seconds()
 
     def _permit(self, held: HeldTask) -> Permit:
-        task, limit = held.task, cast("Limit", held.definition.limit)
+        task = held.task
+        limit = cast("Limit", held.definition.limit)
         return Permit(
             key=f"{self._service} {task.name} {held.definition.limit_key(task.args)}",
             channel=self._channel,
@@ -325,7 +327,8 @@ class Limiter(ExecutorHooks):
             }
             if not self._rules.items() <= rules.items():  # A redefinition counts as a deploy, but a new task does not.
                 self._deployed_at = self._loop.time()
-            self._rules, renew_s = rules, self._config.timings.limit_renew_s
+            self._rules = rules
+            renew_s = self._config.timings.limit_renew_s
             interval_s = self._config.timings.idle_s(renew_s)
             with suppress(StoreError):  # Until an announcement succeeds, another worker's rules may apply.
                 self._has_rules = await self._send_rules(RENEW_WITHIN_S + interval_s - renew_s)
@@ -448,12 +451,15 @@ class Limiter(ExecutorHooks):
 
     async def _keep(self, held: HeldTask, permit: Permit, since: float, finished: anyio.Event) -> None:
         """Renew a permit until its task finishes, and then release it. `since` is when the permit was requested."""
-        sure_s, is_lost, is_store_failing = permit.lease_s * STOP_AFTER, False, False
+        sure_s = permit.lease_s * STOP_AFTER
+        is_lost = False
+        is_store_failing = False
 
         def lose() -> None:
             nonlocal is_lost
             if not is_lost and not finished.is_set():
-                is_lost, still_running = True, held.definition.mode == "thread" and held.started is not None
+                is_lost = True
+                still_running = held.definition.mode == "thread" and held.started is not None
                 self._executor.emit(
                     PermitLost(
                         **held.event_fields(self._config.worker, self._config.now()), still_running=still_running

@@ -91,9 +91,11 @@ class UniqueHooks(ExecutorHooks):
 
     async def _renew(self, task: TaskMessage, busy_s: float, *, has_started: bool) -> None:
         """Extend a task's lock to cover the `busy_s` seconds for which the task will run or be delayed."""
-        store, config = self._executor.store, self._executor.config
+        store = self._executor.store
+        config = self._executor.config
         now = store.clock.now_for(task.clock_offset, config.now())
-        key, times = scoped_key(config.scope, task), (lock_s(task, busy_s), window_s(task, now))
+        key = scoped_key(config.scope, task)
+        times = (lock_s(task, busy_s), window_s(task, now))
         deadline = 0.0 if has_started else deadline_of(task)
         renew = partial(UniqueStore(store).renew, may_acquire=task.unique_until != "started", deadline=deadline)
         await self._executor.guarded.write(lambda: renew(key, task.id, task.generation, *times))

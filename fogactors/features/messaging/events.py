@@ -196,7 +196,8 @@ class EventBus(Connected, EventBusOptions):
             with suppress(ActorError):  # If this fails, the actor is stopped when the session closes.
                 await self.session.stop(id_)
 
-        ending, self._subscriptions = self._subscriptions, {}
+        ending = self._subscriptions
+        self._subscriptions = {}
         with anyio.CancelScope(shield=True):
             async with anyio.create_task_group() as drains:
                 for id_ in ending:

@@ -195,7 +195,9 @@ class RPCClient(Connected):
 
     async def _value(self, request: RpcRequest, delivery: Delivery, deadline: float, returns: type[T] | None) -> T:
         """Return the value of a reply, and release the payloads of the call."""
-        reply, session, pins = decode(delivery.body, RpcReply, delivery.content_type), self.session, None
+        reply = decode(delivery.body, RpcReply, delivery.content_type)
+        session = self.session
+        pins = None
         if reply.value is not None and has_references(reply.value):
             with _transferring(request, deadline, "the handler has run"):
                 pins = await session.fetch(reply.value)
@@ -205,8 +207,11 @@ class RPCClient(Connected):
 
     async def _ask(self, request: RpcRequest) -> Delivery:
         """Set a request's reply key and remaining timeout, then publish it and wait for the reply."""
-        session, service, timeout = self.session, request.service, request.timeout_s
-        clock, timers = session.actors.clock, session.actors.timers
+        session = self.session
+        service = request.service
+        timeout = request.timeout_s
+        clock = session.actors.clock
+        timers = session.actors.timers
         deadline = clock() + timeout
         replies = self.replies
         if not self._is_ready(service):

@@ -227,7 +227,8 @@ class RPCServer(Connected, RPCServerOptions):
             BusUnavailable: The broker is unavailable.
             AccessRefused: The broker user lacks a required permission.
         """
-        handler, session = self._handler, self.session
+        handler = self._handler
+        session = self.session
         if handler is None:
             raise UsageError(f"{self.service} has no handler; register one with @server.handler")
         handler.ready()
@@ -350,7 +351,8 @@ class _ServerActor(ConcurrentConsumer):
 
     async def on_start(self) -> None:
         self._last_tick = self.ctx.now()
-        service, exchange = self._server.service, self._server.exchange
+        service = self._server.service
+        exchange = self._server.exchange
         queue = service_queue(service)
         await self._session.require_exchanges(exchange, REPLIES)
         await self.bus.declare(Topology(queues=(Queue(queue),), bindings=(Binding(exchange, service, queue),)))
@@ -414,7 +416,8 @@ class _ServerActor(ConcurrentConsumer):
         measured on this event loop's clock. The request's creation time is ignored, because it comes from another
         machine's clock.
         """
-        delivery, handler = received.delivery, self._handler
+        delivery = received.delivery
+        handler = self._handler
         try:
             request = decode(delivery.body, RpcRequest, delivery.content_type)
         except WireError as error:

@@ -404,7 +404,9 @@ def _first_cause(error: BaseException) -> BaseException:
 
 
 async def _connect(bus: Bus, timeout: float) -> None:
-    rng, attempt, deadline = new_rng(), 0, loop_time() + timeout
+    rng = new_rng()
+    attempt = 0
+    deadline = loop_time() + timeout
     while True:
         try:
             await bus.open(timeout=max(0.1, min(ATTEMPT_TIMEOUT_S, deadline - loop_time())))

@@ -163,7 +163,8 @@ class Deduplicator:
     async def mark(self, event_id: str) -> None:
         """Record an event as handled."""
         self._remember(event_id)
-        store, holder = self._store, self._holder.pop(event_id, None)
+        store = self._store
+        holder = self._holder.pop(event_id, None)
         if store is not None and holder is not None:
             await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
@@ -314,13 +315,15 @@ class Subscriber(ConcurrentConsumer):
         self._in_progress: dict[str, anyio.Event] = {}
 
     async def on_start(self) -> None:
-        spec, exchange = self._spec, self._options.exchange
+        spec = self._spec
+        exchange = self._options.exchange
         if spec.is_ours:
             binding = Binding(exchange, spec.pattern, spec.queue)
             await self.bus.declare(Topology(queues=(Queue(spec.queue),), bindings=(binding,)))
         elif not spec.queue:
             # Limit the queue length, so that a slow subscriber cannot exhaust the broker's memory.
-            name, limit = f"{LIVE_PREFIX}{random_hex(8)}", self._options.max_length
+            name = f"{LIVE_PREFIX}{random_hex(8)}"
+            limit = self._options.max_length
             self._queue = await self.bus.open_exclusive(name, ((exchange, spec.pattern),), max_length=limit)
         await self.consume(self._queue, self.put, spec.prefetch)
 
@@ -333,7 +336,8 @@ class Subscriber(ConcurrentConsumer):
 
         Queues that the application declared itself are not monitored, because their length limits are unknown.
         """
-        spec, limit = self._spec, self._options.max_length
+        spec = self._spec
+        limit = self._options.max_length
         while limit and (spec.is_ours or not spec.queue):
             await anyio.sleep(self._options.depth_poll_s)
             if not (self._has_received or self._slots.value < spec.concurrency):
@@ -348,7 +352,8 @@ class Subscriber(ConcurrentConsumer):
     # -- one event
 
     async def _work(self, delivery: Delivery) -> None:
-        start_by, failed = self._start_deadline(), delivery.delivery_count or 0
+        start_by = self._start_deadline()
+        failed = delivery.delivery_count or 0
         try:
             if failed and 0 < self._spec.count_survived(delivery) < MAX_SURVIVED and failed >= RECYCLE_AFTER:
                 return await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])

@@ -93,7 +93,8 @@ class ScheduleClient:
 
     async def ids(self, service: str = "") -> list[str]:
         """Return the sorted schedule IDs of one service, or of all services if `service` is empty."""
-        store, found = ScheduleStore(self._store), list[str]()
+        store = ScheduleStore(self._store)
+        found = list[str]()
         after = prefix = f"{service}/" if service else ""
         while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix) and each > after]:
             found += ids
@@ -218,10 +219,12 @@ class ScheduleClient:
                 represents a schedule that does not exist. The function is called again if another client writes first.
         """
         for _ in range(MAX_ATTEMPTS):
-            old, clock = await ScheduleStore(self._store).get(schedule_id), self._store.clock
+            old = await ScheduleStore(self._store).get(schedule_id)
+            clock = self._store.clock
             if old is not None and old.clock_offset != (clock.offset or 0.0):
                 await self._store.read_clock()  # This client may be the one that has missed a step.
-            now, offset = await self.now(), clock.offset or 0.0
+            now = await self.now()
+            offset = clock.offset or 0.0
             new = await change(old and follow_clock(copy(old), offset, now), now)
             if new == old:
                 return new

@@ -166,7 +166,9 @@ def follow_clock(schedule: Schedule, offset: float, now: datetime) -> Schedule:
     """
     if offset == schedule.clock_offset:
         return schedule
-    step, timing, last = timedelta(seconds=offset - schedule.clock_offset), schedule.definition.timing, schedule.last
+    step = timedelta(seconds=offset - schedule.clock_offset)
+    timing = schedule.definition.timing
+    last = schedule.last
     schedule.clock_offset, schedule.wake = offset, min(now, schedule.wake + step)
     schedule.declared = schedule.declared and schedule.declared + step
     schedule.last = last and replace(last, submitted=last.submitted + step)
@@ -178,7 +180,8 @@ def follow_clock(schedule: Schedule, offset: float, now: datetime) -> Schedule:
         schedule.due_before_setback = max(schedule.next_due, schedule.due_before_setback or schedule.next_due)
         schedule.next_due = min(schedule.next_due, next_due(timing, now))
     elif schedule.due_before_setback is not None and schedule.due_before_setback <= next_due(timing, now):
-        schedule.next_due, schedule.due_before_setback = max(schedule.next_due, schedule.due_before_setback), None
+        schedule.next_due = max(schedule.next_due, schedule.due_before_setback)
+        schedule.due_before_setback = None
     if step < timedelta() and not (schedule.outbox or schedule.requested):
         schedule.salt = random_hex(16)  # Due times may recur, and their runs need new IDs.
     return schedule
@@ -278,7 +281,8 @@ def _is_missed(due: datetime, now: datetime) -> bool:
 
 def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> list[datetime]:
     """Advance `next_due` past `now`, and return the due times of the runs that the `missed` policy keeps."""
-    timing, first = schedule.definition.timing, schedule.next_due
+    timing = schedule.definition.timing
+    first = schedule.next_due
     schedule.next_due = next_due(timing, now, first)
     if not _is_missed(first, now):
         return due_since(timing, first, now, ON_TIME_S + 1)[0]
@@ -296,7 +300,8 @@ def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> li
 
 def _enqueue(schedule: Schedule, claimed: list[datetime], now: datetime, events: list[ScheduleEvent]) -> int:
     """Queue the claimed runs according to the `overlap` policy, and return the number of runs that were skipped."""
-    timing, running = schedule.definition.timing, unfinished(schedule)
+    timing = schedule.definition.timing
+    running = unfinished(schedule)
     offered = (*schedule.waiting, *claimed)
     if timing.overlap == "allow" or not claimed:
         schedule.waiting = offered

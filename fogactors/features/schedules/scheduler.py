@@ -216,7 +216,8 @@ class Scheduler:
     def _follow_clock(self, now: datetime) -> None:
         """Process all schedules again if the store's clock has been stepped."""
         if (offset := self.store.clock.offset or 0.0) != self._clock_offset:
-            self._clock_offset, self._listed_until = offset, f"{self.service}/"
+            self._clock_offset = offset
+            self._listed_until = f"{self.service}/"
             self.reset_timeouts()
             for schedule in self._copies.values():
                 rules.follow_clock(schedule, offset, now)
@@ -275,7 +276,9 @@ class Scheduler:
             events.append(ScheduleChanged(schedule=schedule_id, change="written back after the store lost it"))
             return copy(known)
         if known is not None and stored is not None and known.next_due > stored.next_due:
-            stored.next_due, stored.last, stored.outbox = known.next_due, known.last, ()
+            stored.next_due = known.next_due
+            stored.last = known.last
+            stored.outbox = ()
         return stored
 
     def _lost_until(self, now: datetime) -> datetime | None:
@@ -295,16 +298,20 @@ class Scheduler:
             The schedule if this worker can submit its next run, otherwise `None`.
         """
         events: list[ScheduleEvent] = []
-        must_publish, handled, mismatch = False, self._loss, ""
+        must_publish = False
+        handled = self._loss
+        mismatch = ""
 
         async def change(schedule: Schedule | None, now: datetime) -> Schedule | None:
             nonlocal must_publish, handled, mismatch
-            must_publish, mismatch = False, ""
+            must_publish = False
+            mismatch = ""
             events.clear()
             known = self._copies.get(schedule_id)
             if known is not None and (schedule is None or schedule.next_due < known.next_due):
                 await self._check_loss()  # The store may have lost data since the start of this tick.
-            schedule, handled = self._recover(schedule_id, schedule, events), self._loss
+            schedule = self._recover(schedule_id, schedule, events)
+            handled = self._loss
             if not self.is_draining():
                 schedule = self._reconcile(schedule_id, schedule, now, since, events)
             if schedule is None:
@@ -349,7 +356,8 @@ class Scheduler:
         self, schedule_id: str, stored: Schedule | None, now: datetime, since: datetime, events: list[ScheduleEvent]
     ) -> Schedule | None:
         """Reconcile a stored schedule with this worker's definitions. Return its new state, or `None` to remove it."""
-        mine, declared = self.declared.get(schedule_id), stored and stored.declared
+        mine = self.declared.get(schedule_id)
+        declared = stored and stored.declared
         lifetime = rules.declared_for(stored) if stored else DECLARATION
         is_abandoned = declared is not None and now >= max(declared, since) + lifetime
         if mine is None:
@@ -358,7 +366,8 @@ class Scheduler:
             rules.skip_until(stored, now, events)
             events.append(ScheduleChanged(schedule=schedule_id, change="removed because no worker declares it"))
             return None
-        applies_since, extension = None, self._confirm_every - CONFIRM
+        applies_since = None
+        extension = self._confirm_every - CONFIRM
         if stored is not None and declared is not None:
             if stored.definition == mine:
                 # Skip the write if it would barely extend the declaration, or would shorten another worker's extension.
@@ -400,7 +409,8 @@ class Scheduler:
 
     def _check_task(self, schedule: Schedule, now: datetime) -> str:
         """Store, confirm or clear a schedule's mismatch. Return this worker's error, or an empty string."""
-        reason, known = self._mismatch(schedule), schedule.mismatch
+        reason = self._mismatch(schedule)
+        known = schedule.mismatch
         if reason:
             if known is None or now >= known.confirmed + CONFIRM:
                 schedule.mismatch = ScheduleMismatch(reason, now)
@@ -410,7 +420,8 @@ class Scheduler:
 
     async def _fail_request(self, schedule: Schedule, due: datetime, mismatch: str, now: datetime) -> None:
         """Fail a requested extra run, so that its caller does not wait an hour for a worker with matching code."""
-        task_id, name = rules.run_id(schedule, due), schedule.definition.task.name
+        task_id = rules.run_id(schedule, due)
+        name = schedule.definition.task.name
         error = ErrorInfo(type=ScheduleError.__name__, message=f"schedule {schedule.id}: {mismatch}")
         result = TaskResult(task_id=task_id, name=name, state="failed", error=error, finished=now)
         await self.store.record(result, ttl_s=self.result_ttl_s)
@@ -467,14 +478,17 @@ class Scheduler:
 
     async def _publish(self, claimed: Schedule) -> Schedule | None:
         """Publish the runs in the outbox, record which ones were published, and return the updated schedule."""
-        task, published, failure = claimed.definition.task, set[datetime](), ""
+        task = claimed.definition.task
+        published = set[datetime]()
+        failure = ""
         try:
             if claimed.replaced:
                 await self._cancel(claimed.replaced, task.name)
             for due in claimed.outbox:
                 # If a run is published twice, executors tell the copies apart by `not_before` and start only one of
                 # them. See `AttemptStart`.
-                task_id, now = rules.run_id(claimed, due), await self.client.now()
+                task_id = rules.run_id(claimed, due)
+                now = await self.client.now()
                 fields = asdict(task) | {"task_id": task_id, "due": due, "not_before": now}
                 await submit_in_worker(partial(self.submitter.submit_raw, **fields))
                 published.add(due)

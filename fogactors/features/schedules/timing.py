@@ -94,7 +94,8 @@ def _policy_error(given: dict[str, Any]) -> str:
 
 
 def _check_cron(timing: Timing) -> None:
-    fields, now = timing.cron.split(), utc_now()
+    fields = timing.cron.split()
+    now = utc_now()
     if len(fields) != 5:
         raise ScheduleError(f"cron expression {timing.cron!r} must have five fields: minute, hour, day, month, weekday")
     try:
@@ -133,9 +134,12 @@ def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) ->
         return takewhile(lambda due: due <= now, due_times(timing, after, first))
 
     # Search backward from now in a growing window, so that the cost does not depend on the length of an outage.
-    start, window, latest = now, timedelta(minutes=1), deque[datetime]()
+    start = now
+    window = timedelta(minutes=1)
+    latest = deque[datetime]()
     while start > first and len(latest) < max_count:
-        start, window = max(first, now - window), 2 * window
+        start = max(first, now - window)
+        window = 2 * window
         latest = deque(up_to_now(start), max_count)
     if len(latest) < max_count:
         return [first, *latest], 1 + len(latest)

@@ -123,7 +123,8 @@ class StepHooks(ExecutorHooks):
         return upload.result()
 
     async def _write(self, task_id: str, name: str, value: str) -> str:
-        config, task_ids = self._executor.config, _TASK_ID.findall(value)
+        config = self._executor.config
+        task_ids = _TASK_ID.findall(value)
         holder = Holder(f"steps {task_id}", "result", [steps_key(task_id)], ttl_s=2 * self._timings.step_wait_s)
         try:
             value = bytes(await self._executor.payloads.put(Raw(value), config.result_inline_bytes, holder)).decode()

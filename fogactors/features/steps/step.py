@@ -93,7 +93,8 @@ class Step:
             # The thread stores the result itself, because it may outlive the attempt.
             return returned if inspect.isawaitable(returned := self._call()) else self._save_blocking(returned)
 
-        scope, thread = ThreadScope(), ThreadCall(call)
+        scope = ThreadScope()
+        thread = ThreadCall(call)
         try:
             await scope.run_sync(thread.run, anyio.to_thread.current_default_thread_limiter())
         except asyncio.CancelledError:
@@ -113,7 +114,8 @@ class Step:
             return self._decode(self._save_blocking(self._call()) if value is None else value)
 
     def _save_blocking(self, returned: object) -> str:
-        store, value = self._store, self._encode(returned)
+        store = self._store
+        value = self._encode(returned)
         return value if store is None else store.from_thread(store.put, self._task_id, self._stored_name, value)
 
     @contextmanager

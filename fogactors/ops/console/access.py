@@ -84,7 +84,8 @@ class Access:
 
     def sign_in(self, request: Request, response: Response, name: str, password: str) -> None:
         """Start a session and set its cookie. For a token login, `name` is empty. Raises `HTTPException`."""
-        address, now = request.client.host if request.client else "", unix_time()
+        address = request.client.host if request.client else ""
+        now = unix_time()
         expected, user = self._logins.get(name, ("", None))
         is_correct = hmac.compare_digest(password.encode(), expected.encode())
         failures = sum(each == address and 0 <= now - at < 60 for each, at in self._failures)

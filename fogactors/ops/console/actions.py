@@ -117,7 +117,8 @@ async def preview(monitor: Monitor, action: Action, user: str, ids: list[str], *
 
 async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
     for id_ in ids:
-        row, dead_letter = await monitor.index.task(id_), await DeadLetterIndex(monitor.store).get(id_)
+        row = await monitor.index.task(id_)
+        dead_letter = await DeadLetterIndex(monitor.store).get(id_)
         generation = dead_letter.latest_generation if dead_letter else 0
         # Check the history first, because it still has the outcome of a task whose result has expired.
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
@@ -136,7 +137,8 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
 
 
 def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
-    by, ttl_s = f"{user} (console)", monitor.settings.store.result_ttl_s
+    by = f"{user} (console)"
+    ttl_s = monitor.settings.store.result_ttl_s
     return Operator(monitor.bus, monitor.store, result_ttl_s=ttl_s, by=by, history=monitor.history, **options)
 
 

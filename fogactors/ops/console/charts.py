@@ -29,7 +29,8 @@ class Chart(Struct, frozen=True):
 
 async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
     """Return the charts for the last `window_s` seconds."""
-    now, step_s = monitor.now(), max(1, window_s // POINTS // BUCKET_S) * BUCKET_S
+    now = monitor.now()
+    step_s = max(1, window_s // POINTS // BUCKET_S) * BUCKET_S
     times = list(range(int(now - window_s) // step_s * step_s, int(now) + 1, step_s))
     totals = await monitor.index.totals(times[0], step_s=step_s)
     tiers = await monitor.index.totals(times[0], step_s=step_s, by="tier")

@@ -166,7 +166,8 @@ class Monitor:
 
     async def watch(self) -> None:
         """Record that a page is open. If no page was open before, wait briefly for the view to catch up."""
-        was_watched, self._watched_until = self._is_watched, loop_time() + UNWATCHED_S
+        was_watched = self._is_watched
+        self._watched_until = loop_time() + UNWATCHED_S
         if not was_watched:
             self._inspections.clear()
             self._wake.set()
@@ -280,7 +281,8 @@ class Monitor:
         key = (wanted, await DeadLetterIndex(self.store).position(), self.now() // UNWATCHED_S)
         async with self._scanning:
             if key not in self._dead_letters:
-                found, newest = DeadLetterPage(), deque[DeadLetterEntry](maxlen=wanted.page * ROWS)
+                found = DeadLetterPage()
+                newest = deque[DeadLetterEntry](maxlen=wanted.page * ROWS)
                 async for batch in find(self.store, selection):
                     newest.extendleft(batch)
                     found.by_queue.update(each.queue for each in batch)

@@ -116,24 +116,29 @@ async def node(monitor: Monitor, query: Query) -> Values:
 
 
 async def tasks(monitor: Monitor, query: Query) -> Values:
-    wanted, now = parsed(query, TaskFilter), monitor.now()
+    wanted = parsed(query, TaskFilter)
+    now = monitor.now()
     counts = await monitor.index.counts(wanted, now)
     total = counts.get(wanted.state, 0) if wanted.state else sum(counts.values())
     return {"filter": wanted, "counts": counts, "total": total, "rows": await monitor.index.search(wanted, now)}
 
 
 async def task(monitor: Monitor, query: Query) -> Values:
-    id_, index, now = query.get("id", ""), monitor.index, monitor.now()
+    id_ = query.get("id", "")
+    index = monitor.index
+    now = monitor.now()
     if not id_:
         raise HTTPException(404, "the URL is missing a task ID")
-    row, children = await index.task(id_), TaskFilter(parent=id_, sort="oldest")
+    row = await index.task(id_)
+    children = TaskFilter(parent=id_, sort="oldest")
     letter = result = None
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
         letter = await DeadLetterIndex(monitor.store).get(id_)
         # Also check the store, because the task's final history record may be delayed or lost.
         if row is None or row["state"] not in FINAL_STATES:
             result = await monitor.store.result(id_)
-    running, activity = next((each.running[id_] for _, _, each in monitor.executors if id_ in each.running), None), None
+    running = next((each.running[id_] for _, _, each in monitor.executors if id_ in each.running), None)
+    activity = None
     if running is not None:
         with anyio.move_on_after(STORE_S), suppress(BusError):
             activity = await activity_of(
@@ -165,13 +170,18 @@ def downloads_of(task: Row | None) -> list[Reference]:
 
 
 async def flow(monitor: Monitor, query: Query) -> Values:
-    wanted, index, now = parsed(query, StepFilter), monitor.index, monitor.now()
+    wanted = parsed(query, StepFilter)
+    index = monitor.index
+    now = monitor.now()
     if not wanted.id.endswith(FLOW):
         raise HTTPException(404, "the URL is missing a flow ID")
     # Read the history first, so that the store's states are never older than its records.
-    row, groups = await index.task(wanted.id), await index.step_groups(wanted.id, now)
-    tasks, handlers = await index.steps(wanted, now), await index.handlers(wanted.id, now)
-    counts, stored = await index.step_counts(wanted, now), await _read_flow(monitor, wanted, [*tasks, *handlers])
+    row = await index.task(wanted.id)
+    groups = await index.step_groups(wanted.id, now)
+    tasks = await index.steps(wanted, now)
+    handlers = await index.handlers(wanted.id, now)
+    counts = await index.step_counts(wanted, now)
+    stored = await _read_flow(monitor, wanted, [*tasks, *handlers])
     values = _flow_summary(row, groups, stored, now)
 
     async def lanes(rows: list[Row], steps: Mapping[str, StepStatus]) -> list[Lane]:
@@ -179,7 +189,8 @@ async def flow(monitor: Monitor, query: Query) -> Values:
         ids = sorted({*known, *steps}, key=lambda id_: (len(id_), id_)) if steps else list(known)
         return [lane_of(id_, steps.get(id_), known.get(id_), await index.attempts(id_), now) for id_ in ids]
 
-    step_lanes, handler_lanes = await lanes(tasks, stored.steps), await lanes(handlers, {})
+    step_lanes = await lanes(tasks, stored.steps)
+    handler_lanes = await lanes(handlers, {})
     group_bars = [group_bars_of(each, now) for each in groups]
     everything = sum(counts.values())
     if wanted.numbers:  # This view also lists the steps that are not in the history.
@@ -222,7 +233,8 @@ async def _read_flow(monitor: Monitor, wanted: StepFilter, rows: list[Row]) -> _
     from fogactors.features.flows.reports import state_of  # Only this page needs flows.
     from fogactors.features.flows.store import FlowStore
 
-    store, found = monitor.store, _StoredFlow()
+    store = monitor.store
+    found = _StoredFlow()
 
     async def read() -> None:
         found.state, found.result = await FlowStore(store).state(wanted.id), await store.result(wanted.id)
@@ -245,15 +257,23 @@ async def _read_flow(monitor: Monitor, wanted: StepFilter, rows: list[Row]) -> _
 
 def _flow_summary(row: Row | None, groups: list[Row], stored: _StoredFlow, now: float) -> Values:
     """Return a flow's name, state and times from the most reliable source. The state is empty for an unknown flow."""
-    name, state, failure, finished = "", "unknown" if groups else "", "", None
+    name = ""
+    state = "unknown" if groups else ""
+    failure = ""
+    finished = None
     created = min((each["created"] for each in groups), default=now)
     if row:
-        name, state, failure, created = row["name"], row["state"], row["error"], row["created"]
+        name = row["name"]
+        state = row["state"]
+        failure = row["error"]
+        created = row["created"]
         finished = row["at"] if state in FINAL_STATES else None
     if stored.state:
-        name, created = stored.state.head.name, stored.state.head.created.timestamp()
+        name = stored.state.head.name
+        created = stored.state.head.created.timestamp()
     if stored.result:
-        failure, finished = brief(stored.result.error), stored.result.finished.timestamp()
+        failure = brief(stored.result.error)
+        finished = stored.result.finished.timestamp()
     elif stored.state and stored.state.end is None:
         failure = ""
     state = stored.outcome or state or ("unknown" if stored.state else "")
@@ -337,7 +357,8 @@ async def actor(monitor: Monitor, query: Query) -> Values:
 
 
 async def schedules(monitor: Monitor, query: Query) -> Values:
-    wanted, client = parsed(query, Paged), ScheduleClient(monitor.store)
+    wanted = parsed(query, Paged)
+    client = ScheduleClient(monitor.store)
     ids = await client.ids()
     return {"filter": wanted, "total": len(ids), "rows": await client.get(ids[(wanted.page - 1) * ROWS :][:ROWS])}
 

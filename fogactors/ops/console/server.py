@@ -139,7 +139,8 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
     Raises:
         ConfigError: The console cannot listen on its address, or its certificate is unusable.
     """
-    context, config = program.context, settings.console
+    context = program.context
+    config = settings.console
     _check(settings)
     token = "" if Access(settings).has_logins else secrets.token_hex(16)
     settings = updated(settings, {"console.token": token or config.token})

@@ -268,7 +268,8 @@ class ConsoleApp:
 
     async def _preview(self, request: Request) -> Response:
         form = await _form(request)
-        action, user = actions.ACTIONS.get(form.get("action", "")), self._name(request)
+        action = actions.ACTIONS.get(form.get("action", ""))
+        user = self._name(request)
         if action is None:
             raise HTTPException(400, "unknown action")
         if is_filtered := form.get("scope") == "all":
@@ -288,7 +289,8 @@ class ConsoleApp:
         if form.get("stop"):
             job.state = "stopped" if job.state == "running" else job.state
         elif job.state == "preview":  # Start the job only once, even if the user clicks twice.
-            job.user, job.state = self._name(request), "running"
+            job.user = self._name(request)
+            job.state = "running"
             self._log(job.user, f"{job.action.verb.lower()} {job.action.subject.noun}", job.ids)
             self._background.start_soon(job.run, self._monitor)
         return RedirectResponse(self._url("/job", id=form["id"]), 303)
@@ -297,7 +299,8 @@ class ConsoleApp:
         self, view: View, act: Callable[[Monitor, str, Query], Awaitable[str]], request: Request
     ) -> Response:
         """Process a form and redirect to the task's page. On error, show the form again with the user's input."""
-        form, user = await _form(request), self._name(request)
+        form = await _form(request)
+        user = self._name(request)
         try:
             id_ = await act(self._monitor, user, form)
         except FogError as error:

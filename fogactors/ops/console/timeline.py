@@ -69,15 +69,18 @@ def lane_of(id_: str, step: StepStatus | None, task: Row | None, attempts: Seque
     # has the intermediate states of an unfinished step.
     if step is None or (step.state in _UNFINISHED and task["state"] not in (*FINAL_STATES, "unknown")):
         lane.name, lane.state = task["name"], task["state"]
-    since, generation = task["created"], attempts[0]["generation"] if attempts else 0
+    since = task["created"]
+    generation = attempts[0]["generation"] if attempts else 0
     for each in attempts:
         is_running = each is attempts[-1] and each["state"] == lane.state == "running"
-        start, end = each["started"] or each["at"], now if is_running else each["at"]
+        start = each["started"] or each["at"]
+        end = now if is_running else each["at"]
         if each["generation"] == generation:  # The time until a replay is not time spent in a queue.
             lane.bars.append(Bar("waiting", min(since, start), start))
         if each["started"]:
             lane.bars.append(Bar(each["state"], start, max(start, end)))
-        since, generation = end, each["generation"]
+        since = end
+        generation = each["generation"]
     if lane.state in ("queued", "retrying", "crashed", "handed_back"):
         lane.bars.append(Bar("waiting", min(now, task["at"] if task["generation"] != generation else since), now))
     return lane
@@ -104,7 +107,8 @@ class Axis:
 
     def __init__(self, origin: float, bars: Iterable[Bar]) -> None:
         times = [time - origin for bar in bars for time in (bar.start, bar.end)] or [0.0, 1.0]
-        first, last = max(0.0, min(times)), max(0.0, *times)
+        first = max(0.0, min(times))
+        last = max(0.0, *times)
         self._tick_s = tick_interval(last - first)
         # Align both ends with ticks, so that the bars of a running flow do not shift with every update.
         self._first = math.floor(first / self._tick_s)

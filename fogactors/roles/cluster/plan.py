@@ -342,7 +342,8 @@ def recovery_blocker(view: View) -> str | None:
     """
     if view.data != "kept":
         return f"{view.node} has no data to recover from; run this command on the node that still has its data"
-    members, abandoned = _members(view), view.abandoned or frozenset()
+    members = _members(view)
+    abandoned = view.abandoned or frozenset()
     running = [peer.name for peer in view.up if peer.name in members]
     if running:
         return f"{_names(running)} is running and has data; recover only one node, and stop and abandon the others"

@@ -145,7 +145,8 @@ class DLQReaper(ConsumerActor):
         self._timings = context.timings
         self._worker = f"{context.node}/dlq-reaper"
         config = context.executor(context.tiers.lightest.name)
-        self._publish_s, self._result_ttl_s = config.publish_timeout_s, config.result_ttl_s
+        self._publish_s = config.publish_timeout_s
+        self._result_ttl_s = config.result_ttl_s
         self._dlq = context.dlq
         self._now = context.now
         # Only an outage opens the circuit breaker. If the store merely rejects an index request, results must still be
@@ -157,7 +158,9 @@ class DLQReaper(ConsumerActor):
         self._paused_until = 0.0
 
     async def run(self) -> None:
-        store, now, ttl_s = self._store, self._now, self._result_ttl_s
+        store = self._store
+        now = self._now
+        ttl_s = self._result_ttl_s
         self._hooks = [each(store, now, ttl_s, self._worker, self.ctx.emit) for each in CLIENT_HOOKS.results]
         await self.consume(DLQ, lambda delivery: self.put(ReapDeadLetter(delivery)), PREFETCH)
         await self.consume(RESULTS_PENDING, self._take_result, RESULTS_PREFETCH)
@@ -290,13 +293,15 @@ class DLQReaper(ConsumerActor):
             known = await self._breaker.try_call(DeadLetterIndex(self._store).get, dead_letter.id)
             if known is not None and known.generation > dead_letter.generation:
                 return
-            at, by = self._now(), self._worker
+            at = self._now()
+            by = self._worker
             record = (
                 await self._breaker.try_call(self._store.result, dead_letter.task_id) if dead_letter.task_id else None
             )
             if known is not None and known.generation == dead_letter.generation and known.state == "replayed":
                 # A reaper may have marked the dead letter as replayed and then crashed before publishing the update.
-                at, by = known.since or at, known.by
+                at = known.since or at
+                by = known.by
             elif record is not None and record.generation > dead_letter.generation:
                 pass  # The replay has finished, but a reaper crashed before marking the dead letter as replayed.
             elif record is not None and record.generation == dead_letter.generation and record.state == "succeeded":
@@ -344,7 +349,9 @@ class DLQReaper(ConsumerActor):
 
     async def _record_results(self) -> None:
         """Record all pending results concurrently, and schedule another pass if any remain."""
-        batch, remaining, deferred = list(self._results), list[Delivery](), list[Delivery]()
+        batch = list(self._results)
+        remaining = list[Delivery]()
+        deferred = list[Delivery]()
 
         async def record(delivery: Delivery) -> None:
             try:
@@ -494,7 +501,8 @@ class HistoryKeeper(Actor[None]):
 
 def tree(context: RoleContext) -> SupervisorSpec:
     bus = context.create_bus("dlq-reaper")
-    config, writer = context.history, HistoryWriter(context.store, f"{context.node}/dlq-reaper")
+    config = context.history
+    writer = HistoryWriter(context.store, f"{context.node}/dlq-reaper")
     keeper = (ChildSpec(id="history", factory=partial(HistoryKeeper, context, config, writer)),) if config else ()
     reaper = ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, config and writer))
     budget = ChildSpec(id="budget", factory=partial(BudgetKeeper, context))

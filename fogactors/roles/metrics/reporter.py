@@ -120,7 +120,8 @@ class Reporter(Actor[Any]):
             await self._bus.close()
 
     async def _report(self) -> NodeMetrics:
-        memory, now = psutil.virtual_memory(), self.ctx.now()
+        memory = psutil.virtual_memory()
+        now = self.ctx.now()
         process = self._totals.next()
         process.resident_mb = self._process.memory_info().rss >> 20
         process.stopped = self.ctx.stop_requested
@@ -178,14 +179,16 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
     The result is an empty tuple if this process sends no reports.
     """
     # The heartbeat runs alongside every role, so it does not count as a separate role.
-    names, config = [role for role in roles if role != "heartbeat"], context.metrics
+    names = [role for role in roles if role != "heartbeat"]
+    config = context.metrics
     if (context.has_actors or context.executors) and not names:  # Such a process reports as a worker.
         names = ["tier-executor"]
     if config is None or config.interval_s <= 0 or not set(names) & set(REPORTING):
         return ()
     served = (each.name for tier in tiers for each in context.executor(tier).tiers_in(context.tiers))
     totals = Totals(dict.fromkeys(served))
-    bus, clock = context.create_bus("metrics"), context.store.clock
+    bus = context.create_bus("metrics")
+    clock = context.store.clock
     role = names[0] if len(names) == 1 else ALL_ROLES
     # Only the reaper reports these queues, because executors lack permission to inspect them.
     queues = (DLQ, RESULTS_PENDING) if "dlq-reaper" in names else ()

@@ -94,7 +94,8 @@ class Reports:
 
         The outcome is `rejected` if the report contains unknown names or is inconsistent.
         """
-        now, process = self._clock(), report.process
+        now = self._clock()
+        process = report.process
         if process is None or not self._is_ours(report, process):
             return self.reject()
         key = (report.node, report.role, process.id)

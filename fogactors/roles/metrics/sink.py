@@ -98,7 +98,8 @@ def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:
 
     By default, `fogactors up` has no metrics port.
     """
-    config, serve = context.metrics, context.serve_metrics
+    config = context.metrics
+    serve = context.serve_metrics
     if config is None or serve is None or config.port == 0:
         return ()
     reports = Reports(context.tiers.names, (DLQ, RESULTS_PENDING), silent_s=config.silent_s)

@@ -114,7 +114,8 @@ class NodeSentinel(SentinelActor):
         return await self._execute(action)
 
     async def _execute(self, action: plan.Action) -> float:
-        state, data = self._state, self._state.data
+        state = self._state
+        data = self._state.data
         match action:
             case plan.Bootstrap():
                 state.fresh = True
@@ -214,7 +215,8 @@ class NodeSentinel(SentinelActor):
 
         Return early if the server exits, if a poll or a stop is requested, or if a function in `waits` returns.
         """
-        server, poll_requested = self._state.server, self._poll_requested
+        server = self._state.server
+        poll_requested = self._poll_requested
         if server.running:
             await first_of(self.ctx.wait_stop, poll_requested.wait, server.wait, *waits, timeout_s=seconds)
         elif not self._state.settled:
@@ -258,7 +260,8 @@ class NodeSentinel(SentinelActor):
 
     async def _own(self) -> tuple[Literal["stopped", "starting", "up"], Status | None, bool]:
         """Return the local server's state, its cluster status, and whether it failed to start with its current data."""
-        state, server = self._state, self._state.server
+        state = self._state
+        server = self._state.server
         if not server.running:
             if state.settled:
                 state.unsettle("the server exited")
@@ -327,7 +330,8 @@ class NodeSentinel(SentinelActor):
 
     async def _peer_status(self, node: str) -> Status:
         """Return a peer's cluster status. Raises `CtlFailed` on failure, or without a query if the peer is booting."""
-        state, own = self._state, self._own_status
+        state = self._state
+        own = self._own_status
         if own is not None and node not in own.running and state.has_majority and await state.refuses_clients(node):
             raise CtlFailed(f"{node} is booting", "unavailable")
         return await state.queries.status(node)
@@ -341,7 +345,9 @@ class NodeSentinel(SentinelActor):
 
         If the local node is blank, also try to acquire the bootstrap lease.
         """
-        state, config, store = self._state, self._state.config, self._state.store
+        state = self._state
+        config = self._state.config
+        store = self._state.store
         if server != "stopped":
             return plan.StoreView()  # The store is needed only while the RabbitMQ server is stopped.
         if data == "kept":
@@ -369,7 +375,8 @@ class NodeSentinel(SentinelActor):
             node: The local node's name if it is blank, the name of the peer that it is joining, or `None` if it has
                 data.
         """
-        store, key = self._state.store, blank_lease(self._state.node)
+        store = self._state.store
+        key = blank_lease(self._state.node)
         with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
             announced = await store.holder(key)
             if (
@@ -391,7 +398,8 @@ class NodeSentinel(SentinelActor):
     # -- acting
 
     async def _start(self, *, join: str | None = None) -> None:
-        state, server = self._state, self._state.server
+        state = self._state
+        server = self._state.server
         state.unsettle("the server is booting")
         state.has_started = False
         await server.start(join=join)
@@ -418,7 +426,8 @@ class NodeSentinel(SentinelActor):
 
     async def _settle(self, missing: tuple[str, ...]) -> bool:
         """Record that the node is a running cluster member. Return false if no peer has confirmed its membership."""
-        state, own = self._state, self._own_status
+        state = self._state
+        own = self._own_status
         if own is None:
             return False
         known = state.is_known(own)
@@ -487,12 +496,15 @@ class NodeSentinel(SentinelActor):
 
     def _emit_action(self, action: plan.Action) -> None:
         """Emit an event for a planned action if that action differs from the previous one."""
-        is_known, self._last_action = action == self._last_action, action
+        is_known = action == self._last_action
+        self._last_action = action
         if is_known or isinstance(action, plan.Ready):
             return
-        at, node = self._state.now(), self._state.node
+        at = self._state.now()
+        node = self._state.node
         if isinstance(action, plan.Block):
             self.ctx.emit(ClusterBlocked(at=at, broker=node, reason=action.reason))
             return
-        name, peer = type(action).__name__, getattr(action, "peer", "")
+        name = type(action).__name__
+        peer = getattr(action, "peer", "")
         self.ctx.emit(ClusterPlanned(at=at, broker=node, action=name, reason=action.reason, peer=peer))

@@ -90,7 +90,8 @@ class Incarnations:
         """
         data = self._state.data
         with suppress(StoreError, TimeoutError), anyio.fail_after(QUERY_TIMEOUT_S):
-            known, own = await self._known(), data.incarnation()
+            known = await self._known()
+            own = data.incarnation()
             latest = max(known, default=0)
             later = latest if latest > own else 0
             if later or own == 0:

@@ -46,7 +46,8 @@ class LeaseKeeper(SentinelActor):
                 state.master = None
 
     async def _tick(self) -> float:
-        state, error = self._state, ""
+        state = self._state
+        error = ""
         try:
             with anyio.fail_after(STORE_S):
                 await self._renew()

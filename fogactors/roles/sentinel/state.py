@@ -185,7 +185,10 @@ class SentinelState:
 
     def settle(self, status: Status, reason: str | None = None) -> None:
         """Record that the node is running in its cluster. If the status is new, call `notify_changed` afterwards."""
-        self.settled, self.has_started, self.status, self.reason = True, True, status, reason
+        self.settled = True
+        self.has_started = True
+        self.status = status
+        self.reason = reason
 
     def unsettle(self, reason: str) -> None:
         self.reason = reason

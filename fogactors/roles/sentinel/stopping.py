@@ -28,7 +28,8 @@ class ServerKeeper(SentinelActor):
     """
 
     async def run(self) -> None:
-        state, server = self._state, self._state.server
+        state = self._state
+        server = self._state.server
         while not self.ctx.stop_requested:
             running = server.running
             await first_of(self.ctx.wait_stop, server.wait if running else state.changed.wait)
@@ -38,7 +39,8 @@ class ServerKeeper(SentinelActor):
         raise StopRequested
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        state, stop_timeout_s = self._state, self._state.config.stop_timeout_s
+        state = self._state
+        stop_timeout_s = self._state.config.stop_timeout_s
         if exit.kind != "stopped":
             return
         in_order = await state.server.stop(stop_timeout_s)
@@ -85,10 +87,12 @@ class Stopper(SentinelActor):
         Returns:
             The outcome to log, and the deadline for the quorum check.
         """
-        state, wait_s = self._state, self._state.config.stop_wait_s
+        state = self._state
+        wait_s = self._state.config.stop_wait_s
         previous: str | None = None
         started_at = replied_at = loop_time()
-        deadline, latest = started_at + wait_s, started_at + state.config.total_stop_wait_s
+        deadline = started_at + wait_s
+        latest = started_at + state.config.total_stop_wait_s
         outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # Leave half of the time for the quorum check.
         # The holder may spend its entire timeout on the quorum check and still need time to drain and stop.
         finish_s = STOP_DRAIN_S + state.config.stop_timeout_s
@@ -145,7 +149,8 @@ class Stopper(SentinelActor):
             await anyio.sleep(POLL_S)
 
     async def _step(self, name: str, deadline: float, do: Callable[[float], Awaitable[None]]) -> None:
-        left_s, outcome = deadline - loop_time(), "done"
+        left_s = deadline - loop_time()
+        outcome = "done"
         if left_s <= 0:
             outcome = "skipped: no time left"
         else:

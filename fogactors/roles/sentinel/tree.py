@@ -56,10 +56,12 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
     `inherited` is the base environment for RabbitMQ's programs, to which the node's settings are added. Raises
     `ConfigError` if the configured cluster does not include this node.
     """
-    config, definitions = context.cluster, context.definitions
+    config = context.cluster
+    definitions = context.definitions
     if config.node not in config.nodes or definitions is None:
         raise ConfigError(f"[cluster] nodes must include this node ({config.node}) to run node-sentinel")
-    environ, url = environment(config, inherited), context.broker_url
+    environ = environment(config, inherited)
+    url = context.broker_url
     ctl = Ctl(config.node, config.command, environ, context.timings)
     return SentinelState(
         config=config,
@@ -82,7 +84,8 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
     they do not run commands on a node that is being drained. `ServerKeeper` stops last.
     """
     state = state or state_of(context)
-    config, bus = state.config, context.create_bus(ROLE)
+    config = state.config
+    bus = context.create_bus(ROLE)
     context.health.ready("broker", lambda: state.reason)
     bus_branch = controlled(context, ROLE, bus, ChildSpec(id="announcer", factory=partial(Announcer, state, bus)))
     beats = replace(context, broker_node=lambda: state.node if state.has_started and state.server.running else "")

@@ -67,7 +67,8 @@ class Watcher(SentinelActor):
         self._ask_at = float("inf")
 
     async def _tick(self) -> float:
-        state, config = self._state, self._state.config
+        state = self._state
+        config = self._state.config
         booting_s = time.monotonic() - state.server.started_at
         if state.server.running and (state.has_started or booting_s >= state.timings.slow_boot_s):
             reached = await probe_peers(config.peers, config.epmd_port)
@@ -96,7 +97,8 @@ class Watcher(SentinelActor):
             await self._announce(condition, on=False)
         for condition in sorted(conditions - self._conditions):
             await self._announce(condition, on=True)
-        self._conditions, self._seen = conditions, status
+        self._conditions = conditions
+        self._seen = status
         self._ask_at = time.monotonic() + self._state.timings.quorum_retry_s if critical is None else float("inf")
 
     def _status_of_silent(self, reached: Mapping[str, Reachability]) -> Status | None:

@@ -37,7 +37,8 @@ def check(settings: Settings) -> list[Finding]:
 
 
 def _shutdown(settings: Settings) -> Iterator[Finding]:
-    timeout_s, drain_s = settings.shutdown.timeout_s, settings.executor.drain_s
+    timeout_s = settings.shutdown.timeout_s
+    drain_s = settings.executor.drain_s
     if drain_s < timeout_s < drain_s + DRAIN_MARGIN_S:
         text = (
             f"{timeout_s} leaves less than {DRAIN_MARGIN_S:g} s after [executor] drain_s = {drain_s}; tasks that do "
@@ -57,13 +58,16 @@ def _heartbeat(settings: Settings) -> Iterator[Finding]:
 
 
 def _ports(settings: Settings) -> Iterator[Finding]:
-    probe, metrics = settings.probe, settings.metrics
+    probe = settings.probe
+    metrics = settings.metrics
     if metrics.port and (metrics.host, metrics.port) == (probe.host, probe.port):
         yield Finding("error", "metrics.port", f"{metrics.port} is also the [probe] port; use two different ports")
 
 
 def _results(settings: Settings) -> Iterator[Finding]:
-    store, bus, silent_s = settings.store, settings.bus, SILENT_CLIENT_S[settings.node.link]
+    store = settings.store
+    bus = settings.bus
+    silent_s = SILENT_CLIENT_S[settings.node.link]
     if store.result_ttl_s <= silent_s:
         text = (
             f"{store.result_ttl_s} must exceed the {silent_s:g} s that the broker takes to detect an "

@@ -30,7 +30,8 @@ def capacity_of(settings: Settings, tier: str = "") -> Capacity:
     Raises:
         NoTierFits: The tier does not exist.
     """
-    node, limit_mb = settings.node, memory_limit_mb()
+    node = settings.node
+    limit_mb = memory_limit_mb()
     size = Tiers(settings.tiers).get(tier).size if tier else _machine_size()
     memory_mb = min(node.memory_mb or size.memory_mb, task_memory_mb(limit_mb or _NO_LIMIT))
     return Capacity(Amount(node.cpu or size.cpu, memory_mb), settings.executor.concurrency, 0.0 if tier else 1.0)

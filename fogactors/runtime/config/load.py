@@ -180,7 +180,9 @@ class _Reader(Struct):
                 be required.
             row: The row name, if the table is a row.
         """
-        table, hints, arguments = self._content(name, content), _hints(kind), dict[str, Any]()
+        table = self._content(name, content)
+        hints = _hints(kind)
+        arguments = dict[str, Any]()
         keys = [each for each in _fields(kind) if not (row and each.name == "name")]
         if row:
             arguments["name"] = row
@@ -189,7 +191,9 @@ class _Reader(Struct):
                 here = [each.name for each in keys if not is_table(hints[each.name])]
                 raise self._unknown(name, key, value, here)
         for each in keys:
-            key, full, hint = each.name, f"{name}.{each.name}", hints[each.name]
+            key = each.name
+            full = f"{name}.{each.name}"
+            hint = hints[each.name]
             if is_table(hint):
                 arguments[key] = self._table(hint, full, getattr(default, key), table.get(key, {}))
             elif given := self._given(full, hint, table, key):
@@ -281,9 +285,11 @@ def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
         case inspect.BoolType():
             return "true or false"
         case inspect.IntType():
-            words, unbounded = "a whole number", int
+            words = "a whole number"
+            unbounded = int
         case inspect.FloatType():
-            words, unbounded = "a number", float
+            words = "a number"
+            unbounded = float
         case _:
             return "text"
     try:

@@ -279,11 +279,13 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
     yield from _uplink_conflicts(settings)
     for smaller, larger in zip(settings.tiers, settings.tiers[1:], strict=False):
         for key in ("cpu", "memory_mb"):
-            low, high = getattr(smaller, key), getattr(larger, key)
+            low = getattr(smaller, key)
+            high = getattr(larger, key)
             if high < low:
                 text = f"{high} is less than the {low} of [tiers.{smaller.name}]; list tiers from small to large"
                 yield (f"tiers.{larger.name}.{key}", f"tiers.{smaller.name}.{key}"), text
-    limit_s, longest = settings.tasks.time_limit_s, settings.bus.max_time_limit_s
+    limit_s = settings.tasks.time_limit_s
+    longest = settings.bus.max_time_limit_s
     if limit_s > longest:
         timeout_s = settings.bus.consumer_timeout_s
         text = f"{limit_s} is more than {longest:g}, the maximum allowed by [bus] consumer_timeout_s = {timeout_s}"
@@ -306,7 +308,8 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
             schedule.timing()
         except ConfigError as error:
             yield (dotted("schedules", schedule.name),), str(error)
-    timeout_s, drain_s = settings.shutdown.timeout_s, settings.executor.drain_s
+    timeout_s = settings.shutdown.timeout_s
+    drain_s = settings.executor.drain_s
     if timeout_s <= drain_s:
         text = f"{timeout_s} must be greater than [executor] drain_s = {drain_s}; otherwise draining may time out"
         yield ("shutdown.timeout_s", "executor.drain_s"), text
@@ -379,7 +382,8 @@ def _tls_conflicts(tls: TlsSettings) -> Iterator[Conflict]:
 
 
 def _user_conflicts(settings: Settings) -> Iterator[Conflict]:
-    tiers, logins = [tier.name for tier in settings.tiers], dict[str, str]()
+    tiers = [tier.name for tier in settings.tiers]
+    logins = dict[str, str]()
     for user in settings.users:
         unknown = next((role for role in user.roles if role not in ACCESS_ROLES), None)
         existing = ", ".join(ACCESS_ROLES)

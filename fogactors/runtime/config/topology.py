@@ -54,7 +54,8 @@ _DEFAULTS: Final[dict[str, Any]] = {each.name: each.default for each in fields(P
 
 def topology_of(settings: Tables, *, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:
     """Return the combined system and application topology."""
-    system, timeout_s = _system(settings, tier_max_length), settings.bus.consumer_timeout_s
+    system = _system(settings, tier_max_length)
+    timeout_s = settings.bus.consumer_timeout_s
     queues = [_queue_topology(_with_policy(each, settings.policies), timeout_s) for each in settings.queues]
     declared = Topology(
         exchanges=tuple(Exchange(each.name, each.type) for each in settings.exchanges),

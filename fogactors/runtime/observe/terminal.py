@@ -53,5 +53,6 @@ class PlainTable(Table):
         elif isinstance(cell, Text) and not cell.plain.isprintable():
             cell = Text(printable(cell.plain, keep), style=cell.style)
         if isinstance(cell, Text) and not wraps:
-            cell.no_wrap, cell.overflow = True, "ellipsis"
+            cell.no_wrap = True
+            cell.overflow = "ellipsis"
         return cell

@@ -105,7 +105,8 @@ class ParentLink:
             replace(f"hung threads of {cast('WorkerStuck', event).names} hold most of the process's capacity")
 
         program.system.events.subscribe(on_stuck, lambda kind: kind is WorkerStuck)
-        grace_s, dead_s = program.settings.timings.stuck_grace_s, program.settings.heartbeat.loop_dead_s
+        grace_s = program.settings.timings.stuck_grace_s
+        dead_s = program.settings.heartbeat.loop_dead_s
         async with background(partial(StuckWatch(self._liveness, grace_s, dead_s, replace, self.send).run, program)):
             for start in self.assignment.interrupted:
                 with suppress(StoreError):

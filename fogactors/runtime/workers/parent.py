@@ -91,7 +91,8 @@ class ForkServer:
             os.setsid()  # The server must survive a signal to the parent's process group, in order to clean up.
             main(forkserver.serve(theirs))
         theirs.close()
-        self._pid, self._pipe = pid, Pipe(ours)
+        self._pid = pid
+        self._pipe = Pipe(ours)
 
     async def fork(self) -> ForkedProcess:
         """Start a worker process. Raises `WorkerExited`."""
@@ -207,7 +208,8 @@ class Workers:
         self._server = server
         self._manifest = manifest
         self._settings = settings
-        self._shares, self._local = shares, local
+        self._shares = shares
+        self._local = local
         self._reloads = reloads
         self._states = [_ProcessState(index, None if index else first) for index in range(len(shares))]
         self._allocator = Allocator(shares, local, self._send)
@@ -218,7 +220,8 @@ class Workers:
     @asynccontextmanager
     async def running(self, url: str, stopping: Stopping, events: Events) -> AsyncGenerator[None]:
         """Run the processes, and drain them when the block exits. `url` is the URL of `fogactors up`, if any."""
-        self._url, self._stopping = url, stopping
+        self._url = url
+        self._stopping = stopping
         with _shared_memory(len(self._states) * REGION_BYTES) as self._attempts:
             async with ActorSystem(events=events) as self._system:
                 await self._start()
@@ -312,7 +315,8 @@ class Workers:
         state.starts += 1
         state.started_at = loop_time()
         process: Any = state.loaded
-        state.loaded, manifest = None, self._manifest
+        state.loaded = None
+        manifest = self._manifest
         if process is None:
             async with move_on_when(actor.ctx.wait_stop):
                 process, manifest = await load(self._server)
@@ -357,8 +361,10 @@ class Workers:
             liveness.alive_at[0] = inf
             with suppress(OSError):  # The process has exited.
                 socket.send_fds(process.channel.socket, [b"p"], [file.fileno(), self._attempts.fileno()])
-        share, capacity = self._shares[state.index], sum(self._shares[1:], self._shares[0])
-        is_shared, state.process = len(self._shares) > 1, process
+        share = self._shares[state.index]
+        capacity = sum(self._shares[1:], self._shares[0])
+        is_shared = len(self._shares) > 1
+        state.process = process
         given = (state.index + 1, self.instance, self._url, share if is_shared else None, capacity, self._local)
         self._send(state.index, Assignment(*given, state.paused, state.interrupted, self._has_reloaded))
         if is_shared:
@@ -370,7 +376,8 @@ class Workers:
             actor.has_killed = True
             process.send_signal(signal.SIGKILL)
 
-        listen, watch = partial(self._listen, state, process), partial(self._watch_gil, process, liveness)
+        listen = partial(self._listen, state, process)
+        watch = partial(self._watch_gil, process, liveness)
         killers = [partial(kill_after, wait) for wait in (drain, listen, watch)]
         async with background(*killers, partial(self._watch_loop, state, liveness)):
             await process.wait()
@@ -385,7 +392,8 @@ class Workers:
                     case UsageReport():
                         self._allocator.reported(state.index, message, loop_time())
                     case WorkerStatus():
-                        state.status, state.paused = message, message.paused
+                        state.status = message
+                        state.paused = message.paused
                         if message.is_ready:
                             self._has_started = True
                             state.starts = 0
@@ -411,7 +419,9 @@ class Workers:
 
     async def _watch_gil(self, process: ForkedProcess, liveness: Liveness) -> None:
         """Return when a process has not run Python code for too long. `StuckWatch` handles the other cases."""
-        settings, checks, stack = self._settings, 0, None
+        settings = self._settings
+        checks = 0
+        stack = None
         while True:
             await anyio.sleep(CHECK_S)
             # Count the checks instead of reading the clock, because the parent may have been suspended too.
@@ -420,7 +430,8 @@ class Workers:
                 stack = None
                 continue
             if stack is None:
-                stack, name = "\n".join(await process.stacks()), f"a call that holds the GIL in process {process.pid}"
+                stack = "\n".join(await process.stacks())
+                name = f"a call that holds the GIL in process {process.pid}"
                 log_event(loop_blocked(utc_now(), settings.node.name, blocked_s, name, stack))
             process.send_signal(INTERRUPT)
             # If no time limit applied when the process stopped responding, the blocking code has no time limit.

@@ -73,7 +73,8 @@ def largest_local(shares: Sequence[Amount], slots: int) -> Amount:
 
     A larger task could wait for a long time while every process has capacity that is too small to use.
     """
-    slot, part = sum(shares, NONE) * (1 / slots), shares[-1] * 0.25
+    slot = sum(shares, NONE) * (1 / slots)
+    part = shares[-1] * 0.25
     return Amount(max(slot.cpu, part.cpu), max(slot.memory_mb, part.memory_mb))
 
 
@@ -91,7 +92,9 @@ class SharedBudget(Budget):
         self, share: Amount, limit: Amount, local: Amount, send: Callable[[Surplus | UsageReport], None]
     ) -> None:
         super().__init__(share)
-        self.limit, self.owned, self.free = limit, NONE, NONE
+        self.limit = limit
+        self.owned = NONE
+        self.free = NONE
         self._local = local
         self._send = send
         self._is_recalled = False
@@ -118,7 +121,8 @@ class SharedBudget(Budget):
             return
         want, self._want = self._want, None  # The parent may have discarded the request.
         if isinstance(message, Allowance):
-            self.owned, self.free = self.owned + message.amount, self.free + message.amount
+            self.owned = self.owned + message.amount
+            self.free = self.free + message.amount
             if self._is_recalled and want is not None and not message.amount.fits(want.need):
                 self._want = Want(want.need, want.priority)  # The parent keeps a request after granting an alternative.
         else:
@@ -150,7 +154,9 @@ class SharedBudget(Budget):
     def _hand_back(self, amount: Amount, want: Want | None) -> None:
         amount = _at_least_zero(amount)
         if want != self._want or not NONE.fits(amount):
-            self.owned, self.free, self._want = self.owned - amount, self.free - amount, want
+            self.owned = self.owned - amount
+            self.free = self.free - amount
+            self._want = want
             self._send(Surplus(amount, want))
 
 
@@ -204,7 +210,8 @@ class Allocator:
     def offered(self, index: int, offer: Surplus) -> None:
         self.set_responsive(index, True)
         self._owned[index] -= offer.amount
-        known, want = self._wants.get(index), offer.want
+        known = self._wants.get(index)
+        want = offer.want
         if want is None:
             self._wants.pop(index, None)
         else:
@@ -274,8 +281,10 @@ class Allocator:
     def _spread(self) -> dict[int, Amount]:
         """Divide the pool in proportion to how far each process is below its share."""
         lacking = {index: _at_least_zero(self._shares[index] - self._owned[index]) for index in self._responsive}
-        total, pool = sum(lacking.values(), NONE), _at_least_zero(self._pool)
-        cpu, memory = min(1.0, pool.cpu / (total.cpu or 1)), min(1.0, pool.memory_mb / (total.memory_mb or 1))
+        total = sum(lacking.values(), NONE)
+        pool = _at_least_zero(self._pool)
+        cpu = min(1.0, pool.cpu / (total.cpu or 1))
+        memory = min(1.0, pool.memory_mb / (total.memory_mb or 1))
         return {index: Amount(each.cpu * cpu, each.memory_mb * memory) for index, each in lacking.items()}
 
     def _allow(self, index: int, amount: Amount) -> None:

@@ -100,7 +100,8 @@ class StuckWatch:
         self._replace = replace
         self._send = send
         self._loop = asyncio.get_running_loop()
-        self._ticked_at, self._offset_s = inf, self._loop.time() - time.monotonic()
+        self._ticked_at = inf
+        self._offset_s = self._loop.time() - time.monotonic()
         TimeLimits.latest = liveness.deadline
         signal.signal(INTERRUPT, self._interrupt)
 
@@ -128,7 +129,8 @@ class StuckWatch:
         return time.monotonic() + self._offset_s
 
     def _watch_loop(self, stopped: threading.Event, max_s: float) -> None:
-        main, overdue_s = threading.main_thread().ident or 0, 0.0
+        main = threading.main_thread().ident or 0
+        overdue_s = 0.0
         while not stopped.wait(TICK_S):
             self._liveness.alive_at[0] = now = self._now()
             job, deadline = self._blocking_job()
@@ -146,7 +148,8 @@ class StuckWatch:
 
     def _blocking_job(self) -> tuple[asyncio.Task[Any] | None, float]:
         """Return the asyncio task that is running, and the latest time at which its time limit can expire."""
-        job, running = asyncio.current_task(self._loop), TimeLimits.running()
+        job = asyncio.current_task(self._loop)
+        running = TimeLimits.running()
         if job in running:
             return job, running[job]
         # This may be a task that user code has started, or code without a time limit, such as a background job.
@@ -177,7 +180,8 @@ async def _has_long_tasks(program: Program) -> bool:
 
     If threads hang regularly, such a task would otherwise never finish.
     """
-    now, drain_s = program.context.now(), program.settings.executor.drain_s
+    now = program.context.now()
+    drain_s = program.settings.executor.drain_s
     for path in program.executors():
         with suppress(ActorError):
             inspection = await program.system.ref(f"{path}/{EXECUTOR}").ask(Inspect(), timeout=TICK_S)

@@ -50,9 +50,11 @@ def hide_from_other_greenlets(loop: asyncio.AbstractEventLoop) -> None:
         nonlocal saved, suspended
         origin, target = greenlets
         if target is suspended:
-            saved, suspended = _swap(saved), None
+            saved = _swap(saved)
+            suspended = None
         elif target is hub and asyncio._get_running_loop() is loop:
-            saved, suspended = _swap(saved), origin
+            saved = _swap(saved)
+            suspended = origin
         if previous is not None:
             previous(event, greenlets)
 

@@ -189,7 +189,8 @@ class ReadAhead:
         self._last: Callable[[], BlockingHandle[Any] | None] = lambda: None
 
     def add(self, handle: BlockingHandle[T]) -> BlockingHandle[T]:
-        last, self._last = self._last(), (reference := ref(handle))
+        last = self._last()
+        self._last = (reference := ref(handle))
         if last is not None:
             last._next = reference  # pyright: ignore[reportPrivateUsage]
         return handle

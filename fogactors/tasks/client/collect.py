@@ -60,7 +60,8 @@ async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
 
 async def results(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> list[R]:
     """Return the values of the tasks in order. See `Service.results`."""
-    deadline, values = loop_time() + (timeout_s := _seconds(timeout)), list[R]()
+    deadline = loop_time() + (timeout_s := _seconds(timeout))
+    values = list[R]()
     for at, handle in enumerate(handles):
         if handle.prefetched is None:
             await prefetch(read, handles[at : at + BATCH])
@@ -83,7 +84,8 @@ async def completed(read: ReadMany, handles: Sequence[Handle[R]], timeout: Durat
         return at
 
     # A task group cannot span a `yield`. The waits have a deadline, and are cancelled when the generator is closed.
-    done, waits = asyncio.Queue[asyncio.Task[int]](), [asyncio.create_task(wait(at)) for at in unfinished]
+    done = asyncio.Queue[asyncio.Task[int]]()
+    waits = [asyncio.create_task(wait(at)) for at in unfinished]
     for each in waits:
         each.add_done_callback(done.put_nowait)
     try:

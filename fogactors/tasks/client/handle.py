@@ -140,7 +140,8 @@ class Handle(str, Generic[R]):
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
         result = self.prefetched or await self._submitter.wait(self.id, to_seconds(timeout))
-        self._is_read, self.prefetched = True, None
+        self._is_read = True
+        self.prefetched = None
         return result
 
     @overload

@@ -87,9 +87,11 @@ class IdempotencyKeys:
 
         If another submitter has just claimed one of the keys, it is given some time to confirm its claim.
         """
-        keys, own = [scoped_key(self._scope, task) for task in tasks], {task.id for task in tasks}
+        keys = [scoped_key(self._scope, task) for task in tasks]
+        own = {task.id for task in tasks}
         pending = dict(zip(reversed(keys), reversed(tasks), strict=True))  # The first task with each key claims it.
-        claims, deadline = dict[str, Claim](), loop_time() + self._timings.claim_wait_s
+        claims = dict[str, Claim]()
+        deadline = loop_time() + self._timings.claim_wait_s
         while True:
             claims |= await self._claim(pending.values())
             pending = {

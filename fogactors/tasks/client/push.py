@@ -40,7 +40,8 @@ class Push:
     def arrive(self, result: TaskResult | None) -> None:
         """Record a notification. Anyone can publish a token, so a result must also have the task's full ID."""
         if not self._has_arrived and (result is None or result.task_id == self.task_id):
-            self._result, self._has_arrived = result, True
+            self._result = result
+            self._has_arrived = True
             self._arrival.release()
 
     def wait(self) -> TaskResult | None:
@@ -52,7 +53,8 @@ class Push:
 
     def take(self) -> TaskResult | None:
         """Return the pushed result, at most once. Later reads must use the store, where the result can expire."""
-        result, self._result = self._result, None
+        result = self._result
+        self._result = None
         return result
 
 
@@ -73,7 +75,8 @@ class Pushes:
 
     def request(self, task: TaskMessage) -> Push:
         """Request a push for a task that is about to be published. The task must have a generated ID."""
-        task.result_channel, self.is_wanted = self.channel, False
+        task.result_channel = self.channel
+        self.is_wanted = False
         push = self._expected[notification_of(task.id)] = Push(task.id, self._on_wait)
         return push
 

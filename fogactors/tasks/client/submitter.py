@@ -168,7 +168,8 @@ class Submitter:
         self._now = now or store.clock.now
         self._max_body = max_body
         self._history = HistoryWriter(store) if history else None
-        self._idempotency_ttl_s, result_ttl_s = to_seconds(idempotency_ttl_s), to_seconds(result_ttl_s)
+        self._idempotency_ttl_s = to_seconds(idempotency_ttl_s)
+        result_ttl_s = to_seconds(result_ttl_s)
         self._keys = hooks.keys(store, self._idempotency_ttl_s, self._routes.name, timings)
         self._tracker = tracker(bus, store, hooks, result_ttl_s=result_ttl_s, now=self._now)
         self.direct = DirectRoute(
@@ -184,7 +185,8 @@ class Submitter:
         )
         self._waiters = Waiters()
         self._reads = asyncio.Semaphore(MAX_READS)
-        self._has_custom_ids, self._has_waited = asyncio.Event(), asyncio.Event()
+        self._has_custom_ids = asyncio.Event()
+        self._has_waited = asyncio.Event()
         self._unawaited = 0
         self._unfinished = ""
         """The notification token of the latest submission, until that notification arrives."""
@@ -307,7 +309,8 @@ class Submitter:
         return submitted
 
     async def _submit(self, call: TaskCall[R]) -> Handle[R]:
-        task, message = call.task, _correlate(self._message(call))
+        task = call.task
+        message = _correlate(self._message(call))
         self._unfinished = notification_of(message.id)[1]
         has_new_id = not (call.reserved_id or message.hops or message.idempotency_key)
         wants_push = self._pushes.is_wanted and has_new_id and self._store.transport.publishes_after_commit
@@ -379,7 +382,8 @@ class Submitter:
         return await self.direct.payloads.fetch(value)
 
     def _message(self, call: TaskCall[Any]) -> TaskMessage:
-        task, settings = call.task, call.task.settings
+        task = call.task
+        settings = call.task.settings
         self._check_name(task.name)
         return TaskMessage(
             id=call.reserved_id or settings.id or self._ids.new(),
@@ -593,12 +597,15 @@ class Submitter:
         return result
 
     def _note_wait(self) -> None:
-        self._unawaited, self._pushes.is_wanted = 0, True
+        self._unawaited = 0
+        self._pushes.is_wanted = True
 
     async def _wait(self, task_id: str, timeout: float) -> TaskResult:
         self._note_wait()
         (self._has_waited if is_generated(task_id) else self._has_custom_ids).set()
-        scope, unreadable, is_woken = anyio.move_on_after(0 if self._is_closed else timeout), "", False
+        scope = anyio.move_on_after(0 if self._is_closed else timeout)
+        unreadable = ""
+        is_woken = False
         with self._waiters.add(task_id, scope) as waiter, scope:
             if self._unfinished == notification_of(task_id)[1] and timeout >= self._timings.result_poll_s:
                 await self._waiters.sleep(waiter, FIRST_READ_S)  # The result is unlikely to exist yet.
@@ -681,11 +688,9 @@ class Submitter:
         rest_s = self._delay_s(task)
         if rest_s >= RETRY_STEPS_S[0]:
             # Omit the AMQP priority. Messages expire only at the head of a queue, and priorities would reorder them.
-            exchange, key, level = (
-                retry_exchange(step_for(rest_s, RETRY_STEPS_S)),
-                self._routes.retry_routing_key(queue),
-                None,
-            )
+            exchange = retry_exchange(step_for(rest_s, RETRY_STEPS_S))
+            key = self._routes.retry_routing_key(queue)
+            level = None
         message = Message(
             encode(task), type="task", correlation_id=task.correlation_id, priority=level, expiration=expires_s
         )
@@ -751,7 +756,8 @@ class Submitter:
             self._waiters.wake(each for each in self._waiters if was_paused and each.task_id.startswith(channel))
             was_paused = False
 
-        was_paused, retry_s = True, self._timings.retry_s
+        was_paused = True
+        retry_s = self._timings.retry_s
         channels = [DONE + channel] if channel == CUSTOM_CHANNEL else [DONE + channel, DONE + self._pushes.channel]
         while True:
             with anyio.CancelScope() as scope:
@@ -765,10 +771,13 @@ class Submitter:
         Each poll covers a limited number of waiters. The next one follows immediately only if this one found results,
         so the cost depends on the number of results rather than on the number of waiters.
         """
-        known, measured, is_productive = None, -math.inf, False
+        known = None
+        measured = -math.inf
+        is_productive = False
         while True:
             await anyio.sleep(0 if is_productive else self._timings.result_poll_s)
-            waiters, is_productive = self._waiters.next_to_poll(POLL_SIZE), False
+            waiters = self._waiters.next_to_poll(POLL_SIZE)
+            is_productive = False
             try:
                 found = await self._wake_finished(waiters)
                 if loop_time() >= measured + MEMORY_S:

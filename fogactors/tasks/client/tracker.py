@@ -155,7 +155,8 @@ class Tracker:
         try:
             record = await self._record(task_id, name)
             if holder := holder_of(record):
-                task_id, record = holder, await self._record(holder, name)
+                task_id = holder
+                record = await self._record(holder, name)
         except StoreError as unavailable:
             try:
                 notified = _status_of(await self.ask_workers("cancel", task_id, wait_s))
@@ -237,7 +238,8 @@ class Tracker:
             rest_s = deadline - loop_time()
             record = await self.result(task_id)
             if holder := holder_of(record):
-                task_id, record = holder, await self.result(holder)
+                task_id = holder
+                record = await self.result(holder)
             # If the task was replayed after its result was recorded, it may be queued or running.
             if record is not None and await _latest_generation(self._hooks, task_id) <= record.generation:
                 return TaskStatus(

@@ -193,9 +193,11 @@ class TierExecutor(Actor[Any]):
     # -- lifecycle
 
     async def on_start(self) -> None:
-        config, state = self._config, self._state
+        config = self._config
+        state = self._state
         self._emit = emit = self.ctx.system.events.emit  # Skip the wrappers on the hot path.
-        self._now, self._worker = self.ctx.system.clock, config.worker
+        self._now = self.ctx.system.clock
+        self._worker = config.worker
         current_node.set(config.node)  # Set this before creating `Jobs`, which copies the context.
         self._jobs = Jobs(self.ctx.mailbox.put_system)
         self._limits = TimeLimits()
@@ -415,7 +417,9 @@ class TierExecutor(Actor[Any]):
 
     def _step(self) -> None:
         self._is_step_scheduled = False
-        state, now, actions = self._state, self._now(), self._actions
+        state = self._state
+        now = self._now()
+        actions = self._actions
         state.round_trip_s = max(self._bus.round_trip_s, self._store.round_trip.seconds)
         for instruction in state.step(now):
             if isinstance(instruction, tuple):
@@ -513,7 +517,9 @@ class TierExecutor(Actor[Any]):
 
     async def _execute(self, held: HeldTask, slot: TaskSlot) -> Outcome:
         """Run one attempt until it finishes or is interrupted, and return its outcome."""
-        task, source, config = held.task, held.subscription.source, self._config
+        task = held.task
+        source = held.subscription.source
+        config = self._config
         held.started = now = config.now()
         self._emit(
             TaskStarted(
@@ -586,7 +592,8 @@ class TierExecutor(Actor[Any]):
         settled: set[HeldTask] = set()
         with suppress(Exception):  # One task caused this error, and it must not affect the others.
             await self._settler.settle_successes(batch, settled.add)
-        state, now = self._state, self._now()
+        state = self._state
+        now = self._now()
         for held, _ in batch:
             if held in settled:
                 state.settled(held, now)
@@ -747,7 +754,9 @@ def _split_batch(
     succeeded: list[tuple[HeldTask, Succeeded]],
 ) -> tuple[list[tuple[HeldTask, Succeeded]], list[tuple[HeldTask, Succeeded]]]:
     """Split results into the next batch and the rest. The results in a batch have the same time to live."""
-    batch, skipped, size = list[tuple[HeldTask, Succeeded]](), list[tuple[HeldTask, Succeeded]](), 0
+    batch = list[tuple[HeldTask, Succeeded]]()
+    skipped = list[tuple[HeldTask, Succeeded]]()
+    size = 0
     ttl_s = succeeded[0][0].task.result_ttl
     for each in succeeded[:RESULT_BATCH]:
         if size < RESULT_BATCH_BYTES and each[0].task.result_ttl == ttl_s:

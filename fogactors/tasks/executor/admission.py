@@ -54,7 +54,8 @@ class Rejection(Struct, frozen=True):
     task: TaskMessage | None = None
 
     def event(self, worker: str) -> TaskRejected:
-        dead_letter, source = self.dead_letter, self.subscription.source
+        dead_letter = self.dead_letter
+        source = self.subscription.source
         return TaskRejected(
             at=dead_letter.last,
             worker=worker,
@@ -91,7 +92,8 @@ class Admission:
             self._check(task, delivery)
             return self._hold(task, subscription, delivery, now)
         except Exception as error:  # Even an unexpected error must affect only this delivery.
-            info, reason = error_info(error), _REASONS.get(type(error), "rejected")
+            info = error_info(error)
+            reason = _REASONS.get(type(error), "rejected")
             ran = task.attempt - 1 + task.crashes
             dead_letter = from_task(task, delivery, reason, info, attempts=ran, at=self._config.now())
             return Rejection(subscription, delivery, dead_letter, task)
@@ -99,7 +101,9 @@ class Admission:
     def _hold(
         self, task: TaskMessage, subscription: QueueConsumer[HeldTask], delivery: Delivery, now: float
     ) -> HeldTask:
-        definition, tier, is_step = self._definition(task), subscription.source.tier, FLOW in task.id
+        definition = self._definition(task)
+        tier = subscription.source.tier
+        is_step = FLOW in task.id
         limit_s = definition.time_limit_of(task) or self._config.time_limit_s
         if definition.binary:  # Schedules and other clients do not set this field.
             task.binary = definition.binary
@@ -127,10 +131,12 @@ class Admission:
                 outcome = TooLarge(f"the task needs {amount}, but this worker has only {capacity.size}")
         if task.not_before is not None or task.wait_s:
             outcome = self._check_start_time(task, delivery) or outcome
-        hooks, needs_preparation = (), delivery.redelivered or is_always_registered(task)
+        hooks = ()
+        needs_preparation = delivery.redelivered or is_always_registered(task)
         for each in self._hooks:
             if each.applies_to(task, definition):
-                hooks, needs_preparation = (*hooks, each), needs_preparation or each.prepares
+                hooks = (*hooks, each)
+                needs_preparation = needs_preparation or each.prepares
         return HeldTask(
             (task.id, task.generation, task.attempt, task.submission or task.not_before),
             subscription,
@@ -166,7 +172,8 @@ class Admission:
         return Early(rest_s) if rest_s > 0 else None
 
     def _check(self, task: TaskMessage, delivery: Delivery) -> None:
-        size, limit = len(delivery.body), self._config.max_body_bytes
+        size = len(delivery.body)
+        limit = self._config.max_body_bytes
         if size > limit + GROWTH_BYTES:
             # Other clients may publish larger messages. Such a task could run, but could not be retried or
             # dead-lettered.

@@ -126,10 +126,13 @@ class Attempt:
         return outcome
 
     async def _call(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
-        task, definition, limit_s = held.task, held.definition, held.limit_s
+        task = held.task
+        definition = held.definition
+        limit_s = held.limit_s
         decoded, held.arguments = held.arguments, None  # `bind` adds the context and resources to them.
         join(task.correlation_id or task.id, task.id, task.traceparent)
-        policy, is_in_user_code = definition.settings.retry, False
+        policy = definition.settings.retry
+        is_in_user_code = False
         thread = _InThread(self.threads, task.id, slot.abandon_thread) if definition.mode == "thread" else None
         try:
             if definition.mode == "process":
@@ -223,7 +226,9 @@ class Attempt:
         return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)
 
     async def _in_process(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
-        task, definition, interceptor = held.task, held.definition, held.interceptor
+        task = held.task
+        definition = held.definition
+        interceptor = held.interceptor
         outcome = await self.pool.run(
             definition.module,
             definition.name,
@@ -255,7 +260,8 @@ class Attempt:
                     interceptor.reported = outcome.reported
                 if error.type == TaskArgumentError.__name__:
                     return FailedPermanently("bad_arguments", error)
-                policy, is_late = definition.settings.retry, error.type == SoftTimeLimitExceeded.__name__
+                policy = definition.settings.retry
+                is_late = error.type == SoftTimeLimitExceeded.__name__
                 reason = "time_limit" if is_late else "failed"
                 return self._failed(task, policy, error, outcome.retryable, outcome.retry_after_s, reason)
 

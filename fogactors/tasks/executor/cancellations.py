@@ -156,9 +156,11 @@ class Cancellations(Loader):
     async def _load(self) -> None:
         began = loop_time()
         recorded = await self._store.cancelled()
-        self._load_s, self._was_complete = loop_time() - began, True
+        self._load_s = loop_time() - began
+        self._was_complete = True
         # Keep the cancellations that are missing from the store until a check confirms that no data was lost.
-        had_any, self._recorded = bool(self), self._recorded | recorded
+        had_any = bool(self)
+        self._recorded = self._recorded | recorded
         self._changed()
         if not had_any:
             self._loss = self._store.loss.latest
@@ -194,19 +196,22 @@ class Cancellations(Loader):
             return await self.catch_up(emit)
         async with move_on_when(partial(self.catch_up, emit)):
             await anyio.sleep(self._store.round_trip.extend(self._timings.store_timeout_s))
-            replies, offset = 0, self._offset
+            replies = 0
+            offset = self._offset
             while replies < PROBES:
                 await anyio.sleep(1)
                 with suppress(BusError):
                     await self._bus.check(Topology(exchanges=(Exchange(CANCELLATIONS, "fanout"),)))
-                    replies, offset = replies + 1 if offset == self._offset else 0, self._offset
+                    replies = replies + 1 if offset == self._offset else 0
+                    offset = self._offset
             error = f"the stream {CANCELLATIONS} is unavailable"
             emit(CancellationsUnknown(at=self._config.now(), worker=self._config.worker, waits=False, error=error))
         return None
 
     async def catch_up(self, emit: Callable[[object], None] = lambda _: None) -> None:
         """Wait until all earlier cancellations are known, or until the broker connection is lost."""
-        has_warned, quiet_s = False, self._store.round_trip.extend(self._timings.store_timeout_s)
+        has_warned = False
+        quiet_s = self._store.round_trip.extend(self._timings.store_timeout_s)
         async with move_on_when(self.reload):
             await anyio.sleep(quiet_s)
             while self._bus.is_open:
@@ -216,7 +221,8 @@ class Cancellations(Loader):
                     # Retrying cannot fix a missing queue or permission, so do not block all tasks during the outage.
                     waits = not isinstance(error, QueueMissing | AccessRefused)
                     if self._bus.is_open and not has_warned:
-                        has_warned, config = True, self._config
+                        has_warned = True
+                        config = self._config
                         emit(CancellationsUnknown(at=config.now(), worker=config.worker, waits=waits, error=str(error)))
                     if not waits:
                         break

@@ -122,7 +122,8 @@ class CrashCounter:
             False if the attempt must not run, because a later attempt or a newer copy of the message has started.
             With `unless_finished`, also false if the task has any result, or if the request failed.
         """
-        start, has_deadline = self._start_of(held), held.task.deadline is not None and held.task.attempt == 1
+        start = self._start_of(held)
+        has_deadline = held.task.deadline is not None and held.task.attempt == 1
         if has_deadline and not await self.has_started_before(held):
             start = replace(start, is_revocable=True)  # The executor may still have to requeue the task unstarted.
         start = self._registered.setdefault(held, start)

@@ -103,12 +103,15 @@ class HeldTask(Entry, kw_only=True):
         return self.task.attempt - (not self.started) + (self.task.crashes if self.crashes is None else self.crashes)
 
     def adopt(self, redelivery: Self) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        self.subscription, self.delivery, self.since = redelivery.subscription, redelivery.delivery, redelivery.since
+        self.subscription = redelivery.subscription
+        self.delivery = redelivery.delivery
+        self.since = redelivery.since
         self.task = replace(self.task, hops=redelivery.task.hops)
 
     def event_fields(self, worker: str, at: datetime) -> dict[str, Any]:
         """Return the fields that every `TaskEvent` has."""
-        task, source = self.task, self.subscription.source
+        task = self.task
+        source = self.subscription.source
         return {
             "at": at,
             "worker": worker,

@@ -64,7 +64,9 @@ class Inspector:
         return bool(self._state.tasks or self._state.stuck)
 
     def load(self) -> Load:
-        state, size, used = self._state, self._state.budget.size, self._state.budget.owned - self._state.budget.free
+        state = self._state
+        size = self._state.budget.size
+        used = self._state.budget.owned - self._state.budget.free
         return Load(
             tier=self._tier,
             cpu=size.cpu,
@@ -132,7 +134,8 @@ class Inspector:
             review_suspended: Whether to update the known statuses of suspended tasks, instead of reusing them.
         """
         now = self._clock()
-        waiting, running = self._passed_on.statuses(now), dict[str, HeldTaskStatus]()
+        waiting = self._passed_on.statuses(now)
+        running = dict[str, HeldTaskStatus]()
         for held in self._state.tasks | self._state.stuck:
             id_ = held.task.id
             if (previous := known.get(id_)) is None and now - held.since < min_age_s:
@@ -215,7 +218,8 @@ def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
 
 
 def _parameter(name: str, hint: Any, is_required: bool) -> ParameterInfo:
-    info, annotation = types.type_info(hint), inspect.formatannotation(hint).replace("payloads.file.", "")
+    info = types.type_info(hint)
+    annotation = inspect.formatannotation(hint).replace("payloads.file.", "")
     if isinstance(info, types.StructType | types.DataclassType | types.TypedDictType):
         annotation += f" with {', '.join(field.encode_name for field in info.fields)}"
     return ParameterInfo(name, annotation, _KINDS.get(type(info), "json"), is_required)

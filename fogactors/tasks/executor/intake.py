@@ -131,7 +131,8 @@ class Intake:
         if isinstance(error, QueueMissing) and source in self._declarations:
             self._declarations[source].is_done = False
         if not (source.failures or subscription.is_confirmed) and subscription.is_active and self._bus.is_open:
-            at, worker = self._config.now(), self._config.worker
+            at = self._config.now()
+            worker = self._config.worker
             self._emit(
                 QueueUnavailable(
                     at=at, worker=worker, queue_tier=source.tier, priority=source.priority, error=str(error)

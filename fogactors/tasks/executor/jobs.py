@@ -35,7 +35,8 @@ class _GuardedCoroutine:
     def throw(self, error: BaseException) -> Any:
         try:
             if isinstance(error, GeneratorExit):
-                cause, error = error, RuntimeError("an awaited task or thread raised GeneratorExit")
+                cause = error
+                error = RuntimeError("an awaited task or thread raised GeneratorExit")
                 error.__cause__ = cause
             return self._coroutine.throw(error)
         finally:

@@ -44,13 +44,15 @@ class Placements(Loader):
 
     def tier_sources(self) -> list[Source[HeldTask]]:
         """Return the queues of the worker's tiers, which it always consumes from."""
-        priorities, own = self._routes.priorities, self._served[-1]
+        priorities = self._routes.priorities
+        own = self._served[-1]
         sources = [each for tier in self._served for each in self._sources(Placement(tier), is_preferred=tier == own)]
         return sorted(sources, key=lambda source: priorities.index(source.priority))
 
     def add(self, text: str) -> None:
         """Start consuming a placement's tasks if this worker is eligible for them."""
-        placement, config = Placement.parse(text), self._config
+        placement = Placement.parse(text)
+        config = self._config
         if text in self._known or not self._routes.is_on_demand(placement):
             return
         if config.runs_everything or placement.suits(self._served, self._capacity.size, (config.node, *config.labels)):
@@ -68,7 +70,8 @@ class Placements(Loader):
 
     async def reload(self) -> None:
         """Reload the placements after connecting to the broker, because a disconnected worker misses announcements."""
-        self._has_loaded, self._needs_search = False, True
+        self._has_loaded = False
+        self._needs_search = True
         await super().reload()
 
     async def search_broker(self) -> None:
@@ -80,7 +83,8 @@ class Placements(Loader):
         labels = (self._config.node, *self._config.labels)
         while True:
             await self._load_failed.wait()
-            self._load_failed, self._needs_search = anyio.Event(), False
+            self._load_failed = anyio.Event()
+            self._needs_search = False
             classes = size_classes(self._tiers.largest.size, self._capacity.size)
             for size, label in chain(product(self._served, labels), product(classes, ("", *labels))):
                 if (placement := str(Placement(size, label))) not in self._known and await self._exists(placement):
@@ -108,19 +112,22 @@ class Placements(Loader):
             if self._needs_search:
                 self._load_failed.set()
             raise
-        self._has_loaded, self._needs_search = True, False
+        self._has_loaded = True
+        self._needs_search = False
         for placement in sorted(stored):
             self.add(placement)
         for placement in self._known - stored:
             await self._store.join(key, placement)
 
     def _sources(self, placement: Placement, *, is_preferred: bool) -> list[Source[HeldTask]]:
-        size, least = self._capacity.size, placement.least or Amount(0, 0)
+        size = self._capacity.size
+        least = placement.least or Amount(0, 0)
         tier = self._tiers.largest if placement.least else self._tiers.get(placement.size)
         need = self._capacity.need(tier, least.cpu or None, least.memory_mb or None)
         # Labeled and larger tasks take precedence, because fewer workers can run them. Size classes rank above the
         # largest tier.
-        names, share = self._tiers.names, min(1.0, max(least.cpu / size.cpu, least.memory_mb / size.memory_mb))
+        names = self._tiers.names
+        share = min(1.0, max(least.cpu / size.cpu, least.memory_mb / size.memory_mb))
         precedence = names.index(tier.name) + share + (len(names) + 1 if placement.label else 0)
         return [
             Source(

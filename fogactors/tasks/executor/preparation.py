@@ -91,7 +91,8 @@ def _check_crashes(held: HeldTask) -> Outcome | None:
 
 async def check_deadline(now: datetime, store: GuardedStore, crashes: CrashCounter, held: HeldTask) -> Outcome | None:
     """Return an outcome if a task missed the deadline for its first start, or if only the store could rule that out."""
-    task, clock = held.task, store.clock
+    task = held.task
+    clock = store.clock
     if expired_outcome(task, now, clock) and not clock.knows(task.clock_offset):
         await store.read_clock()
     if (expired := expired_outcome(task, now, clock)) is None:

@@ -84,7 +84,8 @@ class Quarantine:
 
     def tick(self) -> None:
         """Report to the store which tasks succeed on this worker, and review the queues whose tasks keep failing."""
-        now, tick_s = self._config.now(), self._timings.executor_tick_s
+        now = self._config.now()
+        tick_s = self._timings.executor_tick_s
         running = defaultdict[Source[HeldTask], list[str]](list)
         for held in self._state.tasks:
             if held.stage in STARTED and held.started and 0.5 < (now - held.started).total_seconds() / tick_s < MEMORY:
@@ -120,7 +121,8 @@ class Quarantine:
 
     async def _compare(self, source: Source[HeldTask]) -> None:
         """Check whether a queue's failing tasks succeed on other workers, and whether the queue has other consumers."""
-        record, has_others = self._records[source], False
+        record = self._records[source]
+        has_others = False
         vouched: list[str] | None = None
         with anyio.move_on_after(self._round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))
@@ -135,14 +137,16 @@ class Quarantine:
 
     def _apply(self, source: Source[HeldTask]) -> None:
         """Carry out the current decision about a queue, and log any change."""
-        record, queue = self._records[source], source.queue
+        record = self._records[source]
+        queue = source.queue
         (self._state.block if record.is_paused else self._state.unblock)(FAILING, source)
         (self.suspects.add if record.is_backing_off else self.suspects.discard)(source)
         self._changed()
         if record.is_quarantined == source.is_quarantined:
             return
         source.is_quarantined = record.is_quarantined
-        at, worker = self._config.now(), self._config.worker
+        at = self._config.now()
+        worker = self._config.worker
         if record.is_quarantined:
             names = ", ".join(sorted(record.streak))
             self._emit(

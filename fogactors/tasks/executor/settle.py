@@ -221,9 +221,11 @@ class Settler:
     async def _cancel(self, held: HeldTask, outcome: Cancelled) -> None:
         result = self._result(held, "cancelled")
         if outcome.with_flow:
-            result.code, result.note = "flow_cancelled", "its flow was cancelled"
+            result.code = "flow_cancelled"
+            result.note = "its flow was cancelled"
         elif outcome.may_resume:
-            result.code, result.note = "flow_failed", "its flow had failed"
+            result.code = "flow_failed"
+            result.note = "its flow had failed"
         if await self._write(result) == "duplicate" and await self._store.earlier_outcome(held.task) != Cancelled():
             self._emit(DuplicateResult(**self._event_fields(held)))
         else:  # The caller of `cancel` may have stored the result, but it has not been published.
@@ -306,13 +308,15 @@ class Settler:
 
         A mismatched task waits for at most `unknown_for_s`. Its message carries the sum of its delays so far.
         """
-        task, at = held.task, self._config.now()
+        task = held.task
+        at = self._config.now()
         if held.may_have_run and (earlier := await self._store.earlier_outcome(task)):
             return earlier
         if expired := await check_deadline(at, self._store, self._crashes, held):
             return expired
         if isinstance(outcome, TooLarge):
-            reason, delay_s = outcome.reason, backoff_for_hops(task.hops)
+            reason = outcome.reason
+            delay_s = backoff_for_hops(task.hops)
             await self._requeue_copy(held, delay_s)
         elif (rest_s := self._config.unknown_for_s - task.unknown_s) <= 0:
             error = TaskArgumentError(unmatched(outcome.reason, task.unknown_s))
@@ -322,7 +326,8 @@ class Settler:
                 fields = self._event_fields(held)
                 self._emit(TaskUnknown(**fields, timeout_s=self._config.unknown_for_s, mismatch=outcome.reason))
             detail = f" with these arguments ({outcome.reason})" if outcome.reason else ""
-            reason, delay_s = f"it does not recognize this task{detail}", next_delay_s(task.unknown_s)
+            reason = f"it does not recognize this task{detail}"
+            delay_s = next_delay_s(task.unknown_s)
             await self._requeue_copy(held, min(rest_s, delay_s), unknown_s=task.unknown_s + min(rest_s, delay_s))
         self.passed_on.add(held, reason, delay_s, at, loop_time(), is_unknown=isinstance(outcome, Mismatch))
         return None
@@ -358,7 +363,8 @@ class Settler:
         return recorded or "recorded"
 
     def _announce_result(self, held: HeldTask, result: TaskResult) -> None:
-        task, source = held.task, held.subscription.source
+        task = held.task
+        source = held.subscription.source
         self._emit(
             TaskFinished(
                 at=result.finished,
@@ -443,7 +449,8 @@ class Settler:
         )
         result.submission = task.submission
         if done is not None and done.flow_id:
-            result.code, result.see = "returned_flow", done.flow_id
+            result.code = "returned_flow"
+            result.see = done.flow_id
         return result
 
     def _event_fields(self, held: HeldTask) -> dict[str, Any]:

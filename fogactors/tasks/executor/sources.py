@@ -213,7 +213,8 @@ class Source(Generic[T]):
             return [CloseChannel(subscription)]
         if not subscription.is_active:
             return [Unsubscribe(subscription)]
-        replaced, subscription.replaces = subscription.replaces, ()
+        replaced = subscription.replaces
+        subscription.replaces = ()
         if not replaced and self.credit > 0:
             self.expected_until = now + FIRST_DELIVERY_S
         return self.unsubscribe(replaced)
@@ -232,7 +233,8 @@ class Source(Generic[T]):
         """Record that a consumer could not be started, or that its channel can no longer be used."""
         subscription.is_lost = True
         if self._deactivate(subscription) and not self.active:
-            self.must_subscribe, self.expected_until = True, -math.inf
+            self.must_subscribe = True
+            self.expected_until = -math.inf
         if not subscription.is_confirmed and not subscription.is_closed:
             self.retry_at = now + min(FIRST_RETRY_S * 2 ** min(self.failures, 10), MAX_RETRY_S)
             self.failures += 1

@@ -284,9 +284,12 @@ class WorkerState(Generic[T]):
 
     def connected(self, now: float) -> None:
         """Start consuming. Even a full worker subscribes, so that it can match redeliveries to its running attempts."""
-        self.is_connected, self._connected_at = True, now
+        self.is_connected = True
+        self._connected_at = now
         for source in self.sources:
-            source.must_subscribe, source.retry_at, source.failures = True, -math.inf, 0
+            source.must_subscribe = True
+            source.retry_at = -math.inf
+            source.failures = 0
 
     def disconnected(self, now: float) -> None:
         """Record that the broker connection and all of its deliveries have been lost."""
@@ -519,8 +522,10 @@ class WorkerState(Generic[T]):
         for source in self.sources:
             if source.waiting or source.is_returning:
                 self._return_if_overdue(source, now)
-        self._utilization, self._stepped_at = self.budget.utilization, now
-        instructions, self._instructions = self._instructions, []
+        self._utilization = self.budget.utilization
+        self._stepped_at = now
+        instructions = self._instructions
+        self._instructions = []
         return instructions
 
     def _report_usage(self, now: float) -> None:
@@ -540,7 +545,8 @@ class WorkerState(Generic[T]):
         for source in self.sources:
             refusal = self._refusal(source) if self._blocks or source.blocks or source.is_paused else None
             if refusal != source.refusal:
-                source.refusal, source.must_subscribe = refusal, True
+                source.refusal = refusal
+                source.must_subscribe = True
                 if refusal is not None:
                     self._start_returning(source)
             if refusal is not None or not self.is_connected:
@@ -560,7 +566,8 @@ class WorkerState(Generic[T]):
 
     def _start_tasks(self, contenders: list[Source[T]], now: float) -> None:
         """Allocate free capacity to suspended tasks first, and then to the queues in the order set by the policy."""
-        budget, policy = self.budget, self._policy
+        budget = self.budget
+        policy = self._policy
         if self._resume_tasks(now) and self.suspect is not None:
             self._start_suspect(self.suspect, now)
         if (task := self.suspect or self._next_to_resume()) is not None:
@@ -578,7 +585,9 @@ class WorkerState(Generic[T]):
         if budget.deferred:
             contenders = self._without_deferred(contenders, now)
         free = budget.free if budget.is_turn_of(self) else _NOTHING
-        undecided, want, awaited = contenders.copy(), None, NONE
+        undecided = contenders.copy()
+        want = None
+        awaited = NONE
         while undecided:
             source, blockers = policy.choose(undecided, free)
             if source is None:
@@ -591,7 +600,8 @@ class WorkerState(Generic[T]):
                 want = Want(first.need, first.priority, tuple((each.need, each.priority) for each in smaller))
                 break
             if not source.waiting:
-                before, free = free, self._request(source, free, now)
+                before = free
+                free = self._request(source, free, now)
                 awaited += source.need if free == before else NONE
                 undecided.remove(source)
                 continue
@@ -639,7 +649,8 @@ class WorkerState(Generic[T]):
         task = source.waiting.popleft()
         task.dequeued_at = now
         source.starts += 1
-        source.started_at, source.returned_at = now, -math.inf
+        source.started_at = now
+        source.returned_at = -math.inf
         self._reserve(task)
         if task.needs_preparation:
             self._move(task, "prepare")
@@ -759,7 +770,8 @@ class WorkerState(Generic[T]):
 
     def _start_returning(self, source: Source[T]) -> None:
         self._instructions += source.unsubscribe(source.active)
-        source.is_returning, source.expected_until = True, -math.inf
+        source.is_returning = True
+        source.expected_until = -math.inf
         # Start again with a minimal prefetch. Fetching the same backlog again would change the order of the tasks.
         source.rate = source.starts = source.lookahead = 0
 
@@ -781,10 +793,13 @@ class WorkerState(Generic[T]):
 
     def _adjust_prefetch(self, now: float) -> None:
         """Measure each queue's throughput, and replace any consumers whose prefetch is too high or too low for it."""
-        elapsed_s, self._measured_at = now - self._measured_at, now
-        utilization, self._busy_s = self._busy_s / elapsed_s, 0.0
+        elapsed_s = now - self._measured_at
+        self._measured_at = now
+        utilization = self._busy_s / elapsed_s
+        self._busy_s = 0.0
         for source in self.sources:
-            source.rate, source.starts = max(source.starts / elapsed_s, source.rate / 2), 0
+            source.rate = max(source.starts / elapsed_s, source.rate / 2)
+            source.starts = 0
             slots = self._slots_for(source)
             if self._refill_s:
                 wanted = adjust_remote_lookahead(source, slots, utilization, self._refill_s)

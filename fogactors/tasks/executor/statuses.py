@@ -77,7 +77,8 @@ class StatusWriter:
         return self._reporter.statuses(self._known, self._timings.status_s, review_suspended=is_review_due)
 
     async def _write(self, statuses: Mapping[str, HeldTaskStatus]) -> None:
-        now, ttl_s = loop_time(), self._timings.status_ttl_s
+        now = loop_time()
+        ttl_s = self._timings.status_ttl_s
         if is_renewal_due := now >= self._renew_at:
             self._renew_at = now + ttl_s / 3
         updates = [StatusUpdate(id_, version) for id_, version in self._versions.items() if id_ not in statuses]

@@ -30,7 +30,8 @@ class StuckThreads:
     def check(self) -> None:
         """Check whether hung threads hold most of the capacity."""
         # A thread that was cancelled, or that has only just exceeded its time limit, may still finish.
-        config, now = self._config, self._config.now()
+        config = self._config
+        now = self._config.now()
         hung = [
             held
             for held in self._state.stuck

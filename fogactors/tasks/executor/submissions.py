@@ -72,7 +72,8 @@ class Submissions(ExecutorHooks):
         return task.submission is not None
 
     async def acquire(self, held: HeldTask) -> Outcome | None:
-        store, is_once = self._executor.guarded, held.definition.at_most_once
+        store = self._executor.guarded
+        is_once = held.definition.at_most_once
         if any(map(self._executor.is_cancelled, held.task.revocations)):
             return Cancelled()
         state = await self._claim(held)
@@ -130,7 +131,8 @@ class Submissions(ExecutorHooks):
     async def _report(self, aborted: Aborted) -> None:
         if (report := self._executor.registry.on_abort) is None:
             return
-        _pins, limiter = None, anyio.CapacityLimiter(math.inf)
+        _pins = None
+        limiter = anyio.CapacityLimiter(math.inf)
         try:
             with anyio.move_on_after(REPORT_S), suppress(FogError):
                 _pins = await self._executor.payloads.fetch(aborted.task.args)

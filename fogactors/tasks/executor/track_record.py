@@ -93,7 +93,8 @@ class TrackRecord:
     def failed(self, name: str) -> None:
         self._failures[name] += 1
         self.streak[name] += 1
-        self._failed_at, self._has_new_failures = self._now, True
+        self._failed_at = self._now
+        self._has_new_failures = True
 
     def try_start(self) -> bool:
         """Return whether a task may start. After a pause, one task runs as a probe and the queue is paused again."""
@@ -157,7 +158,10 @@ class TrackRecord:
             self._resume()
 
     def _start_pause(self, ticks: int) -> None:
-        self._pause, self._probe_at = ticks, self._now + ticks
+        self._pause = ticks
+        self._probe_at = self._now + ticks
 
     def _resume(self) -> None:
-        self._pause, self.is_quarantined, self._has_new_failures = 0, False, False
+        self._pause = 0
+        self.is_quarantined = False
+        self._has_new_failures = False

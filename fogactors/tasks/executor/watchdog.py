@@ -83,7 +83,8 @@ class Watchdog:
                 await self._check(source)
 
     async def _check(self, source: Source[Any]) -> None:
-        received, config = source.received, self._config
+        received = source.received
+        config = self._config
         has_capacity = source.credit > 0 and all(each.is_confirmed for each in source.active)
         seen, ask = check_silence(loop_time(), received, has_capacity, self._seen.get(source), config.watchdog_s)
         self._seen[source] = seen

@@ -47,7 +47,8 @@ _get_logger: Final = cache(logging.getLogger)
 
 def log_event(event: object, level: int | None = None) -> None:
     """Log an event at `level`, which defaults to the event's own level. This function is thread-safe."""
-    logger, level = _get_logger(getattr(event, "logger", _ACTORS)), level or _LEVELS[getattr(event, "level", "info")]
+    logger = _get_logger(getattr(event, "logger", _ACTORS))
+    level = level or _LEVELS[getattr(event, "level", "info")]
     if logger.isEnabledFor(level):
         _log(logger, level, event)
 
@@ -163,7 +164,8 @@ def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> N
     # errors cannot be logged, and must not cancel the event subscription or crash the code that emitted the event.
     with traced(getattr(event, "traceparent", None)), suppress(Exception):
         record = logger.makeRecord(logger.name, level, __file__, 0, f"{name} %s", (format_fields(fields),), None)
-        record.event, record.fields = name, fields
+        record.event = name
+        record.fields = fields
         if error is not None and (trace or name in _PERMANENT):
             record.exc_info = (type(error), error, error.__traceback__)
         if error is not None and trace:
@@ -189,9 +191,11 @@ def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
         value = getattr(event, name)
         if isinstance(value, Exit):
             fields["exit"] = value.kind
-            name, value = "error", value.error
+            name = "error"
+            value = value.error
         if isinstance(value, BaseException):
-            error, info = value, error_info(value)
+            error = value
+            info = error_info(value)
             fields["traceback"], value = info.traceback, brief(info)
         elif isinstance(value, ErrorInfo):
             if value.traceback:
@@ -200,7 +204,8 @@ def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
         elif isinstance(value, float):
             value = round(value, 4)
         elif name == "traceparent":
-            name, value = "trace_id", trace_id(value)
+            name = "trace_id"
+            value = trace_id(value)
         elif name == "path" and isinstance(event, ActorEvent):
             name = "actor"
         if value is not None and name != "at":

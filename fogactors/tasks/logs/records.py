@@ -107,9 +107,11 @@ class _FieldFormatter(logging.Formatter):
     def _parts(self, record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
         """Return a log record's event name and fields. The fields include `extra` values and the traceback."""
         if (fields := _event_fields(record)) is not None:
-            event, fields = vars(record)["event"], dict(fields)
+            event = vars(record)["event"]
+            fields = dict(fields)
         else:
-            event, fields = _RECORD, {"logger": record.name, "message": _plain(record.getMessage())}
+            event = _RECORD
+            fields = {"logger": record.name, "message": _plain(record.getMessage())}
             fields |= {
                 key: _plain(value) for key, value in vars(record).items() if key not in _NO_EXTRA and value != ""
             }

@@ -86,7 +86,8 @@ def content_id(content: bytes | memoryview | Path) -> str:
 
     size = content.stat().st_size if isinstance(content, Path) else len(content)
     with ThreadPoolExecutor(4) as pool:
-        starts, is_parallel = range(0, size, _CHUNK_BYTES), size > REHASHED_BYTES and not is_simulated()
+        starts = range(0, size, _CHUNK_BYTES)
+        is_parallel = size > REHASHED_BYTES and not is_simulated()
         digests = pool.map(digest, starts) if is_parallel else map(digest, starts)
         return hashlib.sha256(b"".join(digests)).hexdigest()[:32]
 
@@ -167,7 +168,8 @@ class Cache:
 
     def entry(self, payload_id: str, lease_s: float = 0.0) -> Path:
         """Create a payload's directory if necessary, mark it as used, and return it."""
-        path, used = self.root / payload_id, time() + lease_s
+        path = self.root / payload_id
+        used = time() + lease_s
         self.root.mkdir(0o700, parents=True, exist_ok=True)
         path.mkdir(exist_ok=True)
         if lease_s or path.stat().st_mtime < used:
@@ -436,7 +438,8 @@ class Pin:
     """A guard that prevents the eviction of a cache entry for as long as the guard is referenced."""
 
     def __init__(self, cache: Cache, payload_id: str) -> None:
-        self._cache, self._id = cache, payload_id
+        self._cache = cache
+        self._id = payload_id
         cache.pin(payload_id, 1)
 
     def __enter__(self) -> None:

@@ -343,7 +343,9 @@ class Payloads:
         """Start an upload. If memory is short, wait in line for as long as the uploads ahead make progress."""
         request = partial(self.index.start, reference, lease, self._ttl_s(lease), has_url=bool(self.config.url))
         start = partial(self._retry, "start", lambda: request(random_hex(4)))
-        started, kind, line = loop_time(), lease.kind, self._waiting_lines[lease.kind]
+        started = loop_time()
+        kind = lease.kind
+        line = self._waiting_lines[lease.kind]
         if not line.locked() and isinstance(reply := await start(), StoredCopy):
             return reply
         # The payloads of events are freed only when they expire, so a long wait would not help an event.
@@ -456,16 +458,15 @@ class Payloads:
         backend = self.backend(copy.location)
         await self.keeper.count(reference.size)
         with writing(cache.root):
-            size, draft = backend.part_bytes, cache.entry(reference.id) / "partial"
+            size = backend.part_bytes
+            draft = cache.entry(reference.id) / "partial"
             draft.touch()
             draft.chmod(0o644)  # An interrupted download may already have sealed it.
             numbers = _numbers(reference, size)
             numbers = numbers[min(draft.stat().st_size // size, len(numbers) - 1) :]
             os.truncate(draft, numbers[0] * size)
-        advance, written = (
-            _progress("download", reference, numbers[0] * size),
-            defaultdict[int, asyncio.Event](asyncio.Event),
-        )
+        advance = _progress("download", reference, numbers[0] * size)
+        written = defaultdict[int, asyncio.Event](asyncio.Event)
         written[numbers[0] - 1].set()
 
         async def wait_for_space(number: int) -> None:
@@ -578,7 +579,8 @@ def _checked(reference: Reference, number: int, part_bytes: int, part: bytes | N
     """Return the data of a part. Raises `PayloadLost` if the part is missing or corrupt."""
     if part is None:
         raise PayloadLost(f"a payload ({reference}) {MISSING}")
-    data, checksum = memoryview(part)[:-CHECKSUM_BYTES], bytes(memoryview(part)[-CHECKSUM_BYTES:])
+    data = memoryview(part)[:-CHECKSUM_BYTES]
+    checksum = bytes(memoryview(part)[-CHECKSUM_BYTES:])
     if checksum != _checksum(reference, number, data) or len(data) != min(
         part_bytes, reference.size - number * part_bytes
     ):
@@ -587,7 +589,8 @@ def _checked(reference: Reference, number: int, part_bytes: int, part: bytes | N
 
 
 def _write_part(path: Path, reference: Reference, number: int, part_bytes: int, part: bytes | None) -> None:
-    start, data = number * part_bytes, _checked(reference, number, part_bytes, part)
+    start = number * part_bytes
+    data = _checked(reference, number, part_bytes, part)
     with path.open("r+b") as stream:
         stream.seek(start)
         stream.write(data)

@@ -66,7 +66,8 @@ class PayloadReaper(Actor[None]):
                 with anyio.move_on_after(self._timings.budget_s):
                     await self._is_short.wait()
                 self._is_short.clear()
-                shortages, self._shortages = list(self._shortages.values()), {}
+                shortages = list(self._shortages.values())
+                self._shortages = {}
                 with suppress(StoreError):  # The heartbeat reports an outage of the store.
                     for shortage in shortages or [None]:
                         await self._free(shortage)

@@ -134,7 +134,8 @@ def decode_arguments(codec: Arguments, raw: Raw | bytes) -> tuple[tuple[Any, ...
     if not has_references(raw):
         return codec.decode(raw)
     codec.ready()
-    members, attached = split_json(bytes(raw)), dict[str, Any]()
+    members = split_json(bytes(raw))
+    attached = dict[str, Any]()
     for name, parameter in codec.parameters.items():
         if (value := _attach_binary(members.get(name, b""), parameter.type)) is not None:
             attached[name], members[name] = value, to_json(_empty(type(value).__name__))
@@ -222,7 +223,8 @@ def _detach_binary(value: Any) -> bytes:
 
 def _attach_binary(raw: bytes, annotation: Any) -> Any:
     """Return the value if `raw` is a single reference to binary data of the annotated type, and otherwise `None`."""
-    found, name = find_references(raw) if raw.startswith(b'"') else [], binary_type(annotation)
+    found = find_references(raw) if raw.startswith(b'"') else []
+    name = binary_type(annotation)
     if not (found and name and found[0].kind == "bytes"):
         return None
     with local_cache().require(found[0]).open("rb") as stream:

@@ -78,7 +78,8 @@ class Channel:
     @contextmanager
     def running(self, job: RunTask) -> Generator[None]:
         """Allow requests inside the `with` block. The worker reads the pipe only while a task is running."""
-        self.job, self._progress_at = job, 0.0
+        self.job = job
+        self._progress_at = 0.0
         try:
             yield
         finally:

@@ -259,7 +259,8 @@ def _capture_output() -> None:
 def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
     _capture_output()
     renew_capture()
-    policy, interceptor = _DEFAULT_POLICY, None
+    policy = _DEFAULT_POLICY
+    interceptor = None
     try:
         definition = _find(job.module, job.name)
         policy = definition.settings.retry
@@ -275,7 +276,8 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
             return ResourceFailed(str(error))
         context = copy_context()  # Do not let context variables leak into the next task.
         context.run(join, job.about.correlation_id, job.about.id, job.traceparent)
-        call, interceptor = partial(_call, definition, args, kwargs), _intercept(job, policy)
+        call = partial(_call, definition, args, kwargs)
+        interceptor = _intercept(job, policy)
         returned = context.run(call) if interceptor is None else context.run(interceptor.call, call)
         if isinstance(returned, Outline):
             return Done(nodes=returned.nodes)

@@ -129,13 +129,15 @@ class ForkedProcess:
         self._lifeline = lifeline
         self._dumps = dumps
         self._group = ProcessGroup(pid)
-        self._waiting, self._dumping = asyncio.Lock(), asyncio.Lock()
+        self._waiting = asyncio.Lock()
+        self._dumping = asyncio.Lock()
 
     @classmethod
     async def fork(cls, server: Pipe) -> ForkedProcess:
         """Start a process. Raises `EOFError` if the server has exited, or `OSError` if it cannot fork."""
         with ExitStack() as ours, ExitStack() as theirs:
-            pipes, descriptors = list[Pipe](), list[int]()
+            pipes = list[Pipe]()
+            descriptors = list[int]()
             for _ in range(3):
                 near, far = socket.socketpair()
                 pipes.append(Pipe(near))

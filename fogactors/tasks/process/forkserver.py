@@ -85,7 +85,8 @@ def serve(requests: socket.socket) -> socket.socket:
 class _Server:
     def __init__(self, requests: socket.socket) -> None:
         self._requests = requests
-        self._client, self._pid = os.getppid(), os.getpid()
+        self._client = os.getppid()
+        self._pid = os.getpid()
         self._children: dict[int, _Child] = {}
         self._wakeup, self._waker = socket.socketpair()
         self._selector = selectors.PollSelector()

@@ -93,7 +93,8 @@ class MemoryWatch:
     """A monitor that enforces a running task's memory limit. The limit is in MiB and covers the whole process tree."""
 
     def __init__(self, tree: ProcessTree, name: str, limit_mb: float, timings: Timings, before_mb: float = 0.0) -> None:
-        self._min_s, self._max_s = timings.memory_check_min_s, timings.memory_check_max_s
+        self._min_s = timings.memory_check_min_s
+        self._max_s = timings.memory_check_max_s
         self._tree = tree
         self._name = name
         self._limit_mb = limit_mb

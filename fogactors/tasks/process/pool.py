@@ -109,7 +109,8 @@ class _Child:
             ChildCrashed: The process exited or closed its pipe.
             MemoryLimitExceeded: The process exceeded the memory limit that `watch` enforces.
         """
-        frame, channel = encode(command), self.process.channel
+        frame = encode(command)
+        channel = self.process.channel
         try:
             await channel.send(frame)
             while True:
@@ -327,7 +328,8 @@ class ProcessPool:
             except BaseException:
                 await self._destroy(child)
                 raise
-            child.jobs, child.task_id = child.jobs + 1, ""
+            child.jobs = child.jobs + 1
+            child.task_id = ""
             if isinstance(outcome, Failed) and outcome.error.type == SoftTimeLimitExceeded.__name__:
                 child.is_reusable = False  # The interrupted task may have left programs running.
             if self._closed or not child.is_reusable or child.jobs >= self._recycle_after:
@@ -414,7 +416,8 @@ class ProcessPool:
         for module in (*preloaded, job.module):
             if module in child.loaded:
                 continue
-            before_mb, reply = child.measure(), None
+            before_mb = child.measure()
+            reply = None
             limit_s = self._template.import_s
             with anyio.move_on_after(limit_s):
                 reply = await child.ask(ImportModule(module), _watch(child, job, memory_mb))
@@ -436,7 +439,8 @@ class ProcessPool:
         for name in resources:
             if name in child.resource_mb:
                 continue
-            before_mb, reply = child.measure(), None
+            before_mb = child.measure()
+            reply = None
             with anyio.move_on_after(limit_s):
                 reply = await child.ask(OpenResource(job.module, job.name, name), _watch(child, job, memory_mb))
             if reply is None:

@@ -79,7 +79,8 @@ class RequestRelay:
             if isinstance(operation, GetStep):
                 return await self._steps.get(operation.task_id, operation.name)
             return await self._steps.put(operation.task_id, operation.name, operation.value)
-        name, own = operation.service, self._service
+        name = operation.service
+        own = self._service
         if (service := own if own is not None and own.name == name else services.get(name)) is None:
             raise ConfigError(f"the worker has not imported service {name}; import it at the top of the task's module")
         result = await service.perform(operation)

@@ -26,7 +26,9 @@ def soft_time_limit(seconds: float | None, kind: type[Exception] = SoftTimeLimit
         yield
         return
 
-    is_pending, finished, main = True, threading.Event(), threading.get_ident()
+    is_pending = True
+    finished = threading.Event()
+    main = threading.get_ident()
 
     def interrupt(_signal: int, frame: FrameType | None) -> None:
         nonlocal is_pending

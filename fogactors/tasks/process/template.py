@@ -86,7 +86,8 @@ class Template:
 
     async def close(self) -> None:
         """Stop the process, which kills any remaining children."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             self._pipe.close()
             await _wait(process, self._timings.process_exit_s)

@@ -340,7 +340,8 @@ class MessageQueueClient:
         if not 1 <= prefetch_count <= 65_535:
             raise ConfigError(f"prefetch_count must be from 1 to 65535, not {prefetch_count}")
         check_can_consume("consume")
-        channel, actor_id = PikaChannel(self), f"consumer-{random_hex(16)}"
+        channel = PikaChannel(self)
+        actor_id = f"consumer-{random_hex(16)}"
         inbox: queues.SimpleQueue[Delivery] = queues.SimpleQueue()  # gevent may replace this class after the import.
 
         async def start(session: Session) -> None:
@@ -449,7 +450,8 @@ class _Connection(Facade[Session]):
 
     def __init__(self, url: str, name: str) -> None:
         super().__init__()
-        self._url, self._name = url, name
+        self._url = url
+        self._name = name
 
     def __repr__(self) -> str:
         return f"MessageQueueClient {self._name}"
@@ -463,7 +465,9 @@ class _Consumer(ConsumerActor):
 
     def __init__(self, bus: Bus, queue: str, prefetch: int, inbox: queues.SimpleQueue[Delivery]) -> None:
         super().__init__(bus)
-        self._queue, self._prefetch, self._inbox = queue, prefetch, inbox
+        self._queue = queue
+        self._prefetch = prefetch
+        self._inbox = inbox
 
     async def on_start(self) -> None:
         with suppress(Empty):  # Discard messages prefetched on the previous connection. The broker redelivers them.
@@ -492,7 +496,8 @@ def _view(delivery: Delivery, *names: str, **extra: object) -> SimpleNamespace:
 def _message(body: bytes, properties: object) -> Message:
     """Create a message from a body and `pika.BasicProperties`. Unsupported properties raise `ConfigError`."""
     given = {name: value for name, value in vars(properties).items() if value is not None} if properties else {}
-    persistent, expiration_ms = given.pop("delivery_mode", None) != 1, given.pop("expiration", None)
+    persistent = given.pop("delivery_mode", None) != 1
+    expiration_ms = given.pop("expiration", None)
     if unsupported := sorted(given.keys() - _PROPERTIES):
         raise ConfigError(f"unsupported message properties: {', '.join(unsupported)}; move their values into the body")
     expiration = None if expiration_ms is None else int(expiration_ms) / 1000

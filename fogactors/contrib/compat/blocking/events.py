@@ -56,7 +56,10 @@ class BlockingSubscription:
     """
 
     def __init__(self, bus: EventBus, inner: Subscription) -> None:
-        self.pattern, self.group, self.queue, self.stats = inner.pattern, inner.group, inner.queue, inner.stats
+        self.pattern = inner.pattern
+        self.group = inner.group
+        self.queue = inner.queue
+        self.stats = inner.stats
         self.inner = inner
         self._bus = bus
 

@@ -189,7 +189,9 @@ class RPCClient(ClientMixin[AsyncRPCClient]):
             CallTimeout: No reply arrived before the timeout. This error is also a `TimeoutError`.
             RemoteError: The handler raised an exception. See `fogactors.RPCClient.call` for other errors.
         """
-        started, waited, timeout = time.monotonic(), 0.0, to_seconds(timeout)
+        started = time.monotonic()
+        waited = 0.0
+        timeout = to_seconds(timeout)
         while True:
             try:
                 return self.ask(

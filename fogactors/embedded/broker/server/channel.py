@@ -218,7 +218,8 @@ class ServerChannel:
     def _publish(self, body: bytes) -> bool:
         """Publish the received message. Return false if a full queue rejected it."""
         exchange, key, mandatory = publishing = cast("tuple[str, str, bool]", self._publishing)
-        header, self._publishing = self._header, None
+        header = self._header
+        self._publishing = None
         self._parts.clear()
         if (site := self._connection.site) and exchange != ingress(site):
             raise ProtocolError(403, f"ACCESS_REFUSED - write access to exchange '{exchange}' refused")
@@ -234,7 +235,8 @@ class ServerChannel:
         if site and message.user_id not in (None, site_login(site)):
             raise ProtocolError(406, "PRECONDITION_FAILED - the user_id property differs from the authenticated user")
         journal = self._broker.journal
-        taken, last_id = True, journal and journal.last_id
+        taken = True
+        last_id = journal and journal.last_id
         try:
             self._broker.publish(exchange, key, message, mandatory=mandatory)
         except Unroutable:
@@ -253,12 +255,14 @@ class ServerChannel:
         return taken
 
     def _retry_publish(self, publishing: tuple[str, str, bool], header: bytes, body: bytes) -> bool:
-        self._publishing, self._header = publishing, header
+        self._publishing = publishing
+        self._header = header
         return self._publish(body)
 
     def _commit(self) -> None:
         """Apply the publishes and settlements in the transaction. The journal saves them atomically."""
-        work, self._transaction = self._transaction or [], None
+        work = self._transaction or []
+        self._transaction = None
         if False in [each() for each in work]:
             raise ProtocolError(406, "PRECONDITION_FAILED - partial tx completion")
         self._transaction = []
@@ -290,7 +294,9 @@ class ServerChannel:
     # -- consuming
 
     def _consume(self, method: commands.Basic.Consume) -> None:
-        broker, link, name = self._broker, self._connection.link, method.queue or ""
+        broker = self._broker
+        link = self._connection.link
+        name = method.queue or ""
         tag = method.consumer_tag or f"amq.ctag-{self._number}-{next(self._tags)}"
         if tag in self._consumers:
             raise ProtocolError(530, f"NOT_ALLOWED - attempt to reuse consumer tag '{tag}'")
@@ -390,7 +396,8 @@ class ServerChannel:
     # -- other methods
 
     def _handle(self, method: Frame) -> None:
-        broker, link = self._broker, self._connection.link
+        broker = self._broker
+        link = self._connection.link
         match method:
             case commands.Basic.Nack():
                 outcome = Settlement.RELEASE if method.requeue else Settlement.REJECT
@@ -479,7 +486,8 @@ class ServerChannel:
     ) -> Binding:
         to_exchange = isinstance(method, commands.Exchange.Bind | commands.Exchange.Unbind)
         source, target = (method.source, method.destination) if to_exchange else (method.exchange, method.queue)
-        key, exchange = method.routing_key or "", self._broker.exchange(source or "")
+        key = method.routing_key or ""
+        exchange = self._broker.exchange(source or "")
         if exchange is not None and exchange.type == "headers":
             key = headers_key(cast("dict[str, Any]", method.arguments or {}))
         return Binding(source or "", key, target or "", to_exchange)
@@ -511,7 +519,9 @@ class ServerChannel:
         self._reply(method, commands.Exchange.DeleteOk())
 
     def _declare_queue(self, method: commands.Queue.Declare) -> None:
-        broker, link, name = self._broker, self._connection.link, method.queue or ""
+        broker = self._broker
+        link = self._connection.link
+        name = method.queue or ""
         arguments = cast("dict[str, Any]", method.arguments or {})
         if method.passive:
             pass

@@ -82,7 +82,8 @@ class SiteAccounts:
 
     def log_in(self, connection: ServerConnection, user: str, password: str) -> str:
         """Return the name of the site, or an empty string if the login is invalid."""
-        site, digest = user.removeprefix(SITE_LOGIN_PREFIX), hashlib.sha256(password.encode()).hexdigest()
+        site = user.removeprefix(SITE_LOGIN_PREFIX)
+        digest = hashlib.sha256(password.encode()).hexdigest()
         if site == user or not hmac.compare_digest(digest, self._hashes.get(site, "")):
             return ""
         self.connections[connection] = site, digest

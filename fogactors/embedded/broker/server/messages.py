@@ -38,7 +38,8 @@ def read_message(header: bytes, body: bytes) -> WireMessage:
 
 def header_of(delivery: MemoryDelivery) -> bytes:
     """Return the content header of a delivery: the publisher's header plus the entries that the broker added."""
-    message, added = delivery.stored.message, _added(delivery)
+    message = delivery.stored.message
+    added = _added(delivery)
     header = message.header if isinstance(message, WireMessage) else b""
     if not header:
         header = _CONTENT.pack(commands.Basic.frame_id, 0, len(message.body)) + _own_properties(delivery).marshal()
@@ -48,14 +49,17 @@ def header_of(delivery: MemoryDelivery) -> bytes:
 def _with_headers(header: bytes, added: dict[str, Any]) -> bytes:
     """Add entries to the `headers` table, leaving everything else exactly as the publisher encoded it."""
     start = _CONTENT.size
-    flags, at = int.from_bytes(header[start : start + 2]), start + 2
+    flags = int.from_bytes(header[start : start + 2])
+    at = start + 2
     for before in (_FLAGS["content_type"], _FLAGS["content_encoding"]):
         if flags & before:
             at += 1 + header[at]
-    table, rest = b"", header[at:]
+    table = b""
+    rest = header[at:]
     if flags & _FLAGS["headers"]:
         size = int.from_bytes(rest[:4])
-        table, rest = rest[4 : 4 + size], rest[4 + size :]
+        table = rest[4 : 4 + size]
+        rest = rest[4 + size :]
     table += encode.field_table(added)[4:]
     flags |= _FLAGS["headers"]
     return header[:start] + flags.to_bytes(2) + header[start + 2 : at] + len(table).to_bytes(4) + table + rest
