@@ -42,7 +42,7 @@ from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.entropy import random_hex
 from fogactors.util.tracing import correlation_id, traceparent
 from fogactors.wire.calls import BAD_VALUE, from_json, reason, to_json
-from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult
+from fogactors.wire.messages import ActorMessage, ActorReply, EventMessage, TaskMessage, TaskResult, initial_hops
 
 if TYPE_CHECKING:
     from fogactors.features.flows.relayed import RelayedFlows
@@ -224,7 +224,7 @@ def _relayed(call: TaskCall[Any]) -> RelayedCall:
     settings = call.task.settings
     options = {
         "task_id": call.reserved_id or settings.id,
-        "hops": int(settings.id is not None),
+        "hops": initial_hops(may_be_duplicate=settings.id is not None),
         "idempotency_key": call.task.key_for(call.args),
         "unique_s": settings.unique_s,
         "unique_until": settings.held_until,

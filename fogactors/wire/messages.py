@@ -132,7 +132,7 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
         cpu: The number of CPU cores to reserve for each attempt. Defaults to the tier's per-task share.
         memory_mb: The memory to reserve for each attempt, in MiB. Defaults to the tier's per-task share.
         attempt: The attempt number, starting at 1. It equals the number of failed runs plus one.
-        hops: The number of times the task was republished.
+        hops: The number of times the task was republished. It also encodes `may_be_duplicate`.
         generation: The number of times the task was replayed from a dead letter.
         crashes: The number of worker crashes during this attempt, as of the last time the task was republished. Later
             crashes are counted in the store.
@@ -211,6 +211,24 @@ class TaskMessage(Struct, kw_only=True, omit_defaults=True):
     offload: bool = False
     result_channel: Text | None = None
     long_time_limit: Seconds | None = None
+
+    @property
+    def may_be_duplicate(self) -> bool:
+        """Whether another message for the same task may exist, so that the executor must first check for a result.
+
+        The wire format has no field for this flag, which is encoded as a nonzero `hops`. Every republished message
+        therefore has it, because a worker may crash after it publishes a copy but before it acknowledges the original.
+        """
+        return self.hops > 0
+
+    def mark_possible_duplicate(self) -> None:
+        """Set `may_be_duplicate`. This counts as a hop, so the message also supersedes its earlier copies."""
+        self.hops += 1
+
+
+def initial_hops(*, may_be_duplicate: bool) -> int:
+    """Return the `hops` of a task that no worker has republished yet. See `TaskMessage.may_be_duplicate`."""
+    return 1 if may_be_duplicate else 0
 
 
 class TaskResult(Struct, kw_only=True, omit_defaults=True):

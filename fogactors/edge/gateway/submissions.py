@@ -176,7 +176,7 @@ class Submissions:
         self._check_label(queue.partition("@")[2].partition(".")[0])
         if len(task.id) > MAX_ID or task.id.partition(FLOW)[2]:
             raise WireError("the task's ID is too long, or belongs to a step of a flow in the site's store")
-        is_reused = task.hops and is_custom(task.id) and not item.is_resent
+        is_reused = task.may_be_duplicate and is_custom(task.id) and not item.is_resent
         self._restrict(task)
         task.id = scoped(task.id, self._peer.name)
         task.origin = queue
@@ -186,11 +186,12 @@ class Submissions:
             due = task.not_before or task.created + timedelta(seconds=task.wait_s)
             task.wait_s = min(task.wait_s, max(0.0, (due - clock.now()).total_seconds()))
         self._peer.remember(task.id)
-        # The task may have reached the center without being confirmed. A nonzero hop count makes the executor look for
-        # a result. That is not enough after a long outage, because the result may have expired.
-        task.hops += item.is_resent
-        if item.is_resent and not task.generation and await self._store.expired([task.id]):
-            return _skip, True
+        if item.is_resent:
+            # The task may have reached the center without being confirmed, so the executor must look for a result.
+            # That is not enough after a long outage, because the result may have expired.
+            task.mark_possible_duplicate()
+            if not task.generation and await self._store.expired([task.id]):
+                return _skip, True
         if is_reused:
             await self._store.reuse_id(task.id)
         if has_references(task.args):

@@ -70,7 +70,7 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
             "attempt": 1,
             "crashes": 0,
             "unknown_s": 0,
-            "hops": task.hops + 1,  # A nonzero hop count makes the executor check for an existing result.
+            "hops": task.hops + 1,  # This also sets `may_be_duplicate`.
             "deadline": None,
             "not_before": not_before,
             "clock_offset": None,

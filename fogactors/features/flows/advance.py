@@ -36,7 +36,7 @@ from fogactors.tasks.history import HistoryWriter
 from fogactors.util.timings import Timings
 from fogactors.wire.calls import error_info, from_json, to_json
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult
+from fogactors.wire.messages import ErrorInfo, TaskMessage, TaskResult, initial_hops
 from fogactors.wire.topology import DLQ_RETENTION_S, TASK_QUEUES, TASKS, WORK_PREFIX
 
 if TYPE_CHECKING:
@@ -327,7 +327,7 @@ def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> Task
     """
     task = decode(bytes(step.task), TaskMessage)
     if step.generation > task.flow_generation:  # The flow was resumed, so the step starts over.
-        if task.hops:  # This is a copy of a published message, and its delay has already elapsed.
+        if task.may_be_duplicate:  # This is a copy of a published message, and its delay has already elapsed.
             task.not_before = task.wait_s = task.deadline = None
         task.generation = task.flow_generation = step.generation
         task.attempt = 1
@@ -348,6 +348,5 @@ def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> Task
         task.not_before = task.not_before + timedelta(microseconds=now.microsecond) if task.not_before else now
     task.created = now
     task.clock_offset = clock_offset
-    # A nonzero hop count makes the executor check for an existing result before it runs a duplicate.
-    task.hops = int(step.is_repeat)
+    task.hops = initial_hops(may_be_duplicate=step.is_repeat)
     return task

@@ -69,7 +69,7 @@ class IdempotencyKeys:
             if task.correlation_id == task.id:
                 task.correlation_id = claim.task_id
             task.id = claim.task_id
-            task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
+            task.mark_possible_duplicate()
             await publish(task)
         confirm = partial(self.confirm_many, [replace(task, id=claim.task_id)])
         try:

@@ -64,7 +64,7 @@ from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import CUSTOM_CHANNEL, FLOW, TaskIds, is_custom, is_generated, notification_of
-from fogactors.wire.messages import Priority, TaskMessage, TaskResult
+from fogactors.wire.messages import Priority, TaskMessage, TaskResult, initial_hops
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 from fogactors.wire.unset import without_marks
 
@@ -312,13 +312,14 @@ class Submitter:
         task = call.task
         message = _correlate(self._message(call))
         self._unfinished = notification_of(message.id)[1]
-        has_new_id = not (call.reserved_id or message.hops or message.idempotency_key)
+        has_new_id = not (call.reserved_id or message.may_be_duplicate or message.idempotency_key)
         wants_push = self._pushes.is_wanted and has_new_id and self._store.transport.publishes_after_commit
         push = self._pushes.request(message) if wants_push else None
         try:
             task_id = await self._send(message, task.settings.deadline_s)
         except (QueueFull, Unroutable):
-            if not (call.reserved_id or message.hops) and has_references(message.args):  # No other message has this ID.
+            is_only_message = not (call.reserved_id or message.may_be_duplicate)
+            if is_only_message and has_references(message.args):
                 await self.direct.payloads.release(message.id)
             raise
         if task.settings.id is not None:  # The application may have saved the ID that it chose.
@@ -387,7 +388,7 @@ class Submitter:
         self._check_name(task.name)
         return TaskMessage(
             id=call.reserved_id or settings.id or self._ids.new(),
-            hops=int(settings.id is not None),  # This makes the executor check for an existing result first.
+            hops=initial_hops(may_be_duplicate=settings.id is not None),
             name=task.name,
             args=call.args,
             binary=task.binary,
@@ -502,7 +503,7 @@ class Submitter:
         task = decode(unsent.body, TaskMessage, unsent.content_type)
         if task.not_before is not None:
             task.wait_s = _until(task.not_before, self._store.clock.now_for(task.clock_offset, self._now()))
-        task.hops += 1  # A nonzero hop count makes the executor check for an existing result first.
+        task.mark_possible_duplicate()
         task_id = await self._send(copy(task))
         if redirect:
             await self._redirect(task, task_id)
@@ -655,7 +656,7 @@ class Submitter:
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
-        if task.hops and is_custom(task.id):
+        if task.may_be_duplicate and is_custom(task.id):
             call = b"%b %b" % (task.name.encode(), without_marks(task.args))
             task.fingerprint = blake2b(call, digest_size=8).hexdigest()
             with suppress(StoreError):  # Like any plain task, this one can be submitted during a store outage.
@@ -666,7 +667,7 @@ class Submitter:
             await self.store_payloads(task)
             if task.idempotency_key is not None:
                 task_id = await self._publish_once(task)
-                if task_id != task.id and not task.hops and has_references(task.args):
+                if task_id != task.id and not task.may_be_duplicate and has_references(task.args):
                     await self.direct.payloads.release(task.id)
                 if outgoing is not None:
                     outgoing.id = task_id

@@ -52,7 +52,9 @@ Thousands of tasks can be due at once. Without a limit, their requests would tim
 
 def is_always_registered(task: TaskMessage) -> bool:
     """Return whether every start of this task is registered in the store, even on the first delivery."""
-    return task.attempt > 1 or task.hops > 0 or bool(task.not_before or task.wait_s or task.deadline or task.submission)
+    if task.attempt > 1 or task.may_be_duplicate:
+        return True
+    return bool(task.not_before or task.wait_s or task.deadline or task.submission)
 
 
 def start_of(task: TaskMessage, name: str = "") -> AttemptStart:

@@ -95,7 +95,7 @@ class HeldTask(Entry, kw_only=True):
     @property
     def may_have_run(self) -> bool:
         """Whether the task may already have a result. A first delivery needs no lookup in the store."""
-        return self.delivery.redelivered or self.task.attempt > 1 or self.task.hops > 0
+        return self.delivery.redelivered or self.task.attempt > 1 or self.task.may_be_duplicate
 
     @property
     def attempts(self) -> int:

@@ -38,7 +38,8 @@ class Preparer:
         if is_simple and await self._crashes.register(held, unless_finished=True):
             return _check_crashes(held) or await self._start_or_isolate(held)
         postpones = any(each.postpones for each in held.hooks)
-        if (not postpones or held.delivery.redelivered or not held.task.hops) and (done := await self._finished(held)):
+        may_be_postponed_copy = postpones and held.task.may_be_duplicate and not held.delivery.redelivered
+        if not may_be_postponed_copy and (done := await self._finished(held)):
             return done
         for hooks in held.hooks:
             if outcome := await hooks.prepare(held):

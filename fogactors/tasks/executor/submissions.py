@@ -78,7 +78,7 @@ class Submissions(ExecutorHooks):
             return Cancelled()
         state = await self._claim(held)
         if state == "started" and is_once:
-            if not held.delivery.redelivered and not held.task.hops:  # The message was published twice.
+            if not held.delivery.redelivered and not held.task.may_be_duplicate:  # The message was published twice.
                 return Duplicate()
             if await self._is_running(held):
                 return Postponed(backoff_for_hops(held.task.hops))
