@@ -6,9 +6,8 @@ task layer in a child process.
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
-
-from fogactors.util.imports import import_without_gc
 
 if TYPE_CHECKING:
     from fogactors.contrib.compat.taskqueue import QueueTask, TaskQueue
@@ -206,7 +205,9 @@ _DEFINED_AS = {"load_settings": "load"}
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_without_gc(f"{__name__}.{_HOME.get(name, 'errors')}"), _DEFINED_AS.get(name, name))
+    home = _HOME.get(name, "errors")
+    module = import_module(f"{__name__}.{home}")
+    return getattr(module, _DEFINED_AS.get(name, name))
 
 
 def __dir__() -> list[str]:

@@ -49,7 +49,6 @@ from fogactors.tasks.resources import Resource, Use, opened
 from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, Work, call_of
 from fogactors.util.durations import Duration, to_seconds
-from fogactors.util.imports import import_without_gc
 from fogactors.wire.calls import Function, from_json
 
 if TYPE_CHECKING:
@@ -640,7 +639,6 @@ class Service:
 
         Its methods raise `UsageError` if they would block a running event loop.
         """
-        import_without_gc("fogactors.service.blocking.service")
         from fogactors.service.blocking.service import BlockingService
 
         return BlockingService(self)
@@ -705,7 +703,6 @@ class Service:
             from fogactors.service.process import ProcessLink
 
             return nullcontext(cast("Link", ProcessLink(self.name)))
-        import_without_gc("fogactors.service.link")
         from fogactors.service.link import open_link
 
         return open_link(self)

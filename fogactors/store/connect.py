@@ -8,7 +8,6 @@ import anyio
 
 from fogactors.errors import ConfigError
 from fogactors.store.client import Store
-from fogactors.util.imports import import_without_gc
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.url import MEMORY, is_redis_url, with_quoted_login
 
@@ -34,7 +33,6 @@ def create_store(url: str | None, name: str, timings: Timings = DEFAULT_TIMINGS)
     if not is_redis_url(url):
         schemes = "redis://, rediss://, redis+sentinel://, valkey://, unix://, amqp:// or memory://"
         raise ConfigError(f"{name}: the store URL must start with {schemes}")
-    import_without_gc("fogactors.store.redis")
     from fogactors.store.redis import RedisTransport
 
     try:
