@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Bus
 from fogactors.bus.commands import COMMAND_WAIT_S
-from fogactors.edge.protocol import Cancel, Operation, Where, error_of
+from fogactors.edge.protocol import CancelRequest, Operation, Where, error_of
 from fogactors.embedded.store.protocol import UPLINK
 from fogactors.errors import (
     BusUnavailable,
@@ -157,7 +157,7 @@ class _CentralTracker(Tracker):
             task_id = result.see
         elif result is not None:
             return await super().cancel(task_id, name=name, wait_s=0)
-        return json.decode(await ask_relay(self._store, Cancel(task_id, name, wait_s)), type=Cancellation)
+        return json.decode(await ask_relay(self._store, CancelRequest(task_id, name, wait_s)), type=Cancellation)
 
     async def where(self, task_id: str, *, wait_s: float = COMMAND_WAIT_S) -> TaskStatus:
         if (status := await super().where(task_id, wait_s=0)).is_finished:
@@ -173,7 +173,7 @@ class SiteTracker(OffloadTracker):
         if (local.state, local.found) != ("cancelled", "not held"):
             return local
         try:
-            reply = await ask_relay(self._store, Cancel(local.task_id, name, wait_s))
+            reply = await ask_relay(self._store, CancelRequest(local.task_id, name, wait_s))
         except StoreRejected:  # This `fogactors up` is not an edge site.
             return local
         if (central := json.decode(reply, type=Cancellation)).state != "cancelled":

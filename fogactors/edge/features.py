@@ -10,7 +10,7 @@ from msgspec import Raw, json
 
 from fogactors.bus.base import Delivery
 from fogactors.edge.client import ask_relay
-from fogactors.edge.protocol import Call, FlowRequest
+from fogactors.edge.protocol import CallRequest, FlowRequest
 from fogactors.errors import TaskResultError
 from fogactors.features.actors.sender import Sender
 from fogactors.features.flows.relayed import RelayedFlows
@@ -63,7 +63,9 @@ class SiteSender(Sender):
     async def send(self, message: ActorMessage) -> ActorReply | None:
         if not message.timeout_s:
             return await super().send(message)
-        return decode(await ask_relay(self._store, Call("ask", json.encode(message), message.timeout_s)), ActorReply)
+        return decode(
+            await ask_relay(self._store, CallRequest("ask", json.encode(message), message.timeout_s)), ActorReply
+        )
 
     async def _send_batch(self, unsent: list[Any]) -> None:
         await self._queue_batch(unsent)
@@ -76,5 +78,5 @@ class SiteRPCClient(RPCClient):
     store: Store
 
     async def _ask(self, request: RpcRequest) -> Delivery:
-        body = await ask_relay(self.store, Call("rpc", encode(request), request.timeout_s))
+        body = await ask_relay(self.store, CallRequest("rpc", encode(request), request.timeout_s))
         return cast("Delivery", SimpleNamespace(body=body, content_type=JSON))

@@ -24,11 +24,11 @@ from fogactors.bus.base import Bus, Message
 from fogactors.edge.protocol import (
     MAX_COMMANDS,
     MAX_WATCHED,
-    Command,
     Mail,
-    Outcome,
+    OutcomeRequest,
     Parcel,
     Poll,
+    SiteCommand,
     Ticket,
     is_permanent,
     rank_of,
@@ -87,7 +87,7 @@ class _Saved(Struct, array_like=True):
     is_queued: bool = False
 
 
-class Inbox:
+class SiteInbox:
     """The site's end of the traffic from the center.
 
     Attributes:
@@ -121,7 +121,7 @@ class Inbox:
         self._is_synchronized = False
         """Whether the gateway knows all awaited results and commands, except the new ones."""
         self._new_results, self._new_tickets, self._saved = list[str](), list[Ticket](), list[str]()
-        self._receiving = defaultdict[str, dict[str, tuple[Command, float]]](dict)
+        self._receiving = defaultdict[str, dict[str, tuple[SiteCommand, float]]](dict)
         """The unsaved commands of each queue by key, with the difference between the site's clock and their clock."""
         self._unsynced, self._reporting = list[str](), set[str]()
         self._transfers = defaultdict[int, asyncio.Semaphore](partial(asyncio.Semaphore, TRANSFERS))
@@ -269,7 +269,7 @@ class Inbox:
             del self._unsynced[: len(keys)]
             self._must_poll.set()
 
-    async def _save_command(self, command: Command, shift: timedelta) -> None:
+    async def _save_command(self, command: SiteCommand, shift: timedelta) -> None:
         ticket = command.ticket
         rank = rank_of(command.queue)
         known = self._commands.get(command.ticket.task_id)
@@ -301,7 +301,7 @@ class Inbox:
             if self._commands.get(task.id) is saved:  # Its outcome may already have been reported.
                 self._save(saved)
 
-    async def _download_arguments(self, command: Command, body: bytes, rank: int) -> MessageTooLarge | None:
+    async def _download_arguments(self, command: SiteCommand, body: bytes, rank: int) -> MessageTooLarge | None:
         """Download a command's payloads. Return an error if they are too large for the site's disk."""
         try:
             await self._uplink.download_payloads(body, rank)
@@ -316,7 +316,7 @@ class Inbox:
             raise
         return None
 
-    async def _dead_letter(self, command: Command, task: TaskMessage, error: FogError) -> None:
+    async def _dead_letter(self, command: SiteCommand, task: TaskMessage, error: FogError) -> None:
         """Fail a command that the site can never accept."""
         failure = self._failure(command.ticket, error)
         dead_letter = DeadLetter(
@@ -374,13 +374,13 @@ class Inbox:
             result = await final_result(self._store, self._tracker, ticket.task_id)
             if result is None or result.generation < ticket.generation:
                 return False
-            await self._uplink.request(Outcome(ticket, *await self._uplink.pack(encode(result), saved.rank)))
+            await self._uplink.request(OutcomeRequest(ticket, *await self._uplink.pack(encode(result), saved.rank)))
         except FogError as error:
             if not (is_permanent(error) or isinstance(error, PayloadLost)):
                 raise
             if isinstance(error, ResultExpired) and not await self._store.expired([ticket.task_id], ticket.generation):
                 return False
-            await self._uplink.request(Outcome(ticket, encode(self._failure(ticket, error))))
+            await self._uplink.request(OutcomeRequest(ticket, encode(self._failure(ticket, error))))
         return True
 
     async def _has_result(self, ticket: Ticket) -> bool:

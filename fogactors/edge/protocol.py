@@ -58,14 +58,14 @@ class Ticket(Struct, frozen=True, array_like=True):
     signature: bytes
 
 
-class Request(Struct, frozen=True, array_like=True, tag=True):
-    """The base class of the requests."""
+class SiteRequest(Struct, frozen=True, array_like=True, tag=True):
+    """The base class of the requests. Tags are part of the protocol, and default to the class name."""
 
 
 # -- the site's state
 
 
-class Beat(Request, frozen=True):
+class Beat(SiteRequest, frozen=True):
     """A heartbeat, which is also the first request on each connection. The reply is a `Welcome`.
 
     Attributes:
@@ -88,7 +88,7 @@ class Welcome(Struct, frozen=True, array_like=True):
     epochs: Epochs | None
 
 
-class Health(Request, frozen=True):
+class HealthRequest(SiteRequest, frozen=True, tag="Health"):
     """A request to store the JSON of a `SiteReport`."""
 
     report: Annotated[bytes, Meta(max_length=100_000)]
@@ -113,7 +113,7 @@ class Item(Struct, frozen=True, array_like=True):
     is_resent: bool
 
 
-class Forward(Request, frozen=True):
+class Forward(SiteRequest, frozen=True):
     """A batch of messages from one of the backlog's queues. The reply is a `Forwarded`.
 
     Attributes:
@@ -141,7 +141,7 @@ class Forwarded(Struct, frozen=True, array_like=True):
     displaced: int = 0
 
 
-class Offer(Request, frozen=True):
+class OfferRequest(SiteRequest, frozen=True, tag="Offer"):
     """A request to move a local task to the central queue with the same name. The reply is a `Quote`.
 
     Attributes:
@@ -170,7 +170,7 @@ class Quote(Struct, frozen=True, array_like=True):
     unix_time: float = 0.0
 
 
-class Upload(Request, frozen=True):
+class UploadRequest(SiteRequest, frozen=True, tag="Upload"):
     """A part of a blob. The reply is the number of bytes that the gateway has, which is where the upload resumes."""
 
     blob: Blob
@@ -178,7 +178,7 @@ class Upload(Request, frozen=True):
     data: bytes
 
 
-class Outcome(Request, frozen=True):
+class OutcomeRequest(SiteRequest, frozen=True, tag="Outcome"):
     """A request to record the `TaskResult` of a central task that has run at the site."""
 
     ticket: Ticket
@@ -189,7 +189,7 @@ class Outcome(Request, frozen=True):
 # -- from the center to the site
 
 
-class Poll(Request, frozen=True):
+class Poll(SiteRequest, frozen=True):
     """A long poll for central tasks and for results. It stops the previous poll. The reply is a `Mail`.
 
     Attributes:
@@ -210,7 +210,7 @@ class Poll(Request, frozen=True):
     saved: list[str]
 
 
-class Command(Struct, frozen=True, array_like=True):
+class SiteCommand(Struct, frozen=True, array_like=True):
     """A central task for the site. `unix_time` is the current time on the clock that its times refer to."""
 
     key: str
@@ -229,12 +229,12 @@ class Mail(Struct, array_like=True):
         cancelled: The IDs of the central tasks that have been cancelled.
     """
 
-    commands: list[Command] = []
+    commands: list[SiteCommand] = []
     results: dict[str, Parcel | None] = {}
     cancelled: list[str] = []
 
 
-class Download(Request, frozen=True):
+class Download(SiteRequest, frozen=True):
     """A request for a part of a blob that an earlier reply has referred to."""
 
     blob: Blob
@@ -245,7 +245,7 @@ class Download(Request, frozen=True):
 # -- the operations of the site's clients, whose replies are parcels that contain JSON
 
 
-class Cancel(Request, frozen=True):
+class CancelRequest(SiteRequest, frozen=True, tag="Cancel"):
     """A request to cancel a task or a flow, and to wait up to `wait_s` for its worker. Returns a `Cancellation`."""
 
     task_id: Id
@@ -253,13 +253,13 @@ class Cancel(Request, frozen=True):
     wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
 
 
-class Where(Request, frozen=True):
+class Where(SiteRequest, frozen=True):
     """A request for a `TaskStatus`."""
 
     task_id: Id
 
 
-class FlowRequest(Request, frozen=True):
+class FlowRequest(SiteRequest, frozen=True):
     """A request to read or resume a flow. See `QueryFlow`."""
 
     service: str
@@ -268,7 +268,7 @@ class FlowRequest(Request, frozen=True):
     args: tuple[Count, ...] = ()
 
 
-class Call(Request, frozen=True):
+class CallRequest(SiteRequest, frozen=True, tag="Call"):
     """An `RpcRequest`, or an `ActorMessage` that expects a reply. Returns an `RpcReply` or an `ActorReply`."""
 
     kind: Literal["rpc", "ask"]
@@ -276,8 +276,10 @@ class Call(Request, frozen=True):
     timeout_s: Seconds
 
 
-Operation = Cancel | Where | FlowRequest | Call
-AnyRequest = Beat | Health | Forward | Offer | Upload | Outcome | Poll | Download | Operation
+Operation = CancelRequest | Where | FlowRequest | CallRequest
+AnyRequest = (
+    Beat | HealthRequest | Forward | OfferRequest | UploadRequest | OutcomeRequest | Poll | Download | Operation
+)
 
 
 def rank_of(queue: str) -> int:
@@ -285,14 +287,14 @@ def rank_of(queue: str) -> int:
     return {"high": 0, "low": 2}.get(queue.rpartition(".")[2], 1)
 
 
-def timeout_of(request: Request) -> float:
+def timeout_of(request: SiteRequest) -> float:
     """Return the gateway's timeout for a request, in seconds."""
     match request:
         case Poll():
             return TIMEOUT_S + POLL_S
-        case Call():
+        case CallRequest():
             return TIMEOUT_S + request.timeout_s
-        case Forward() | Offer() | Outcome():
+        case Forward() | OfferRequest() | OutcomeRequest():
             return TIMEOUT_S + request.payload_bytes / STORE_BYTES_PER_S
         case _:
             return TIMEOUT_S

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.client import Await, GetUplink, IsForwarded, Relayed, RelayReply, RelayRequest, UplinkStatus
-from fogactors.edge.inbox import Inbox
-from fogactors.edge.protocol import Call, Cancel, FlowRequest, Operation, Parcel, Where
+from fogactors.edge.inbox import SiteInbox
+from fogactors.edge.protocol import CallRequest, CancelRequest, FlowRequest, Operation, Parcel, Where
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
 from fogactors.errors import AskTimeout, BusUnavailable, CallTimeout
@@ -41,7 +41,12 @@ class Relay:
     """The server for `fogactors.edge.client.ask_relay`."""
 
     def __init__(
-        self, uplink: Uplink, backlog: Backlog, sender: UplinkSender, inbox: Inbox, status: Callable[[], UplinkStatus]
+        self,
+        uplink: Uplink,
+        backlog: Backlog,
+        sender: UplinkSender,
+        inbox: SiteInbox,
+        status: Callable[[], UplinkStatus],
     ) -> None:
         self._status = status
         self._uplink = uplink
@@ -95,11 +100,11 @@ class Relay:
             case Await():
                 self._inbox.await_results(request.task_ids)
                 return self._uplink.require_connection()
-            case Cancel():
+            case CancelRequest():
                 return await self._cancel(request)
-            case Call(message=bytes() as message):
+            case CallRequest(message=bytes() as message):
                 return await self._call(request, message)
-            case Where() | FlowRequest() | Call():
+            case Where() | FlowRequest() | CallRequest():
                 return await self._ask_gateway(request)
 
     async def _ask_gateway(self, request: Operation) -> bytes:
@@ -107,7 +112,7 @@ class Relay:
         async with self._slots:
             return await self._uplink.unpack(await self._uplink.request(request, Parcel), 1)
 
-    async def _cancel(self, request: Cancel) -> bytes:
+    async def _cancel(self, request: CancelRequest) -> bytes:
         await self._sender.cancel(request.task_id)
         with anyio.move_on_after(CANCEL_S), suppress(BusUnavailable):
             reply = await self._ask_gateway(request)
@@ -115,7 +120,7 @@ class Relay:
             return reply
         return json.encode(Cancellation(task_id=request.task_id, state="cancelled", found="not held", note=SAVED))
 
-    async def _call(self, request: Call, message: bytes) -> bytes:
+    async def _call(self, request: CallRequest, message: bytes) -> bytes:
         self._uplink.require_connection()
         with anyio.move_on_after(request.timeout_s) as scope:
             if request.kind == "ask":  # An ask must not overtake the messages that were sent before it.

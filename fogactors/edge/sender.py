@@ -13,7 +13,7 @@ from fogactors.core import Events
 from fogactors.edge.backlog import Backlog, Expired
 from fogactors.edge.protocol import (
     EVENT_QUEUE,
-    Cancel,
+    CancelRequest,
     Forward,
     Forwarded,
     Item,
@@ -123,7 +123,9 @@ class UplinkSender:
         while True:
             for task_id, is_sent in tuple(self._cancelled.items()):
                 if not is_sent:
-                    [error] = await attempt_all(lambda each: self._uplink.request(each, Parcel), [Cancel(task_id)])
+                    [error] = await attempt_all(
+                        lambda each: self._uplink.request(each, Parcel), [CancelRequest(task_id)]
+                    )
                     if error is None or is_permanent(error):
                         self.confirm_cancellation(task_id)
                 elif not self._backlog.size:

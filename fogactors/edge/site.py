@@ -23,7 +23,7 @@ from fogactors.core.scopes import background, move_on_when
 from fogactors.edge.backlog import Backlog, Expired
 from fogactors.edge.client import UplinkStatus
 from fogactors.edge.forwarder import Forwarder
-from fogactors.edge.inbox import Inbox
+from fogactors.edge.inbox import SiteInbox
 from fogactors.edge.offload.offloader import Offloader
 from fogactors.edge.protocol import Beat, Welcome
 from fogactors.edge.relay import Relay
@@ -95,7 +95,7 @@ class Site:
         payloads = Payloads(clients.store, settings.payloads, settings.timings)
         self.uplink = Uplink(center_settings(settings), journal, payloads)
         self.sender = UplinkSender(self.backlog, clients, self.uplink, program.system.events)
-        self.inbox = Inbox(self.uplink, journal, clients, bus, services)
+        self.inbox = SiteInbox(self.uplink, journal, clients, bus, services)
         self.offloader = Offloader(self.backlog, self.uplink, self.sender, self.inbox, clients)
         self.forwarder: Forwarder | None = None
         self.started_at = loop_time()

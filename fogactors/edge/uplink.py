@@ -30,8 +30,8 @@ from fogactors.edge.protocol import (
     Blob,
     Download,
     Parcel,
-    Request,
-    Upload,
+    SiteRequest,
+    UploadRequest,
     error_of,
     timeout_of,
 )
@@ -233,7 +233,7 @@ class Uplink:
         if not self.is_connected:
             raise BusUnavailable(f"the uplink of site {self.name} is down: {self.error or 'it has not connected yet'}")
 
-    async def request(self, request: Request, returns: Any = None, timeout_s: float | None = None) -> Any:
+    async def request(self, request: SiteRequest, returns: Any = None, timeout_s: float | None = None) -> Any:
         """Send a request, and return its reply or raise its error. A missing reply breaks the connection."""
         if self._broken is None:
             self.require_connection()
@@ -305,7 +305,7 @@ class Uplink:
     async def _upload(self, blob: Blob, source: Path | bytes, rank: float, on_sent: Callable[[int], None]) -> None:
         async def send(offset: int, size: int) -> int:
             on_sent(size)
-            return await self.request(Upload(blob, offset, blobs.read_part(source, offset, size)), int)
+            return await self.request(UploadRequest(blob, offset, blobs.read_part(source, offset, size)), int)
 
         # The first request returns the offset to resume from. A small blob is sent with it to save a round trip.
         size = blob.size if blob.size <= self.window.large_bytes else 0

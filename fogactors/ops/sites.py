@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 
 from fogactors.bus import Bus
-from fogactors.edge.protocol import Health
+from fogactors.edge.protocol import HealthRequest
 from fogactors.errors import FogError
 from fogactors.ops.dlq import StreamReader
 from fogactors.ops.problems import problems_of
@@ -69,7 +69,7 @@ async def send_reports(settings: Settings, uplink: Uplink, version: str) -> None
                     if content != sent or now >= sent_at + (REPEAT_S if is_urgent else REFRESH_S):
                         failures = await _failures(snapshot, clients.bus, uplink)
                         report = SiteReport(version=version[:MAX_TEXT], problems=content[0], failures=failures)
-                        await uplink.request(Health(encode(report)))
+                        await uplink.request(HealthRequest(encode(report)))
                         sent = content
                         sent_at = now
             await anyio.sleep(CHECK_S)

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from fogactors import Event, File, Service
 from fogactors.bus.base import Message
 from fogactors.edge.backlog import count_stranded
-from fogactors.edge.gateway.peer import Peer
-from fogactors.edge.protocol import Upload
+from fogactors.edge.gateway.peer import SitePeer
+from fogactors.edge.protocol import UploadRequest
 from fogactors.edge.site import UplinkProblem
 from fogactors.edge.uplink import MIN_WINDOW, TARGET_DELAY_S, Window
 from fogactors.embedded.broker.queue import IN_MEMORY
@@ -83,15 +83,15 @@ async def test_event_with_a_payload_reaches_its_handler_with_its_origin(tmp_path
 async def test_interrupted_upload_resumes(tmp_path, size_mb):
     async with Network.open(tmp_path, online=False) as net, net.running_site():
         await net.echo.submit(content := data(size_mb / 2).hex(" "))
-        uploaded, upload = list[int](), Peer.upload
+        uploaded, upload = list[int](), SitePeer.upload
 
-        async def cut_halfway(peer: Peer, request: Upload) -> int:
+        async def cut_halfway(peer: SitePeer, request: UploadRequest) -> int:
             if sum(uploaded) < request.blob.size / 2 <= sum(uploaded) + len(request.data):
                 net.proxy.cut()
             uploaded.append(len(request.data))
             return await upload(peer, request)
 
-        with patch.object(Peer, "upload", cut_halfway):
+        with patch.object(SitePeer, "upload", cut_halfway):
             await net.drain()
         assert len(net.queued()) == 1
         assert uploaded.count(0) == 2  # Each attempt starts by asking where to resume.
@@ -116,15 +116,15 @@ async def test_tasks_with_files_keep_their_order_and_share_round_trips(tmp_path)
 
 async def test_urgent_task_overtakes_an_upload(tmp_path):
     async with Network.open(tmp_path) as net, net.running_site():
-        proceed, upload = anyio.Event(), Peer.upload
+        proceed, upload = anyio.Event(), SitePeer.upload
 
-        async def stall(peer: Peer, request: Upload) -> int:
+        async def stall(peer: SitePeer, request: UploadRequest) -> int:
             if request.data:
                 net.ran.append("uploading")
                 await proceed.wait()
             return await upload(peer, request)
 
-        with patch.object(Peer, "upload", stall):
+        with patch.object(SitePeer, "upload", stall):
             await net.echo.options(priority="low").submit(data(1).hex())
             await eventually(lambda: net.ran)
             await net.echo.options(priority="high").submit("alarm")

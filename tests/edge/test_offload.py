@@ -13,10 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from fogactors import Context, File, RetryPolicy, Service, TaskCancelled, TaskExpired, TaskFailed, chain
-from fogactors.edge.gateway.submissions import Submissions
+from fogactors.edge.gateway.submissions import SiteSubmissions
 from fogactors.edge.offload import offloader
 from fogactors.edge.offload.policy import MAX_QUEUED, Decision
-from fogactors.edge.protocol import Item, Offer, Quote
+from fogactors.edge.protocol import Item, OfferRequest, Quote
 from fogactors.ops import enrollment
 from fogactors.runtime.config.tables import ExecutorSettings, NodeSettings
 from fogactors.service.worker import serve
@@ -224,16 +224,16 @@ async def test_slow_upload_is_abandoned(tmp_path):
 
 @pytest.mark.parametrize("is_confirmed", [False, True])
 async def test_center_owns_possibly_sent_task_after_site_restart(tmp_path, monkeypatch, is_confirmed):
-    offer = Submissions.offer
+    offer = SiteSubmissions.offer
 
-    async def lose_reply(self, request: Offer) -> Quote:
+    async def lose_reply(self, request: OfferRequest) -> Quote:
         quote = await offer(self, request)
         if quote.is_accepted and not request.item.is_resent and not is_confirmed:
             app.net.proxy.refusing = True
             app.net.proxy.cut()
         return quote
 
-    monkeypatch.setattr(Submissions, "offer", lose_reply)
+    monkeypatch.setattr(SiteSubmissions, "offer", lose_reply)
     async with center(tmp_path) as app:
         async with app.site():
             handle = await app.start("a")
@@ -268,7 +268,9 @@ async def test_concurrent_offers_respect_the_maximum_queue_length(tmp_path):
         async with requests_of(url_of(token), name) as send, anyio.create_task_group() as tasks:
             for number in range(5):
                 message = TaskMessage(id=f"{number}", name="work", created=app.net.admin.store.clock.now())
-                tasks.start_soon(send, Offer("work.cams", Item(encode(message), "application/json", 0, 0, False), 3))
+                tasks.start_soon(
+                    send, OfferRequest("work.cams", Item(encode(message), "application/json", 0, 0, False), 3)
+                )
 
     async with center(tmp_path) as app, app.site():
         await app.start("central")

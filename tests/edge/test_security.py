@@ -15,7 +15,18 @@ from fogactors import File, chain, gather
 from fogactors.core.scopes import background
 from fogactors.edge import protocol
 from fogactors.edge.gateway import session, submissions
-from fogactors.edge.protocol import EVENT_QUEUE, Beat, Blob, Forward, Forwarded, Item, Mail, Outcome, Poll, Upload
+from fogactors.edge.protocol import (
+    EVENT_QUEUE,
+    Beat,
+    Blob,
+    Forward,
+    Forwarded,
+    Item,
+    Mail,
+    OutcomeRequest,
+    Poll,
+    UploadRequest,
+)
 from fogactors.embedded.store.registry import embedded_store
 from fogactors.errors import AccessRefused, MessageTooLarge, PayloadLost, StoreRejected
 from fogactors.features.flows.define import Plan
@@ -69,7 +80,7 @@ def step(number: int, **fields) -> FlowNode:
 
 async def upload(send: Send, data: bytes) -> bytes:
     """Upload a JSON payload, and return its reference."""
-    await send(Upload(blob := Blob(content_id(data), len(data)), 0, data))
+    await send(UploadRequest(blob := Blob(content_id(data), len(data)), 0, data))
     return Reference("json", blob.id, blob.size).encode()
 
 
@@ -143,7 +154,7 @@ async def test_site_cannot_publish_other_events_or_call_other_services(tmp_path)
         call = RpcRequest(id="1", service="billing.pay", created=NOW, timeout_s=1, reply_to="")
         for kind, body in (("rpc", call), ("ask", message)):
             with pytest.raises(AccessRefused):
-                await send(protocol.Call(kind, encode(body), 1))
+                await send(protocol.CallRequest(kind, encode(body), 1))
 
 
 async def test_forged_fields_are_replaced(tmp_path):
@@ -164,7 +175,7 @@ async def test_site_cannot_read_or_cancel_foreign_tasks(tmp_path):
         await store.record(replace(secret, task_id="own@north", value=Raw(b"1")))
         assert list((await send(Poll(0, ["x@south", "x", "own"], [], [], [], []), Mail)).results) == ["own"]
         assert json.decode(await send(protocol.Where("x@south")))["state"] == "queued or unknown"
-        await send(protocol.Cancel(waiting.id))
+        await send(protocol.CancelRequest(waiting.id))
         assert await store.result(waiting.id) is None
 
 
@@ -175,7 +186,7 @@ async def test_site_receives_and_completes_only_its_own_tasks(tmp_path):
         [command] = (await send(Poll(0, [], [], ["cams", "hub"], [], []), Mail)).commands
         forged = TaskResult(task_id=theirs.id, name="look", state="succeeded", code="duplicate", see="x", finished=NOW)
         for task_id in (theirs.id, ungranted.id, ours.id):
-            await send(Outcome(replace(command.ticket, task_id=task_id), encode(forged)))
+            await send(OutcomeRequest(replace(command.ticket, task_id=task_id), encode(forged)))
         [result] = await net.center.clients.store.results([theirs.id, ungranted.id, ours.id])
         assert (result.task_id, result.see) == (ours.id, None)
 
@@ -189,7 +200,7 @@ async def test_site_cannot_access_foreign_payloads(tmp_path):
         await submit_centrally(net, read, File.from_bytes(b"secret", "a"))
         [reference] = find_references(args := net.queued()[0].args)
         blob = Blob(reference.id, reference.size)
-        for request in (protocol.Download(blob, 0, 6), Upload(blob, 0, b"forged")):
+        for request in (protocol.Download(blob, 0, 6), UploadRequest(blob, 0, b"forged")):
             with pytest.raises(PayloadLost):
                 await send(request)
         assert (await send(batch("work.hub", task(args=args)), Forwarded)).errors[0][1] == Mentions("does not have")
@@ -274,7 +285,7 @@ async def test_call_cannot_exceed_the_maximum_timeout(tmp_path, monkeypatch):
     async with stolen(tmp_path) as (net, send):
         net.broker.declare(Topology(queues=(Queue("calls"),), bindings=(Binding(RPC, "hub.slow", "calls"),)))
         call = RpcRequest(id="1", service="hub.slow", created=NOW, timeout_s=1e6, reply_to="")
-        async with background(partial(send, protocol.Call("rpc", encode(call), 1e6))):
+        async with background(partial(send, protocol.CallRequest("rpc", encode(call), 1e6))):
             await eventually(lambda: net.broker.queues["calls"].info().ready)
             [message] = [each for name, _, each in net.broker.undelivered() if name == "calls"]
         assert (decode(message.body, RpcRequest).timeout_s, message.expiration) == (77, 77)

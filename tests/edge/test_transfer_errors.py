@@ -6,7 +6,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from fogactors import File, TaskFailed
-from fogactors.edge.protocol import Blob, Upload
+from fogactors.edge.protocol import Blob, UploadRequest
 from fogactors.errors import StoreRejected
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.tasks.payloads.cache import CACHE_DIR, local_cache
@@ -108,5 +108,5 @@ async def test_outage_of_the_payload_store_delays_only_the_affected_queue(tmp_pa
 async def test_unfinished_uploads_cannot_fill_the_gateways_disk(tmp_path):
     async with Network.open(tmp_path, payloads=PayloadConfig(cache_mb=1)) as net, net.running_site() as site:
         for number in range(60):
-            await site.uplink.request(Upload(Blob(f"{number:02x}" * 16, 100_000), 0, bytes(50_000)), int)
+            await site.uplink.request(UploadRequest(Blob(f"{number:02x}" * 16, 100_000), 0, bytes(50_000)), int)
         assert used_bytes(local_cache().root) <= MIB

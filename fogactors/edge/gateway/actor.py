@@ -13,8 +13,8 @@ from fogactors.bus.base import Bus
 from fogactors.bus.commands import ControlActor, control_child
 from fogactors.core import Actor, ChildSpec, StopRequested, SupervisorSpec
 from fogactors.core.scopes import move_on_when
-from fogactors.edge.gateway.peer import Center, Peer
-from fogactors.edge.gateway.session import Session
+from fogactors.edge.gateway.peer import Center, SitePeer
+from fogactors.edge.gateway.session import SiteSession
 from fogactors.edge.gateway.watch import watching_sites
 from fogactors.errors import BusError, BusUnavailable, QueueMissing, StoreError
 from fogactors.roles.base import with_link
@@ -38,11 +38,11 @@ class GatewayState:
 
     def __init__(self) -> None:
         self.sites: dict[str, Enrollment] = {}
-        self.sessions: dict[str, Session] = {}
+        self.sessions: dict[str, SiteSession] = {}
 
 
 class SiteGateway(Actor[Any]):
-    """The actor that runs a `Session` for each enrolled site."""
+    """The actor that runs a `SiteSession` for each enrolled site."""
 
     def __init__(self, settings: Settings, bus: Bus, store: Store, state: GatewayState) -> None:
         self._settings = settings
@@ -64,7 +64,7 @@ class SiteGateway(Actor[Any]):
             while await changed.wait():
                 changed.clear()
                 for name in sorted(sites.keys() - sessions.keys()):
-                    sessions[name] = Session(Peer(center, sites[name]))
+                    sessions[name] = SiteSession(SitePeer(center, sites[name]))
                     tasks.start_soon(self._serve, name)
                 with suppress(StoreError, BusUnavailable):
                     await self._refresh()

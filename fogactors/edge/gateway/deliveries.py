@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from fogactors.bus.base import Consumer, Delivery
 from fogactors.bus.consuming import close_all
-from fogactors.edge.gateway.peer import Peer
-from fogactors.edge.protocol import MAX_WATCHED, POLL_S, Command, Mail, Outcome, Parcel, Poll, Ticket
+from fogactors.edge.gateway.peer import SitePeer
+from fogactors.edge.protocol import MAX_WATCHED, POLL_S, Mail, OutcomeRequest, Parcel, Poll, SiteCommand, Ticket
 from fogactors.edge.results import final_result, store_value, undeliverable
 from fogactors.errors import (
     AccessRefused,
@@ -68,13 +68,13 @@ class _Held(NamedTuple):
 
 
 class Deliveries:
-    """The part of a session that handles `Poll` and `Outcome` requests.
+    """The part of a session that handles `Poll` and `OutcomeRequest` requests.
 
     Attributes:
         awaited: The site's ID of each task whose result it is waiting for, by central ID.
     """
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: SitePeer) -> None:
         self.awaited: dict[str, str] = {}
         self._peer, self._center, self._store = peer, peer.center, peer.center.store
         self._unchecked: set[str] = set()
@@ -130,7 +130,7 @@ class Deliveries:
         async with self._lock:
             await self._release()
 
-    async def record(self, request: Outcome) -> None:
+    async def record(self, request: OutcomeRequest) -> None:
         """Record the outcome of a task, if it was sent to this site."""
         if not self._peer.is_signed(ticket := request.ticket):
             return  # The site may have been removed and added again, so an error would make it retry forever.
@@ -199,7 +199,7 @@ class Deliveries:
             return encode(undeliverable(result.task_id, error, result.finished))
 
     async def _try_pack(self, body: bytes) -> Parcel | None:
-        """Call `Peer.pack`. Return `None` if the payload store is unavailable, which must not delay other messages."""
+        """Call `SitePeer.pack`. Return `None` during a payload store outage, which must not delay other messages."""
         with suppress(StoreError):
             return await self._peer.pack(body)
         return None
@@ -278,8 +278,8 @@ class Deliveries:
                 await each.delivery.release()  # Closing the channel would count as a failed delivery.
         await close_all(consumers.values())
 
-    async def _commands(self, receiving: list[str]) -> list[Command]:
-        commands = dict[str, Command]()
+    async def _commands(self, receiving: list[str]) -> list[SiteCommand]:
+        commands = dict[str, SiteCommand]()
         order = ("high", "normal", "low")
         paused: set[str] = set()  # The commands of one queue must stay in order.
         for held in sorted(self._held, key=lambda each: order.index(each.task.priority)):
@@ -299,7 +299,7 @@ class Deliveries:
                         continue
                     ticket = self._peer.sign(task)
                     queue = held.delivery.queue
-                    commands[held.key] = Command(held.key, held.service, queue, ticket, parcel, now.timestamp())
+                    commands[held.key] = SiteCommand(held.key, held.service, queue, ticket, parcel, now.timestamp())
                     continue
             except (TaskResultError, *PERMANENT, *BAD_VALUE) as error:
                 await self._dead_letter(held, error)

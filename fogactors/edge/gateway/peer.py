@@ -23,7 +23,7 @@ from fogactors.bus.commands import CommandClient
 from fogactors.bus.replies import ReplyQueue
 from fogactors.core.timers import resolve
 from fogactors.edge import blobs
-from fogactors.edge.protocol import Blob, Download, Parcel, Ticket, Upload
+from fogactors.edge.protocol import Blob, Download, Parcel, Ticket, UploadRequest
 from fogactors.errors import AccessRefused, BusError, FogError, MessageTooLarge, PayloadLost, WireError
 from fogactors.features.actors.sender import Sender
 from fogactors.features.client import CLIENT_HOOKS
@@ -132,7 +132,7 @@ class Center:
         return self._senders[service]
 
 
-class Peer:
+class SitePeer:
     """The gateway's view of one site. Nothing that the site sends is trusted.
 
     Attributes:
@@ -191,7 +191,7 @@ class Peer:
 
     # -- from the site
 
-    async def upload(self, request: Upload) -> int:
+    async def upload(self, request: UploadRequest) -> int:
         payloads = self.center.payloads
         if request.blob.size > payloads.config.cache_mb << 20:
             text = f"a payload of {format_size(request.blob.size)} exceeds [payloads] cache_mb at the site's gateway"

@@ -19,9 +19,9 @@ from fogactors.bus.consuming import CLOSE_S
 from fogactors.core.scopes import move_on_when
 from fogactors.edge import protocol
 from fogactors.edge.gateway.deliveries import Deliveries
-from fogactors.edge.gateway.peer import Peer, PendingCall
-from fogactors.edge.gateway.submissions import Submissions
-from fogactors.edge.protocol import VERSION, AnyRequest, Beat, Call, Parcel, Welcome, timeout_of
+from fogactors.edge.gateway.peer import PendingCall, SitePeer
+from fogactors.edge.gateway.submissions import SiteSubmissions
+from fogactors.edge.protocol import VERSION, AnyRequest, Beat, CallRequest, Parcel, Welcome, timeout_of
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -63,13 +63,13 @@ _decode: Final = msgpack.Decoder(AnyRequest).decode
 _CORRELATION: Final = re.compile(r"([0-9a-f]{8}):[0-9a-f]{1,16}")
 
 
-class Session:
+class SiteSession:
     """The consumer of one site's requests. A request is acknowledged after its reply has been published."""
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: SitePeer) -> None:
         self.peer = peer
         self.deliveries = Deliveries(peer)
-        self._submissions = Submissions(peer)
+        self._submissions = SiteSubmissions(peer)
         self._center, self._store = peer.center, peer.center.store
         self._owner = ""
         self._started_at = -math.inf
@@ -133,7 +133,7 @@ class Session:
             if isinstance(request, Beat):
                 return await self._beat(request, instance)
             self._require_owner(instance)
-            if isinstance(request, Call | protocol.Offer) and delivery.redelivered:
+            if isinstance(request, CallRequest | protocol.OfferRequest) and delivery.redelivered:
                 raise CallLost("the site's gateway failed during the request; the handler may have run")
             return await self._perform(request)
         raise BusUnavailable(f"the site's gateway did not complete the request within {timeout_s:.0f} s")
@@ -144,19 +144,19 @@ class Session:
         match request:
             case protocol.Forward():
                 return await self._submissions.forward(request)
-            case protocol.Offer():
+            case protocol.OfferRequest():
                 return await self._submissions.offer(request)
-            case protocol.Upload():
+            case protocol.UploadRequest():
                 return await self.peer.upload(request)
             case protocol.Download():
                 return self.peer.download(request)
             case protocol.Poll():
                 return await self.deliveries.poll(request)
-            case protocol.Outcome():
+            case protocol.OutcomeRequest():
                 return await self.deliveries.record(request)
-            case protocol.Health():
+            case protocol.HealthRequest():
                 return await self._store.nodes.write_report(name, decode(request.report, SiteReport))
-            case protocol.Cancel():
+            case protocol.CancelRequest():
                 task_id = scoped(request.task_id, name)
                 return await self._json(await center.tracker.cancel(task_id, name=request.name, wait_s=request.wait_s))
             case protocol.Where():
@@ -166,7 +166,7 @@ class Session:
                 args = (*request.args, 1)[: request.method == "steps"]
                 query = QueryFlow(request.service, request.method, scoped(request.flow_id, name), args)
                 return await self._json(await perform(query, FlowSubmitter(center.submitter(request.service))))
-            case Call():
+            case CallRequest():
                 body = self.peer.unpack(request.message)
                 return await self.peer.pack(
                     await (self._ask if request.kind == "ask" else self._call)(

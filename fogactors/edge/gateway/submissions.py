@@ -17,7 +17,7 @@ from msgspec import Raw, json
 from msgspec.structs import replace
 
 from fogactors.bus.base import Message, fits_property
-from fogactors.edge.gateway.peer import CONCURRENCY, Peer
+from fogactors.edge.gateway.peer import CONCURRENCY, SitePeer
 from fogactors.edge.protocol import (
     EVENT_QUEUE,
     MAX_PART_BYTES,
@@ -25,7 +25,7 @@ from fogactors.edge.protocol import (
     Forward,
     Forwarded,
     Item,
-    Offer,
+    OfferRequest,
     Quote,
     is_permanent,
     rank_of,
@@ -72,10 +72,10 @@ Step = tuple[Callable[[], Awaitable[object]], bool]
 """A function that submits a checked message, and whether it may run concurrently with its neighbors."""
 
 
-class Submissions:
+class SiteSubmissions:
     """The part of a session that handles `Forward` requests."""
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: SitePeer) -> None:
         self._peer, self._center, self._store = peer, peer.center, peer.center.store
         self._in_progress: dict[asyncio.Event, str] = {}
         """The queue of each unfinished batch, by the event that is set when the batch finishes."""
@@ -282,7 +282,7 @@ class Submissions:
 
     # -- offloaded tasks
 
-    async def offer(self, request: Offer) -> Quote:
+    async def offer(self, request: OfferRequest) -> Quote:
         """Submit a task unless its queue is too long. If this raises an error, the task may have been submitted."""
         if request.item is None:
             await self._prepare_queue(request.queue)

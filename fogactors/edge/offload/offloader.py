@@ -6,7 +6,7 @@ no local worker receives it:
 | Stage | Owner | After a link failure or a restart |
 |---|---|---|
 | Its payloads are being uploaded | The site | The message returns to its position in the queue. |
-| The `Offer` may have been sent | The center | The site repeats the offer, which the center must accept. |
+| The `OfferRequest` may have been sent | The center | The site repeats the offer, which the center must accept. |
 | The center has accepted it | The center | The site continues to wait for the result. |
 
 Only a task that has never started is offloaded, because its steps and its crash count are in the site's store.
@@ -30,9 +30,9 @@ from msgspec.structs import replace
 
 from fogactors.core.scopes import move_on_when
 from fogactors.edge.backlog import Backlog
-from fogactors.edge.inbox import Inbox
+from fogactors.edge.inbox import SiteInbox
 from fogactors.edge.offload.policy import MAX_QUEUED, Conditions, Decision, decide
-from fogactors.edge.protocol import Offer, Parcel, Quote, is_permanent, rank_of
+from fogactors.edge.protocol import OfferRequest, Parcel, Quote, is_permanent, rank_of
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
 from fogactors.embedded.broker.channel import StoredMessage
@@ -128,7 +128,9 @@ class Offloader:
         counts: The number of tasks with `offload=True` that have been `offloaded` and `kept`.
     """
 
-    def __init__(self, backlog: Backlog, uplink: Uplink, sender: UplinkSender, inbox: Inbox, local: Clients) -> None:
+    def __init__(
+        self, backlog: Backlog, uplink: Uplink, sender: UplinkSender, inbox: SiteInbox, local: Clients
+    ) -> None:
         self.counts = Counter[str]()
         self._failures = Counter[str]()
         self._problem = ""
@@ -362,7 +364,7 @@ class Offloader:
     async def _renew_quote(self, queue: str) -> Quote:
         try:
             self._spend(REQUEST_BYTES)
-            quote: Quote = await self._uplink.request(Offer(queue), Quote)
+            quote: Quote = await self._uplink.request(OfferRequest(queue), Quote)
         except FogError as error:
             quote = Quote(refusal=str(error))
             if isinstance(error, AccessRefused):
@@ -458,7 +460,7 @@ class Offloader:
                 await self._depart(task)
             item = self._sender.item_of(task.stored, message, parcel, is_resent=is_resent)
             self._spend(size + REQUEST_BYTES)
-            offer = Offer(queue, item, decision.max_queued or 0, payload_bytes)
+            offer = OfferRequest(queue, item, decision.max_queued or 0, payload_bytes)
             quote: Quote = await uplink.request(offer, Quote)
         self._uploading.discard(task)
         if quote.is_accepted:

@@ -108,7 +108,7 @@ class RunningTasks:
 
 
 @dataclass(slots=True, eq=False)
-class Run:
+class AttemptBar:
     """An attempt and the position of its bar. If it has no outcome, `end` is a lower bound."""
 
     id: str
@@ -126,7 +126,7 @@ class Run:
 
 
 @dataclass(slots=True)
-class Crash:
+class WorkerCrash:
     """The last record of a process that stopped writing while it held tasks, and the queues of those tasks."""
 
     worker: str
@@ -139,19 +139,19 @@ class WorkerLane:
     """The horizontal strip of the timeline that shows one executor's attempts."""
 
     worker: str
-    runs: list[Run]
+    runs: list[AttemptBar]
     label_y: float
     y: float
     height: float
     paths: dict[Kind, str] = field(default_factory=dict[Kind, str])
 
 
-class Link(NamedTuple):
+class RedeliveryLink(NamedTuple):
     """A line from an interruption to a redelivery. It is certain if both ends are attempts of the same task."""
 
     x: float
     y: float
-    target: Run
+    target: AttemptBar
     is_certain: bool
 
 
@@ -184,15 +184,15 @@ async def read_stream(index: Index, wanted: StreamFilter, running: RunningTasks,
     return await anyio.to_thread.run_sync(lay_out)  # In `fogactors up`, the broker shares the event loop.
 
 
-def _run_of(row: Row, state: str, end: float) -> Run:
+def _run_of(row: Row, state: str, end: float) -> AttemptBar:
     kind = _KINDS.get(state, "other")
     if row["is_redelivered"] and kind in ("succeeded", "running"):
         kind = "redelivered"
     start = row["started"]
-    return Run(row["id"], row["name"], row["worker"], row["queue"], state, kind, start, max(start, end))
+    return AttemptBar(row["id"], row["name"], row["worker"], row["queue"], state, kind, start, max(start, end))
 
 
-def _open_run_of(row: Row, running: RunningTasks) -> Run:
+def _open_run_of(row: Row, running: RunningTasks) -> AttemptBar:
     if running.may_include(row):
         return _run_of(row, "running", max(row["at"], running.known_until))
     if row["next_at"] is not None:
@@ -200,13 +200,13 @@ def _open_run_of(row: Row, running: RunningTasks) -> Run:
     return _run_of(row, "unknown", row["at"])
 
 
-def _crashes_of(unfinished: Sequence[Row], running: RunningTasks) -> list[Crash]:
-    crashes: dict[tuple[str, int], Crash] = {}
+def _crashes_of(unfinished: Sequence[Row], running: RunningTasks) -> list[WorkerCrash]:
+    crashes: dict[tuple[str, int], WorkerCrash] = {}
     for row in unfinished:
         # If the process kept writing, it lost only a record or a connection.
         has_stopped = row["writer_at"] < (row["next_at"] or row["at"] + WRITE_EVERY_S)
         if row["writer"] and has_stopped and not running.may_include(row):
-            crash = crashes.setdefault((row["worker"], row["writer"]), Crash(row["worker"], row["writer_at"]))
+            crash = crashes.setdefault((row["worker"], row["writer"]), WorkerCrash(row["worker"], row["writer_at"]))
             crash.queues.add(row["queue"])
     return list(crashes.values())
 
@@ -222,13 +222,13 @@ def _stopped(writers: Sequence[Row], running: RunningTasks) -> Iterator[Row]:
 
 def _unrecorded_crashes(
     stopped: Iterable[Row], finished: Sequence[Row], redeliveries: Sequence[Row]
-) -> Iterator[Crash]:
+) -> Iterator[WorkerCrash]:
     """Yield the crashes that redeliveries imply. A process that stops gracefully causes no failed deliveries."""
     queues = defaultdict[int, set[str | None]](set)
     for row in finished:
         queues[row["writer"]].add(row["queue"])
     for process in stopped:
-        crash = Crash(process["worker"], process["last_at"], queues[process["writer"]])
+        crash = WorkerCrash(process["worker"], process["last_at"], queues[process["writer"]])
         starts = (row["started"] for row in redeliveries if row["queue"] in crash.queues)
         if crash.queues and any(crash.at < start < crash.at + SILENCE_S for start in starts):
             yield crash
@@ -248,7 +248,14 @@ class TaskStream:
     """
 
     def __init__(
-        self, runs: Sequence[Run], crashes: Sequence[Crash], since: float, until: float, page: int, *, is_cut: bool
+        self,
+        runs: Sequence[AttemptBar],
+        crashes: Sequence[WorkerCrash],
+        since: float,
+        until: float,
+        page: int,
+        *,
+        is_cut: bool,
     ) -> None:
         self.until = until
         self.span_s = max(MIN_SPAN_S, until - since)
@@ -258,7 +265,7 @@ class TaskStream:
         crashes = [crash for crash in crashes if since <= crash.at <= until]
         crashed = {crash.worker for crash in crashes}
 
-        by_worker = defaultdict[str, list[Run]](list)
+        by_worker = defaultdict[str, list[AttemptBar]](list)
         for run in runs:
             by_worker[run.worker].append(run)
         self.worker_count = len(by_worker)
@@ -311,7 +318,7 @@ class TaskStream:
                 label = f"{label[-3:]}.{milliseconds:03}"
             yield self.x_of(number * tick_s), label
 
-    def _add_lane(self, worker: str, runs: list[Run], *, has_crash: bool) -> None:
+    def _add_lane(self, worker: str, runs: list[AttemptBar], *, has_crash: bool) -> None:
         rows = _assign_rows(runs)
         row_count = max(rows) + 1
         preferred_px = min(96, max(16, 400 // self.worker_count))
@@ -337,13 +344,13 @@ class TaskStream:
                     shapes[run.kind].append(f"M{run.x} {run.y:g}h{run.width}v{run.height}H{run.x}")
             lane.paths = {kind: "".join(parts) for kind, parts in shapes.items()}
 
-    def _links(self, runs: Sequence[Run]) -> Iterator[Link]:
-        interrupted: dict[str, Run] = {}
-        unexplained: list[Run] = []
+    def _links(self, runs: Sequence[AttemptBar]) -> Iterator[RedeliveryLink]:
+        interrupted: dict[str, AttemptBar] = {}
+        unexplained: list[AttemptBar] = []
         for run in runs:
             earlier = interrupted.pop(run.id, None)
             if earlier is not None:
-                yield Link(self.x_of(earlier.end), earlier.y + earlier.height / 2, run, is_certain=True)
+                yield RedeliveryLink(self.x_of(earlier.end), earlier.y + earlier.height / 2, run, is_certain=True)
             elif run.kind == "redelivered":
                 unexplained.append(run)
             if run.kind == "interrupted":
@@ -356,10 +363,10 @@ class TaskStream:
             for run in unexplained:
                 if run.queue in crash.queues and crash.at < run.start < deadline:
                     deadline = min(deadline, run.start + BURST_S)
-                    yield Link(self.x_of(crash.at), lane.y + lane.height / 2, run, is_certain=False)
+                    yield RedeliveryLink(self.x_of(crash.at), lane.y + lane.height / 2, run, is_certain=False)
 
 
-def _assign_rows(runs: Sequence[Run]) -> list[int]:
+def _assign_rows(runs: Sequence[AttemptBar]) -> list[int]:
     """Return the topmost free row for each attempt, given the attempts in the order of their starts."""
     rows: list[int] = []
     free: list[int] = []
