@@ -375,8 +375,10 @@ class Offloader:
 
     def _spend(self, size: int) -> None:
         now = self._journal.timeline.now()
-        self._day_ends = self._day_ends if now < self._day_ends else now + DAY_S
-        self._spent = self.spent + size
+        if now >= self._day_ends:
+            self._day_ends = now + DAY_S
+            self._spent = 0
+        self._spent += size
         self._journal.put("uplink", "offload bytes", msgpack.encode((self._day_ends, self._spent)))
 
     # -- transferring ownership
