@@ -13,7 +13,7 @@ from typing import Any
 import anyio
 
 from fogactors.bus.base import Bus
-from fogactors.bus.commands import ControlActor, control_child
+from fogactors.bus.commands import CommandHandler, ControlActor, control_child
 from fogactors.bus.link import RECONNECT, LinkState, link_spec
 from fogactors.core import Backoff, ChildSpec, Intensity, StopRequested, SupervisorSpec
 from fogactors.errors import AccessRefused, QueueMissing, TopologyMismatch
@@ -32,7 +32,7 @@ from fogactors.tasks.tiers import Tiers
 from fogactors.util.clock import utc_now
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
-from fogactors.wire.messages import Control, UplinkReport
+from fogactors.wire.messages import Command, Control, UplinkReport
 
 
 @dataclass(slots=True)
@@ -157,9 +157,10 @@ def control_tree(context: RoleContext) -> SupervisorSpec:
     """
     bus = context.create_bus(context.process)
     role = context.process
-    factory = partial(
-        OptionalControlActor, bus, context.node, role, {"drain": context.on_drain} if context.service else {}
-    )
+    commands: dict[Command, CommandHandler] = {}
+    if context.service:
+        commands["drain"] = context.on_drain
+    factory = partial(OptionalControlActor, bus, context.node, role, commands)
     control = ChildSpec(id="control", factory=factory, mailbox=256)
     return SupervisorSpec(
         id=f"control-{role}",
@@ -179,7 +180,13 @@ def with_link(context: RoleContext, id: str, bus: Bus, *children: ChildSpec) -> 
     Broker outages are expected, so the tree pauses during an outage instead of failing.
     """
     state = LinkState()
-    context.health.ready(f"broker/{id}", lambda: None if bus.is_open else f"not connected: {state.error}")
+
+    def check_connection() -> str | None:
+        if bus.is_open:
+            return None
+        return f"not connected: {state.error}"
+
+    context.health.ready(f"broker/{id}", check_connection)
     return SupervisorSpec(
         id=id,
         strategy="rest_for_one",

@@ -69,8 +69,12 @@ class Health:
 
     def run_checks(self) -> None:
         """Run all checks. This method must be called on the event loop."""
-        own = {PROGRAM: self.program} | {name: _run_check(check) for name, check in self._checks.items()}
+        own = {PROGRAM: self.program}
+        for name, check in self._checks.items():
+            own[name] = _run_check(check)
+        # A worker process's result replaces this process's, unless this process has a problem itself.
         results = own | {name: text for name, text in self.workers().items() if own.get(name, OK) == OK}
+        # `report` computes this process's values for these two checks, so keep only a worker process's problem.
         self._results = {
             name: text for name, text in results.items() if name not in (LOOP, PROGRAM) or text != own.get(name, OK)
         }
@@ -80,10 +84,14 @@ class Health:
 
         `silent_s` is the time in seconds since the event loop last ran.
         """
-        checks = {LOOP: OK if silent_s < self.dead_s else f"blocked for {silent_s:.0f} s"}
+        checks = {LOOP: OK}
+        if silent_s >= self.dead_s:
+            checks[LOOP] = f"blocked for {silent_s:.0f} s"
         if question == "readyz":
+            checks[PROGRAM] = self.program
             # A check that has not run yet must not count as passed.
-            checks |= {PROGRAM: self.program} | dict.fromkeys(tuple(self._checks), "not checked yet") | self._results
+            checks |= dict.fromkeys(tuple(self._checks), "not checked yet")
+            checks |= self._results
         return Report(checks)
 
 
@@ -118,7 +126,10 @@ class StoreWatch(Actor[Any]):
                 self._error = None
             except FogError as error:
                 self._error = str(error)
-            with anyio.move_on_after(self._interval_s if self._error else self._timings.idle_s(self._interval_s)):
+            wait_s = self._interval_s
+            if not self._error:
+                wait_s = self._timings.idle_s(wait_s)
+            with anyio.move_on_after(wait_s):
                 await self.ctx.wait_stop()
         raise StopRequested
 

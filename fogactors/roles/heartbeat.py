@@ -68,8 +68,8 @@ class LoopBlocked(Struct, frozen=True, kw_only=True):
 
 def loop_blocked(at: datetime, node: str, blocked_s: float, task_name: str, stack: str) -> LoopBlocked:
     """Return the event for a blocked event loop, given the formatted stack of the code that blocks it."""
-    places = re.findall(r'File "(.*)", line (\d+), in (.*)', stack)
-    location = "{}:{} in {}".format(*places[-1]) if places else ""
+    frames = re.findall(r'File "(.*)", line (\d+), in (.*)', stack)
+    location = "{}:{} in {}".format(*frames[-1]) if frames else ""
     return LoopBlocked(
         at=at, node=node, blocked_s=blocked_s, task_name=task_name, location=location, traceback=stack or None
     )
@@ -124,7 +124,7 @@ class _HeartbeatThread:
         self._alarmed = False
         self._alarm_after_s: float | None = None
         self._outage = ComponentOutage("heartbeat", context.node, emit)
-        self._skewed = False
+        self._is_skewed = False
         self._reconnects = 0
 
     def on_event(self, event: object) -> None:
@@ -157,7 +157,7 @@ class _HeartbeatThread:
         config = self._context.heartbeat
         poll_s = min(config.interval_s, config.loop_blocked_s / 4, 1.0)
         next_beat = 0.0
-        reported = list[tuple[str, ...]]()
+        reported: list[tuple[str, ...]] = []
         reconnects = 0
         while True:
             now = time.monotonic()
@@ -165,13 +165,7 @@ class _HeartbeatThread:
             silent_s = now - tick
             self._check_loop(tick, silent_s)
             # Send a heartbeat as soon as the node's capacity is known, and whenever its problems change.
-            problems = [(*load.quarantined, *load.isolated, *Counter(load.stuck).elements()) for load in self.loads]
-            if (uplink := self._context.uplink.report) is not None:
-                # A local heartbeat causes no network traffic, so it is also updated whenever the report changes.
-                backlog = str(uplink) if self._context.store.transport.is_local else ""
-                problems.append((str(uplink.is_connected), uplink.error, backlog))
-            if jobs := self.failing_jobs.names():
-                problems.append(jobs)
+            problems = self._problems()
             if problems and problems != reported:
                 next_beat = now
                 reported = problems
@@ -180,54 +174,94 @@ class _HeartbeatThread:
                 next_beat = now
                 reconnects = self._reconnects
             if now >= next_beat and silent_s < config.loop_dead_s:
-                written = self._beat(max(0.0, silent_s - TICK_S))
-                next_beat = now + (config.interval_s if written else min(config.interval_s, RETRY_S))
+                is_written = self._beat(lag_s=max(0.0, silent_s - TICK_S))
+                delay_s = config.interval_s if is_written else min(config.interval_s, RETRY_S)
+                next_beat = now + delay_s
+
             due_s = next_beat - time.monotonic()
-            if self.stopped.wait(due_s if 0 < due_s < poll_s else poll_s):
+            wait_s = due_s if 0 < due_s < poll_s else poll_s
+            if self.stopped.wait(wait_s):
                 return
+
+    def _problems(self) -> list[tuple[str, ...]]:
+        """Return a summary of the state whose changes trigger an early heartbeat."""
+        problems = [(*load.quarantined, *load.isolated, *Counter(load.stuck).elements()) for load in self.loads]
+        uplink = self._context.uplink.report
+        if uplink is not None:
+            # A local heartbeat causes no network traffic, so it is also updated whenever the report changes.
+            backlog = str(uplink) if self._context.store.transport.is_local else ""
+            problems.append((str(uplink.is_connected), uplink.error, backlog))
+        if jobs := self.failing_jobs.names():
+            problems.append(jobs)
+        return problems
 
     def _beat(self, lag_s: float) -> bool:
         """Write a heartbeat. Return whether that succeeded."""
-        node = self._context.node
-        ttl_s = self._context.heartbeat.ttl_s
-        load = asdict(total(self.loads))
-        beat = Heartbeat(node=node, role=self._context.process, at=self._clock.now(), lag_s=round(lag_s, 3), **load)
-        beat.interval_s, beat.failing_jobs = self._context.heartbeat.interval_s, self.failing_jobs.names()
-        beat.services = self._context.services
-        beat.labels = self._context.labels
-        beat.instance = self._context.instance
-        beat.uplink = self._context.uplink.report
-        beat.process = self._context.part.number
-        budget = self._context.part.budget
-        if budget is not None and self.loads:  # A task may be as large as the machine, whichever process receives it.
-            beat.cpu, beat.memory_mb = round(budget.limit.cpu, 3), int(round(budget.limit.memory_mb, 3))
-        # Each call measures the time since this thread's previous call, so the first value is meaningless.
-        cpu_percent = round(psutil.cpu_percent())
-        beat.cpu_percent = cpu_percent if self._written else None
-        beat.memory_percent = round(psutil.virtual_memory().percent)
+        beat = self._create_beat(lag_s)
         error = ""
         try:
-            self._read_clock()
-            beat.round_trip_s = self.round_trip_s
-            beat.at, beat.clock_skew_s = self._clock.now(), round(self._clock.skew_s, 1)
-            beat.uplink = beat.uplink and self._with_times(beat.uplink, beat.at)
-            self._writer.write(beat, ttl_s)
-            self._written = beat
-            if self._has_record:
-                self._writer.record_node(beat, ttl_s)
-            if broker := self._context.broker_node():
-                self._writer.broker_heartbeat(broker, ttl_s)
+            self._write(beat)
         except StoreError as failure:
             error = str(failure)
         self._outage.update(error)
-        if (abs(beat.clock_skew_s) >= SKEW_WARNING_S) != self._skewed:
-            self._skewed = not self._skewed
-            if self._skewed:
-                advice = f"{skew_text(beat.clock_skew_s)}; synchronize it, for example with NTP"
-                self._emit(ClockSkewed(at=beat.at, node=node, skew_s=beat.clock_skew_s, error=advice))
-            else:
-                self._emit(ClockSynchronized(at=beat.at, node=node, skew_s=beat.clock_skew_s))
+        self._report_skew(beat)
         return not error
+
+    def _create_beat(self, lag_s: float) -> Heartbeat:
+        context = self._context
+        beat = Heartbeat(
+            node=context.node,
+            role=context.process,
+            at=self._clock.now(),
+            lag_s=round(lag_s, 3),
+            interval_s=context.heartbeat.interval_s,
+            failing_jobs=self.failing_jobs.names(),
+            services=context.services,
+            labels=context.labels,
+            instance=context.instance,
+            uplink=context.uplink.report,
+            process=context.part.number,
+            memory_percent=round(psutil.virtual_memory().percent),
+            **asdict(total(self.loads)),
+        )
+        budget = context.part.budget
+        if budget is not None and self.loads:  # A task may be as large as the machine, whichever process receives it.
+            beat.cpu = round(budget.limit.cpu, 3)
+            beat.memory_mb = int(round(budget.limit.memory_mb, 3))
+        # Each call measures the time since this thread's previous call, so the first value is meaningless.
+        cpu_percent = round(psutil.cpu_percent())
+        if self._written is not None:
+            beat.cpu_percent = cpu_percent
+        return beat
+
+    def _write(self, beat: Heartbeat) -> None:
+        """Add the times according to the store's clock to a heartbeat, and write it. Raises `StoreError`."""
+        self._read_clock()
+        beat.round_trip_s = self.round_trip_s
+        beat.at = self._clock.now()
+        beat.clock_skew_s = round(self._clock.skew_s, 1)
+        if beat.uplink is not None:
+            beat.uplink = self._with_times(beat.uplink, beat.at)
+
+        ttl_s = self._context.heartbeat.ttl_s
+        self._writer.write(beat, ttl_s)
+        self._written = beat
+        if self._has_record:
+            self._writer.record_node(beat, ttl_s)
+        if broker := self._context.broker_node():
+            self._writer.broker_heartbeat(broker, ttl_s)
+
+    def _report_skew(self, beat: Heartbeat) -> None:
+        """Emit an event if this machine's clock has become skewed, or is back in sync."""
+        is_skewed = abs(beat.clock_skew_s) >= SKEW_WARNING_S
+        if is_skewed == self._is_skewed:
+            return
+        self._is_skewed = is_skewed
+        if is_skewed:
+            advice = f"{skew_text(beat.clock_skew_s)}; synchronize it, for example with NTP"
+            self._emit(ClockSkewed(at=beat.at, node=beat.node, skew_s=beat.clock_skew_s, error=advice))
+        else:
+            self._emit(ClockSynchronized(at=beat.at, node=beat.node, skew_s=beat.clock_skew_s))
 
     def _read_clock(self) -> None:
         """Read the store's clock, and measure the round trip."""
@@ -241,8 +275,9 @@ class _HeartbeatThread:
         """Add the times of the last overflows, according to the store's clock."""
         last = self._uplink
         has_overflowed = uplink.rejected > last.rejected or uplink.dropped > last.dropped
+        has_displaced = uplink.displaced > last.displaced
         overflowed_at = now if has_overflowed else last.overflowed_at
-        displaced_at = now if uplink.displaced > last.displaced else last.displaced_at
+        displaced_at = now if has_displaced else last.displaced_at
         self._uplink = replace(uplink, overflowed_at=overflowed_at, displaced_at=displaced_at)
         return self._uplink
 
@@ -319,7 +354,8 @@ class HeartbeatActor(Actor[Any]):
                 self._heartbeat.loads = await loads_of(self.ctx.system, self._context.executors)
                 # Heartbeats include the executors' load, but executors start after this actor. Poll frequently until
                 # they reply.
-                with anyio.move_on_after(poll_s if self._heartbeat.loads else TICK_S):
+                wait_s = poll_s if self._heartbeat.loads else TICK_S
+                with anyio.move_on_after(wait_s):
                     await changed.wait()
         finally:
             unsubscribe()

@@ -36,7 +36,7 @@ class Role:
 
 
 CONSOLE: Final = "console"
-"""The name of the console role. The CLI builds this role's tree, because this package cannot import `ops` or `web`."""
+"""The name of the console role. The CLI builds this role's tree, because this package cannot import `ops`."""
 
 ROLES: dict[str, Role] = {
     role.name: role
@@ -72,32 +72,50 @@ def up_tree(
         tiers: The size of each executor, as a tier name. An empty name stands for the size of the machine.
         added_later: The services whose executors will be added after startup. Heartbeats and reports cover them too.
     """
-    running = [tier_executor.name_of(tier, context.service) for tier in tiers if "tier-executor" in names]
+    running: list[str] = []
+    services = added_later
+    if "tier-executor" in names:
+        running = [tier_executor.name_of(tier, context.service) for tier in tiers]
+        if context.service:
+            services = (context.service, *added_later)
     running += [tier_executor.name_of(tier, service) for service in added_later for tier in tiers]
-    executors = tuple(f"{ROOT}/{name}/{EXECUTOR}" for name in running)
-    services = (context.service, *added_later) if context.service and "tier-executor" in names else added_later
-    process = _process(names, running, context.service)
+
     # A process ID would not be unique, because processes in different containers on a node can have the same ID.
-    instance = context.part.instance or (random_hex(4) if executors or context.service else "")
-    context = replace(context, executors=executors, services=services, process=process, instance=instance)
-    children = (
-        *reporter.trees(context, names, tiers if executors else ()),
-        # The heartbeat role has no control actor, because the other roles in its process usually reply to commands.
-        *([control_tree(context)] if names == ("heartbeat",) else []),
-        *(tree for name, role in ROLES.items() if name in names for tree in role.trees(context, tiers)),
+    instance = context.part.instance
+    if not instance and (running or context.service):
+        instance = random_hex(4)
+    context = replace(
+        context,
+        executors=tuple(f"{ROOT}/{name}/{EXECUTOR}" for name in running),
+        services=services,
+        process=_process_name(names, running, context.service),
+        instance=instance,
     )
-    return SupervisorSpec(id=ROOT, children=children, intensity=context.intensity, backoff=context.backoff)
+
+    served_tiers = tiers if running else ()
+    children = list(reporter.trees(context, names, served_tiers))
+    # The heartbeat role has no control actor, because the other roles in its process usually reply to commands.
+    if names == ("heartbeat",):
+        children.append(control_tree(context))
+    for role in ROLES.values():
+        if role.name in names:
+            children.extend(role.trees(context, tiers))
+    return SupervisorSpec(id=ROOT, children=tuple(children), intensity=context.intensity, backoff=context.backoff)
 
 
-def _process(names: tuple[str, ...], executors: list[str], service: str) -> str:
+def _process_name(names: tuple[str, ...], executors: list[str], service: str) -> str:
     """Return a name for this process.
 
     A service's worker is named `worker-<service>`, unless it has the size of a tier. Any other process with a single
     role is named after that role. A process with several executors is named `workers`, or `up` if it has other roles.
     """
     roles = executors + [name for name in names if name not in ("tier-executor", "heartbeat")]
-    if service and roles == [tier_executor.name_of("", service)]:
+    if len(roles) == 1 and not (service and roles[0] == tier_executor.name_of("", service)):
+        return roles[0]
+    if service:
         return f"worker-{service}"
-    if len(roles) <= 1 and (roles or not service):
-        return (roles or ["heartbeat"])[0]
-    return f"worker-{service}" if service else "workers" if roles == executors else ALL_ROLES
+    if not roles:
+        return "heartbeat"
+    if roles == executors:
+        return "workers"
+    return ALL_ROLES

@@ -32,6 +32,7 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
     async def describe(_: ControlActor, __: Control) -> list[Signature]:
         return [signature_of(task, context.service) for task in context.registry.definitions()]
 
+    ready = context.part.ready[context.service] if context.part.number else None
     executor, control = build_worker(
         name,
         context.executor(tier),
@@ -44,7 +45,7 @@ def tree(context: RoleContext, tier: str) -> SupervisorSpec:
         budget=context.budget,
         commands={"drain": context.on_drain, "describe": describe},
         pause_state=context.part.pauses[name],
-        ready=context.part.ready[context.service] if context.part.number else None,
+        ready=ready,
     )
     return SupervisorSpec(
         id=name,

@@ -31,6 +31,7 @@ LONG_S: Final = 300.0
 KILLED_S: Final = 5.0
 NAMED: Final = 5
 GROW_TRIES: Final = 5
+MAX_REASON_LENGTH: Final = 300
 _QUEUE: Final = re.compile(r"(?:queue|stream) '([^']+)' in vhost")
 
 
@@ -89,7 +90,7 @@ class Ctl:
             members=frozenset(found["disk_nodes"]) | frozenset(found.get("ram_nodes", ())),
             running=frozenset(found["running_nodes"]),
             partitions={node: tuple(others) for node, others in found.get("partitions", {}).items() if others},
-            alarms=frozenset((each["node"], str(each.get("resource", "?"))) for each in found.get("alarms", ())),
+            alarms=frozenset((alarm["node"], str(alarm.get("resource", "?"))) for alarm in found.get("alarms", ())),
         )
 
     async def is_responsive(self) -> bool:
@@ -114,16 +115,16 @@ class Ctl:
         for attempt in range(GROW_TRIES):
             await self.run("rabbitmq-queues", "-q", "grow", self._node, "all", timeout=LONG_S, concurrent=True)
             queues = await self._list("list_queues", "-p", vhost, "name", "type", "members")
-            replicated = [each for each in queues if each["type"] != "classic"]
+            replicated = [queue for queue in queues if queue["type"] != "classic"]
             lacking = {
-                each["name"]: each["type"] for each in replicated if self._node not in (each.get("members") or ())
+                queue["name"]: queue["type"] for queue in replicated if self._node not in (queue.get("members") or ())
             }
-            for each in replicated:
+            for queue in replicated:
                 # After a cluster recovery, streams still list the lost nodes as members. RabbitMQ 4.0 can start a
                 # replica on such a node during boot, and then delete the replica's files when the node joins.
                 # Restarting the stream recreates the files.
-                if attempt == 0 and each["type"] == "stream" and each["name"] not in lacking:
-                    await self.run("rabbitmq-streams", "-q", "restart_stream", each["name"], "--vhost", vhost)
+                if attempt == 0 and queue["type"] == "stream" and queue["name"] not in lacking:
+                    await self.run("rabbitmq-streams", "-q", "restart_stream", queue["name"], "--vhost", vhost)
             if not lacking:
                 return
             for name, kind in lacking.items():
@@ -154,7 +155,7 @@ class Ctl:
     async def parameters(self, node: str) -> dict[str, str]:
         """Query `node` for the cluster's global parameters, and return their JSON values. Raises `CtlFailed`."""
         found = await self._list("list_global_parameters", node=node, timeout=self._status_s)
-        return {each["name"]: each["value"] for each in found}
+        return {parameter["name"]: parameter["value"] for parameter in found}
 
     async def set_parameter(self, name: str, value: str) -> None:
         """Set a global parameter to a JSON value. Raises `CtlFailed`, for example if the cluster has no majority."""
@@ -162,7 +163,8 @@ class Ctl:
 
     async def users(self) -> dict[str, frozenset[str]]:
         """Return the tags of each user."""
-        return {each["user"]: frozenset(each.get("tags", ())) for each in await self._list("list_users")}
+        users = await self._list("list_users")
+        return {user["user"]: frozenset(user.get("tags", ())) for user in users}
 
     async def delete_user(self, name: str) -> None:
         await self.run("rabbitmqctl", "-q", "delete_user", name)
@@ -200,13 +202,14 @@ class Ctl:
         Set `concurrent` for a command that iterates over all queues, so that it does not block short commands.
         """
         shown = " ".join((program, *words))
-        async with self._long if concurrent else self._short:
-            done, output = await self._run([*self._command, program, *words], timeout)
-        if done is None:
+        lock = self._long if concurrent else self._short
+        async with lock:
+            code, output = await self._run([*self._command, program, *words], timeout)
+        if code is None:
             raise CtlFailed(f"{shown}: timed out after {timeout:g} s", "timeout")
-        if done != 0:
+        if code != 0:
             kind = _kind(output)
-            raise CtlFailed(f"{shown} exited with code {done}: {_reason(output)}", kind, output)
+            raise CtlFailed(f"{shown} exited with code {code}: {_reason(output)}", kind, output)
         return output
 
     async def _run(self, words: list[str], timeout: float) -> tuple[int | None, str]:
@@ -236,7 +239,10 @@ class Ctl:
 def listed(queues: Iterable[str]) -> str:
     """Return the first few queue names in sorted order, followed by the number of the others."""
     names = sorted(set(queues))
-    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
+    text = ", ".join(names[:NAMED])
+    if len(names) > NAMED:
+        text += f" and {len(names) - NAMED} more"
+    return text
 
 
 def _kind(output: str) -> Literal["refused", "unavailable", "failed"]:
@@ -253,6 +259,12 @@ def _reason(output: str) -> str:
     The message is the first "Error" line. If that line has no details, the following lines are included too.
     """
     lines = [line.strip() for line in output.splitlines() if line.strip()]
-    at = next((number for number, line in enumerate(lines) if line.startswith("Error")), None)
-    count = 3 if at is None or lines[at] == "Error:" else 1
-    return " ".join(lines[at or 0 :][:count])[:300]
+    start = 0
+    count = 3
+    for number, line in enumerate(lines):
+        if line.startswith("Error"):
+            start = number
+            if line != "Error:":
+                count = 1
+            break
+    return " ".join(lines[start : start + count])[:MAX_REASON_LENGTH]

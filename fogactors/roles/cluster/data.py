@@ -122,12 +122,16 @@ class DataDir:
         """Remove the data left by an interrupted join. Do nothing unless the `joining` marker exists."""
         if self.marked("joining"):
             for path in self._files():
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
+                if path.is_dir():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
 
     def _files(self) -> list[Path]:
         """Return the node's directory and the related files that RabbitMQ and the sentinel store next to it."""
         endings = ("", "-feature_flags", "-plugins-expand", ".pid", ".incarnation")
-        return [path for ending in endings if (path := self._base / f"{self._node}{ending}").exists()]
+        paths = [self._base / f"{self._node}{ending}" for ending in endings]
+        return [path for path in paths if path.exists()]
 
     @_data_errors()
     def _write(self, path: Path, text: str) -> None:

@@ -16,6 +16,8 @@ from fogactors.roles.cluster.plan import Peer, Reachability
 
 _NAMES_REQ: Final = b"\x00\x01n"
 """The request that asks the Erlang port mapper for all node names. It includes the length prefix."""
+_PORT_BYTES: Final = 4
+"""The size of the port number that precedes the names in the reply."""
 _NAME: Final = re.compile(r"^name (\S+) at port \d+$", re.MULTILINE)
 
 
@@ -24,15 +26,17 @@ async def inspect_peers(
 ) -> tuple[Peer, ...]:
     """Return each peer's reachability and cluster status. Nodes with a running Erlang VM are queried sequentially."""
     peers: list[Peer] = []
-    for node, how in (await probe_peers(nodes, port)).items():
-        if how != "up":
-            peers.append(Peer(name=node, reachability=how))
+    reached = await probe_peers(nodes, port)
+    for node, reachability in reached.items():
+        if reachability != "up":
+            peers.append(Peer(name=node, reachability=reachability))
             continue
         try:
             status = await status_of(node)
         except CtlFailed as error:
             # A broker that is still booting or replies too slowly cannot be relied on, so it counts as down.
-            peers.append(Peer(name=node, reachability="refused" if error.kind == "refused" else "down"))
+            reachability = "refused" if error.kind == "refused" else "down"
+            peers.append(Peer(name=node, reachability=reachability))
         else:
             peers.append(Peer(name=node, reachability="up", members=status.members, running=status.running))
     return tuple(peers)
@@ -57,7 +61,8 @@ async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability
     A result of `up` only means that the node's Erlang VM is running. The broker may still be booting.
     """
     name, _, host = node.partition("@")
-    if not (addresses := await _resolve(host, port, timeout)):
+    addresses = await _resolve(host, port, timeout)
+    if not addresses:
         return "unresolved"
     reply = bytearray()
     try:
@@ -68,7 +73,8 @@ async def probe_peer(node: str, port: int, timeout: float = 2.0) -> Reachability
                     reply += chunk
     except (OSError, TimeoutError, anyio.BrokenResourceError) as error:
         return "down" if _is_refusal(error) else "silent"
-    return "up" if name in _NAME.findall(reply[4:].decode(errors="replace")) else "down"
+    names = _NAME.findall(reply[_PORT_BYTES:].decode(errors="replace"))
+    return "up" if name in names else "down"
 
 
 async def is_port_closed(host: str, port: int, timeout: float = 2.0) -> bool:

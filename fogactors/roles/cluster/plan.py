@@ -35,7 +35,7 @@ Reachability = Literal["unresolved", "silent", "down", "refused", "up"]
 - `up`: Its node reports a cluster status.
 """
 
-_HOW = {
+_REACHABILITY_TEXT = {
     "unresolved": "host name does not resolve",
     "silent": "host does not respond",
     "down": "not running",
@@ -241,13 +241,15 @@ def _when_blank(view: View) -> Action:
         return Block(f"{_names(refusing)} rejected the Erlang cookie; give all nodes the same [cluster] cookie_file")
     if not view.up:
         if reason := _bootstrap_blocker(view):
-            return Wait(reason, "lease" if all(peer.blank for peer in view.peers) else "peers")
+            if all(peer.blank for peer in view.peers):
+                return Wait(reason, "lease")
+            return Wait(reason, "peers")
         return Bootstrap("all nodes are present and blank, and this node holds the bootstrap lease")
     if reason := _split(view.up):
         return Block(reason)
     peer = view.up[0]
-    if any(each.members != peer.members for each in view.up):
-        return Wait(f"{_names(each.name for each in view.up)} do not yet agree on the cluster's members")
+    if any(other.members != peer.members for other in view.up):
+        return Wait(f"{_names(other.name for other in view.up)} do not yet agree on the cluster's members")
     if reason := _majority_lost(view, peer.members, peer.name):
         return Block(reason)
     if view.node in peer.members:
@@ -269,9 +271,9 @@ def _bootstrap_blocker(view: View) -> str | None:
     """
     if view.data == "kept" or view.store is None or {peer.name for peer in view.peers} | {view.node} != {*view.nodes}:
         return "this node has not seen all the other nodes"
-    unknown = [f"{peer.name} ({_HOW[peer.reachability]})" for peer in view.peers if not peer.blank]
+    unknown = _describe(peer for peer in view.peers if not peer.blank)
     if unknown:
-        return f"the node is blank, and these nodes may have data: {', '.join(unknown)}"
+        return f"the node is blank, and these nodes may have data: {unknown}"
     if view.store.master != view.node:
         return f"all nodes are blank, and {view.store.master or 'no node'} holds the bootstrap lease"
     return None
@@ -290,9 +292,10 @@ def _join_blocker(view: View) -> str | None:
         return f"the node is blank, and there is no majority of {_names(members)}; running: {_names(peer.running)}"
     if view.store is not None and view.store.recovering is not None:
         return f"the node is blank, and {view.store.recovering} is recovering; a new member could vote without data"
-    outside = [each for each in view.peers if each.name not in members and not each.blank and each.joins not in members]
+    non_members = [other for other in view.peers if other.name not in members]
+    outside = [other for other in non_members if not other.blank and other.joins not in members]
     if outside and len(members) < majority(len(view.nodes)):
-        unknown = ", ".join(f"{each.name} ({_HOW[each.reachability]})" for each in outside)
+        unknown = _describe(outside)
         return f"the node is blank, and {_names(members)} may not be the whole cluster; these may have data: {unknown}"
     return None
 
@@ -350,7 +353,7 @@ def recovery_blocker(view: View) -> str | None:
     known = [peer for peer in view.peers if peer.name in members]
     lost = {peer.name for peer in known if peer.blank or peer.name in abandoned}
     if len(members - lost) >= majority(len(members)):
-        unknown = ", ".join(f"{peer.name} ({_HOW[peer.reachability]})" for peer in known if peer.name not in lost)
+        unknown = _describe(peer for peer in known if peer.name not in lost)
         return f"a majority of the nodes may still have their data; start {unknown or 'the other nodes'}"
     return None
 
@@ -398,18 +401,18 @@ def _foreign_cluster(view: View) -> str | None:
     foreign = [peer for peer in view.up if not peer.members & view.members]
     if not view.members or not foreign:
         return _split(view.up)
-    return _two(view.members, foreign[0].members)
+    return _two_clusters(view.members, foreign[0].members)
 
 
 def _split(peers: Iterable[Peer]) -> str | None:
     seen = list(peers)
     for peer in seen[1:]:
         if not peer.members & seen[0].members:
-            return _two(seen[0].members, peer.members)
+            return _two_clusters(seen[0].members, peer.members)
     return None
 
 
-def _two(one: frozenset[str], other: frozenset[str]) -> str:
+def _two_clusters(one: frozenset[str], other: frozenset[str]) -> str:
     return (
         f"there are two clusters, {_names(one)} and {_names(other)}; choose the one to keep, then stop the nodes of "
         "the other and remove their data"
@@ -419,6 +422,10 @@ def _two(one: frozenset[str], other: frozenset[str]) -> str:
 def _members(view: View) -> frozenset[str]:
     """Return the members of the node's cluster, or all configured nodes if the node has not reported any."""
     return view.members or frozenset(view.nodes)
+
+
+def _describe(peers: Iterable[Peer]) -> str:
+    return ", ".join(f"{peer.name} ({_REACHABILITY_TEXT[peer.reachability]})" for peer in peers)
 
 
 def _names(names: Iterable[str]) -> str:

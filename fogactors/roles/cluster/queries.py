@@ -79,22 +79,23 @@ class NodeQueries:
 
     async def _api_status(self, node: str) -> Status | None:
         members = await self._request(node, lambda api: api.nodes(), _Node) or []
-        running = {each.name: each for each in members if each.running}
+        running = {member.name: member for member in members if member.running}
         # If the broker collects no statistics, the API does not report alarms.
-        if node not in running or all(each.mem_alarm is None for each in running.values()):
+        if node not in running or all(member.mem_alarm is None for member in running.values()):
             return None
         return Status(
-            members=frozenset(each.name for each in members),
+            members=frozenset(member.name for member in members),
             running=frozenset(running),
-            partitions={name: each.partitions for name, each in running.items() if each.partitions},
-            alarms=frozenset((name, resource) for name, each in running.items() for resource in each.alarms),
+            partitions={name: member.partitions for name, member in running.items() if member.partitions},
+            alarms=frozenset((name, resource) for name, member in running.items() for resource in member.alarms),
         )
 
     async def parameter(self, node: str, name: str) -> str:
         """Query `node` for a global parameter. Return its JSON value, or "" if it is not set. Raises `CtlFailed`."""
-        for each in await self._request(node, lambda api: api.global_parameters(), _Parameter) or ():
-            if each.name == name:
-                return json.dumps(each.value)
+        parameters = await self._request(node, lambda api: api.global_parameters(), _Parameter)
+        for parameter in parameters or ():
+            if parameter.name == name:
+                return json.dumps(parameter.value)
         # Confirm that the parameter is missing, because an unrelated broker may be listening on the API's port.
         return (await self._ctl.parameters(node)).get(name, "")
 
@@ -104,17 +105,21 @@ class NodeQueries:
         Raises `CtlFailed`.
         """
         queues = await self._request(node, lambda api: api.quorum_critical(), _Queue)
-        return await self._ctl.critical() if queues is None else listed(each.name for each in queues)
+        if queues is None:
+            return await self._ctl.critical()
+        return listed(queue.name for queue in queues)
 
     async def _request(
         self, node: str, request: Callable[[Management], Awaitable[Any]], row: type[T]
     ) -> list[T] | None:
         """Request a list from a node's management API. Return `None` if the request fails."""
-        if (url := self._urls.get(host_of(node))) is None:
+        url = self._urls.get(host_of(node))
+        if url is None:
             return None
         from fogactors.bus.management import Management  # Only the sentinel role needs the HTTP library.
 
         with suppress(FogError, ValueError, LookupError, TypeError), anyio.move_on_after(API_TIMEOUT_S):
             async with Management.open(url) as api:
-                return [msgspec.convert(each, row) for each in msgspec.convert(await request(api), list[Any])]
+                response = await request(api)
+                return [msgspec.convert(item, row) for item in msgspec.convert(response, list[Any])]
         return None

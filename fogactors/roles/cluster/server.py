@@ -154,7 +154,9 @@ class ServerProcess:
 
     async def wait(self) -> int | None:
         """Wait for the server to exit and return its exit code. Return `None` immediately if it was never started."""
-        return await self._process.wait() if self._process is not None else None
+        if self._process is None:
+            return None
+        return await self._process.wait()
 
     async def stop(self, timeout: float) -> bool:
         """Terminate the server, and kill it if it is still running after `timeout` seconds.

@@ -106,17 +106,21 @@ class BudgetKeeper(Actor[None]):
             with anyio.move_on_after(self._interval_s), suppress(StoreError):
                 await self._store.damage.scrub()
                 await self._budget.trim()
-                self._report(await self._budget.usage())
-                self.ctx.emit(LimitsMeasured(await read_backlogs(self._store)))
+                usage = await self._budget.usage()
+                self._report(usage)
+                backlogs = await read_backlogs(self._store)
+                self.ctx.emit(LimitsMeasured(backlogs))
                 await self._check_nodes()
                 types, _ = await ActorInspection(self._store).summary()
                 self.ctx.emit(ActorsMeasured(dict(islice(types.items(), MAX_ACTOR_TYPES))))
         self.ctx.send_after(self._interval_s, None)
 
     async def _check_nodes(self) -> None:
-        nodes = await self._store.nodes.read(await self._store.heartbeats(prune=False))
+        heartbeats = await self._store.heartbeats(prune=False)
+        nodes = await self._store.nodes.read(heartbeats)
         lost = sorted((node for node in nodes if node.is_lost), key=lambda node: node.at)
-        if excess := {node.name for node in lost[:-MAX_LOST]}:
+        excess = {node.name for node in lost[:-MAX_LOST]}
+        if excess:
             await self._store.nodes.forget(sorted(excess))
             self.ctx.emit(LostNodesForgotten(count=len(excess), limit=MAX_LOST))
         if lost:  # Every node appears lost while the store rejects heartbeats, so keep the previous measurement.

@@ -158,10 +158,10 @@ class DLQReaper(ConsumerActor):
         self._paused_until = 0.0
 
     async def run(self) -> None:
-        store = self._store
-        now = self._now
-        ttl_s = self._result_ttl_s
-        self._hooks = [each(store, now, ttl_s, self._worker, self.ctx.emit) for each in CLIENT_HOOKS.results]
+        self._hooks = [
+            create_hooks(self._store, self._now, self._result_ttl_s, self._worker, self.ctx.emit)
+            for create_hooks in CLIENT_HOOKS.results
+        ]
         await self.consume(DLQ, lambda delivery: self.put(ReapDeadLetter(delivery)), PREFETCH)
         await self.consume(RESULTS_PENDING, self._take_result, RESULTS_PREFETCH)
         await super().run()
@@ -198,7 +198,9 @@ class DLQReaper(ConsumerActor):
     async def _reap(self, held: ReapDeadLetter) -> None:
         """Process a dead letter as described in the module docstring. Raises `BusError` if a publish fails."""
         delivery = held.delivery
-        dead_letter = held.dead_letter = held.dead_letter or self._read(delivery)
+        if held.dead_letter is None:
+            held.dead_letter = self._read(delivery)
+        dead_letter = held.dead_letter
         dead_lettered_by_broker = delivery.type != DEAD_LETTER_TYPE
         if dead_lettered_by_broker and not held.finished:
             task = try_decode_task(delivery)
@@ -224,7 +226,8 @@ class DLQReaper(ConsumerActor):
     async def _requeue(self, delivery: Delivery, task: TaskMessage, queue: str) -> None:
         starts = await self._breaker.try_call(self._store.count_starts, start_of(task))
         # Count at least one crash, or a task that crashes workers before they register it would be requeued forever.
-        crashes = task.crashes + max(1, 0 if starts is None else starts.unreleased)
+        unreleased = 0 if starts is None else starts.unreleased
+        crashes = task.crashes + max(1, unreleased)
         body = amend(delivery.body, {"crashes": crashes, "hops": task.hops + 1}, delivery.content_type)
         message = Message(body, type="task", content_type=delivery.content_type, correlation_id=task.correlation_id)
         copy = delayed(message, task, queue, RECYCLE_DELAY_S)
@@ -271,7 +274,8 @@ class DLQReaper(ConsumerActor):
         with suppress(FlowBackpressure):
             recorded = await self._record(result)
         if recorded is None:
-            reply_to = reply_to if fits_property(reply_to or "") else None
+            if not fits_property(reply_to or ""):
+                reply_to = None
             message = Message(encode(result), type=UNANNOUNCED, reply_to=reply_to)
             await self._open_bus().publish(RESULTS, RESULTS_PENDING, message, timeout=self._publish_s)
         elif recorded == "recorded":
@@ -285,36 +289,42 @@ class DLQReaper(ConsumerActor):
         Raises `BusError` if a publish fails.
         """
         if held.update is None:
-            replay = self._replay_of(dead_letter)
-            if replay is None:
-                return
-            # Check whether the task has already been replayed. If the index is lagging or unavailable, this check
-            # misses the replay, and the same generation of the task is published and run a second time.
-            known = await self._breaker.try_call(DeadLetterIndex(self._store).get, dead_letter.id)
-            if known is not None and known.generation > dead_letter.generation:
-                return
-            at = self._now()
-            by = self._worker
-            record = (
-                await self._breaker.try_call(self._store.result, dead_letter.task_id) if dead_letter.task_id else None
-            )
-            if known is not None and known.generation == dead_letter.generation and known.state == "replayed":
-                # A reaper may have marked the dead letter as replayed and then crashed before publishing the update.
-                at = known.since or at
-                by = known.by
-            elif record is not None and record.generation > dead_letter.generation:
-                pass  # The replay has finished, but a reaper crashed before marking the dead letter as replayed.
-            elif record is not None and record.generation == dead_letter.generation and record.state == "succeeded":
-                return  # The executor crashed before recording the failure, and another executor ran the task.
-            else:
-                await self._open_bus().publish(replay.exchange, replay.key, replay.message, timeout=self._publish_s)
-                self._emit_replayed(dead_letter, at)
-            held.update = DeadLetterUpdate(
-                id=dead_letter.id, generation=dead_letter.generation, state="replayed", at=at, by=by
-            )
+            held.update = await self._publish_replay(dead_letter)
+        if held.update is None:
+            return
         # Update the index before publishing to the stream, so that the replay is not repeated after a crash.
         await self._breaker.try_call(DeadLetterIndex(self._store).mark, held.update)
         await publish_update(self._open_bus(), held.update, timeout=self._publish_s)
+
+    async def _publish_replay(self, dead_letter: DeadLetter) -> DeadLetterUpdate | None:
+        """Publish the replay, unless an earlier reaper did. Return the update that marks the dead letter, if any."""
+        replay = self._replay_of(dead_letter)
+        if replay is None:
+            return None
+        generation = dead_letter.generation
+
+        # Check whether the task has already been replayed. If the index is lagging or unavailable, this check misses
+        # the replay, and the same generation of the task is published and run a second time.
+        entry = await self._breaker.try_call(DeadLetterIndex(self._store).get, dead_letter.id)
+        if entry is not None and entry.generation > generation:
+            return None
+        now = self._now()
+        update = DeadLetterUpdate(id=dead_letter.id, generation=generation, state="replayed", at=now, by=self._worker)
+        result = None
+        if dead_letter.task_id:
+            result = await self._breaker.try_call(self._store.result, dead_letter.task_id)
+
+        if entry is not None and entry.generation == generation and entry.state == "replayed":
+            # A reaper may have marked the dead letter as replayed and then crashed before publishing the update.
+            return replace(update, at=entry.since or now, by=entry.by)
+        if result is not None and result.generation > generation:
+            return update  # The replay has finished, but a reaper crashed before marking the dead letter as replayed.
+        if result is not None and result.generation == generation and result.state == "succeeded":
+            return None  # The executor crashed before recording the failure, and another executor ran the task.
+
+        await self._open_bus().publish(replay.exchange, replay.key, replay.message, timeout=self._publish_s)
+        self._emit_replayed(dead_letter, now)
+        return update
 
     def _replay_of(self, dead_letter: DeadLetter) -> Replay | None:
         now = self._now()
@@ -324,7 +334,9 @@ class DLQReaper(ConsumerActor):
         except FogError:  # The body is no longer available.
             return None
         # Replay only tasks. Other messages have no replay counter, so they would be replayed forever.
-        return replay if replay.is_task else None
+        if not replay.is_task:
+            return None
+        return replay
 
     def _emit_replayed(self, dead_letter: DeadLetter, at: datetime) -> None:
         self.ctx.emit(
@@ -350,8 +362,8 @@ class DLQReaper(ConsumerActor):
     async def _record_results(self) -> None:
         """Record all pending results concurrently, and schedule another pass if any remain."""
         batch = list(self._results)
-        remaining = list[Delivery]()
-        deferred = list[Delivery]()
+        remaining: list[Delivery] = []
+        deferred: list[Delivery] = []
 
         async def record(delivery: Delivery) -> None:
             try:
@@ -453,7 +465,9 @@ class DLQReaper(ConsumerActor):
             raise
         except Backpressure:
             return None
-        return recorded if recorded and await self._run_hooks(result) else None
+        if recorded is None or not await self._run_hooks(result):
+            return None
+        return recorded
 
     async def _run_hooks(self, result: TaskResult) -> bool:
         """Pass a recorded result to the features' hooks. Return false if the store is unavailable."""
@@ -500,18 +514,23 @@ class HistoryKeeper(Actor[None]):
 
 
 def tree(context: RoleContext) -> SupervisorSpec:
+    """Return the role's supervision tree, which includes the maintenance actors of the features."""
     bus = context.create_bus("dlq-reaper")
-    config = context.history
-    writer = HistoryWriter(context.store, f"{context.node}/dlq-reaper")
-    keeper = (ChildSpec(id="history", factory=partial(HistoryKeeper, context, config, writer)),) if config else ()
-    reaper = ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, config and writer))
-    budget = ChildSpec(id="budget", factory=partial(BudgetKeeper, context))
     executor = context.executor(context.tiers.lightest.name)
     executor = replace(executor, node=context.node, tier="dlq-reaper", now=context.now, timings=context.timings)
-    client = partial(Payloads, context.store, executor.payloads, context.timings)
-    payloads = ChildSpec(
-        id="payloads", factory=lambda: PayloadReaper(client(), context.dlq.retention_s, context.timings)
-    )
-    arguments = bus, context.store, executor, context.dlq, config and writer
-    upkeep = (ChildSpec(id=name, factory=partial(actor, *arguments)) for name, actor in UPKEEP.items())
-    return controlled(context, "dlq-reaper", bus, *keeper, budget, payloads, reaper, *upkeep)
+
+    def create_payload_reaper() -> PayloadReaper:
+        payloads = Payloads(context.store, executor.payloads, context.timings)
+        return PayloadReaper(payloads, context.dlq.retention_s, context.timings)
+
+    children: list[ChildSpec] = []
+    history = None
+    if context.history is not None:
+        history = HistoryWriter(context.store, f"{context.node}/dlq-reaper")
+        children.append(ChildSpec(id="history", factory=partial(HistoryKeeper, context, context.history, history)))
+    children.append(ChildSpec(id="budget", factory=partial(BudgetKeeper, context)))
+    children.append(ChildSpec(id="payloads", factory=create_payload_reaper))
+    children.append(ChildSpec(id="reaper", factory=partial(DLQReaper, context, bus, history)))
+    for name, actor in UPKEEP.items():
+        children.append(ChildSpec(id=name, factory=partial(actor, bus, context.store, executor, context.dlq, history)))
+    return controlled(context, "dlq-reaper", bus, *children)

@@ -36,21 +36,25 @@ async def loads_of(system: ActorSystem, executors: tuple[str, ...]) -> list[Load
     async with anyio.create_task_group() as asking:
         for path in executors:
             asking.start_soon(ask, path)
-    found = [loads[path] for path in executors if path in loads]
-    return [total([each for each in found if each.tier == tier]) for tier in {each.tier: None for each in found}]
+
+    by_tier: dict[str, list[Load]] = {}
+    for path in executors:
+        if path in loads:
+            by_tier.setdefault(loads[path].tier, []).append(loads[path])
+    return [total(tier_loads) for tier_loads in by_tier.values()]
 
 
 def total(loads: Sequence[Load]) -> Load:
     """Sum the loads. Loads of the same tier share their capacity, so that capacity is counted once."""
-    sizes = {each.tier: each for each in loads}.values()
-    amounts: dict[str, Any] = {name: round(sum(map(attrgetter(name), sizes)), 3) for name in _RESOURCES}
+    capacities = {load.tier: load for load in loads}.values()
+    amounts: dict[str, Any] = {name: round(sum(map(attrgetter(name), capacities)), 3) for name in _RESOURCES}
     amounts |= {name: sum(map(attrgetter(name), loads)) for name in _COUNTS}
     return Load(
-        tier=",".join(each.tier for each in sizes),
+        tier=",".join(load.tier for load in capacities),
         **amounts,
-        unknown=tuple(sorted({name for each in loads for name in each.unknown})),
-        stuck=dict(sum((Counter(each.stuck) for each in loads), Counter[str]())),
-        quarantined=tuple(sorted({queue for each in loads for queue in each.quarantined})),
-        too_large={name: need for each in loads for name, need in each.too_large.items()},
-        isolated=tuple(sorted({name for each in loads for name in each.isolated})),
+        unknown=tuple(sorted({name for load in loads for name in load.unknown})),
+        stuck=dict(sum((Counter(load.stuck) for load in loads), Counter[str]())),
+        quarantined=tuple(sorted({queue for load in loads for queue in load.quarantined})),
+        too_large={name: need for load in loads for name, need in load.too_large.items()},
+        isolated=tuple(sorted({name for load in loads for name in load.isolated})),
     )

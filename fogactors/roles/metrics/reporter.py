@@ -97,7 +97,7 @@ class Reporter(Actor[Any]):
 
     async def on_start(self) -> None:
         self._unsubscribe = self.ctx.system.events.subscribe(self._totals.count)
-        self._last = self.ctx.now()
+        self._reported_at = self.ctx.now()
         psutil.cpu_percent()  # Each call reports CPU usage since the previous call, so discard the first value.
 
     async def run(self) -> None:
@@ -108,10 +108,10 @@ class Reporter(Actor[Any]):
             while True:
                 await anyio.sleep(max(0.0, due - self.ctx.now()))
                 with anyio.move_on_after(interval_s):
-                    await self._send(await self._report())
+                    await self._send_report()
                 due = max(due + interval_s, self.ctx.now())
         with anyio.move_on_after(LAST_S):
-            await self._send(await self._report())
+            await self._send_report()
         raise StopRequested
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
@@ -119,7 +119,7 @@ class Reporter(Actor[Any]):
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._bus.close()
 
-    async def _report(self) -> NodeMetrics:
+    async def _create_report(self) -> NodeMetrics:
         memory = psutil.virtual_memory()
         now = self.ctx.now()
         process = self._totals.next()
@@ -130,7 +130,7 @@ class Reporter(Actor[Any]):
             role=self._role,
             at=self._clock.now(),
             clock_skew_s=round(self._clock.skew_s, 3),
-            window_s=round(now - self._last, 3),
+            window_s=round(now - self._reported_at, 3),
             cpu_percent=psutil.cpu_percent(),
             memory_used_mb=(memory.total - memory.available) >> 20,
             memory_total_mb=memory.total >> 20,
@@ -139,10 +139,11 @@ class Reporter(Actor[Any]):
             process=process,
             interval_s=0.0 if process.stopped else self._config.interval_s,
         )
-        self._last = now
+        self._reported_at = now
         return report
 
-    async def _send(self, report: NodeMetrics) -> None:
+    async def _send_report(self) -> None:
+        report = await self._create_report()
         try:
             if not self._bus.is_open:
                 await self._bus.open(timeout=OPEN_S)
@@ -185,7 +186,7 @@ def trees(context: RoleContext, roles: Iterable[str], tiers: tuple[str, ...]) ->
         names = ["tier-executor"]
     if config is None or config.interval_s <= 0 or not set(names) & set(REPORTING):
         return ()
-    served = (each.name for tier in tiers for each in context.executor(tier).tiers_in(context.tiers))
+    served = (tier.name for size in tiers for tier in context.executor(size).tiers_in(context.tiers))
     totals = Totals(dict.fromkeys(served))
     bus = context.create_bus("metrics")
     clock = context.store.clock

@@ -96,22 +96,22 @@ class Reports:
         """
         now = self._clock()
         process = report.process
-        if process is None or not self._is_ours(report, process):
+        if process is None or not self._has_valid_labels(report, process) or not _has_valid_buckets(process):
             return self.reject()
         key = (report.node, report.role, process.id)
-        alive = {each: seen for each, seen in self._seen.items() if self._is_alive(seen, now)}
-        known = alive.get(key)
-        if known is None and len(alive) >= MAX_PROCESSES:
+        alive = {sender: seen for sender, seen in self._seen.items() if self._is_alive(seen, now)}
+        previous = alive.get(key)
+        if previous is None and len(alive) >= MAX_PROCESSES:
             return self.reject()
-        if known is not None:
-            again = known.process.incarnation == process.incarnation
-            before = self._replaced.get(key, ())
-            if process.incarnation in before or (again and process.seq <= known.process.seq):
+        if previous is not None:
+            is_same_incarnation = previous.process.incarnation == process.incarnation
+            replaced = self._replaced.get(key, ())
+            if process.incarnation in replaced or (is_same_incarnation and process.seq <= previous.process.seq):
                 self.counts["stale"] += 1
                 return "stale"
-            if not again:
-                self._replaced[key] = (*before, known.process.incarnation)[-REPLACED:]
-        self._replaced = {each: before for each, before in self._replaced.items() if each in alive}
+            if not is_same_incarnation:
+                self._replaced[key] = (*replaced, previous.process.incarnation)[-REPLACED:]
+        self._replaced = {sender: replaced for sender, replaced in self._replaced.items() if sender in alive}
         # Replace the dict instead of mutating it, because another thread may be reading it.
         self._seen = {**alive, key: ReceivedReport(report, process, now)}
         self.counts["accepted"] += 1
@@ -134,19 +134,24 @@ class Reports:
     def _is_alive(self, seen: ReceivedReport, now: float) -> bool:
         return now - seen.at < max(self._silent_s, min(3 * seen.report.interval_s, MAX_SILENT_S))
 
-    def _is_ours(self, report: NodeMetrics, process: ProcessTotals) -> bool:
-        tiers = [each.tier for each in report.tiers]
-        queue_totals = [(queue.tier, queue.priority) for queue in process.queue_totals]
-        histograms = [histogram for queue in process.queue_totals for histogram in (queue.wait, queue.run)]
-        return (
-            _NODE.fullmatch(report.node) is not None
-            and report.role in _ROLES
-            and {*tiers, *(tier for tier, _ in queue_totals)} <= self._tiers
-            and set(process.queues) <= self._queues
-            and len(set(tiers)) == len(tiers)
-            and len(set(queue_totals)) == len(queue_totals)
-            and sorted(process.bounds_s) == process.bounds_s
-            # Compare the bounds as formatted labels, because a duplicate series would make the scrape invalid.
-            and len({f"{bound:g}" for bound in process.bounds_s}) == len(process.bounds_s) <= MAX_BUCKETS
-            and all(len(histogram.counts) == len(process.bounds_s) + 1 for histogram in histograms)
-        )
+    def _has_valid_labels(self, report: NodeMetrics, process: ProcessTotals) -> bool:
+        """Return whether every name in a report is known, and no series would be repeated."""
+        if _NODE.fullmatch(report.node) is None or report.role not in _ROLES:
+            return False
+        tiers = [load.tier for load in report.tiers]
+        task_queues = [(queue.tier, queue.priority) for queue in process.queue_totals]
+        if len(set(tiers)) < len(tiers) or len(set(task_queues)) < len(task_queues):
+            return False
+        all_tiers = {*tiers, *(tier for tier, _ in task_queues)}
+        return all_tiers <= self._tiers and set(process.queues) <= self._queues
+
+
+def _has_valid_buckets(process: ProcessTotals) -> bool:
+    bounds = process.bounds_s
+    if len(bounds) > MAX_BUCKETS or sorted(bounds) != bounds:
+        return False
+    # Compare the bounds as formatted labels, because a duplicate series would make the scrape invalid.
+    if len({f"{bound:g}" for bound in bounds}) < len(bounds):
+        return False
+    histograms = [histogram for queue in process.queue_totals for histogram in (queue.wait, queue.run)]
+    return all(len(histogram.counts) == len(bounds) + 1 for histogram in histograms)

@@ -89,7 +89,7 @@ class MetricsSink(ConsumerActor):
 
     def _rejected(self, delivery: Delivery, error: str) -> None:
         total = self._reports.counts["rejected"]
-        if total & (total - 1) == 0:
+        if total.bit_count() == 1:  # The total is a power of two.
             self.ctx.emit(ReportRejected(at=utc_now(), key=delivery.routing_key, error=error, total=total))
 
 

@@ -82,16 +82,17 @@ class NodeSentinel(SentinelActor):
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
         self._incarnations = Incarnations(state)
-        self._latest = 0
+        self._latest_incarnation = 0
         self._last_action: plan.Action | None = None
-        self._waiting: tuple[str, float] = ("", 0.0)
+        self._waiting_on = ""
+        self._waiting_since = 0.0
         self._peers: tuple[plan.Peer, ...] = ()
         self._peers_asked_at = float("-inf")
         self._exited_at = float("-inf")
         self._own_status: Status | None = None
         self._status_s = 0.0
         self._disagreements = 0
-        self._silent = 0
+        self._status_timeouts = 0
         self._poll_requested = state.poll_requested
 
     async def run(self) -> None:
@@ -100,7 +101,8 @@ class NodeSentinel(SentinelActor):
         while not self.ctx.stop_requested:
             # Get the event before the tick, so that a request during the tick is not missed.
             self._poll_requested = self._state.poll_requested
-            await self._sleep(await self._tick())
+            rest_s = await self._tick()
+            await self._sleep(rest_s)
         raise StopRequested
 
     async def _tick(self) -> float:
@@ -119,7 +121,7 @@ class NodeSentinel(SentinelActor):
         match action:
             case plan.Bootstrap():
                 state.fresh = True
-                number = self._incarnations.next(self._latest)
+                number = self._incarnations.next(self._latest_incarnation)
                 # Remove the files and the marker left by an interrupted join. Otherwise the new cluster would look like
                 # a failed join, and the server would be killed on every start.
                 data.clear_joining()
@@ -141,7 +143,7 @@ class NodeSentinel(SentinelActor):
             case plan.Join(peer):
                 data.mark("joining", peer)
                 data.mark("growing")
-                number = self._incarnations.next(self._latest)
+                number = self._incarnations.next(self._latest_incarnation)
                 data.clear_joining()
                 data.set_incarnation(number)
                 # Announce that this node is joining, so that other blank nodes do not wait for it before they join.
@@ -169,14 +171,15 @@ class NodeSentinel(SentinelActor):
                 state.has_started = state.has_started or self._own_status is not None
                 return state.timings.peer_poll_s
             case plan.Ready(missing):
-                if self._silent or not await self._settle(missing):
+                if self._status_timeouts or not await self._settle(missing):
                     return self._poll_interval(state.timings.cluster_poll_s)
                 return await self._watch_missing(missing)
 
     async def _watch_missing(self, missing: tuple[str, ...]) -> float:
         """Wait while the missing nodes are booting. Return the number of seconds until the next poll."""
         state = self._state
-        booting = [node for node, how in (await probe_peers(missing, state.config.epmd_port)).items() if how == "up"]
+        reached = await probe_peers(missing, state.config.epmd_port)
+        booting = [node for node, reachability in reached.items() if reachability == "up"]
         if not booting:
             return state.config.watch_interval_s
         return await self._wait_for_boot(booting, state.config.watch_interval_s, state.timings.cluster_poll_s)
@@ -198,7 +201,9 @@ class NodeSentinel(SentinelActor):
                 await anyio.sleep(POLL_S)
             # The management API starts shortly after the AMQP port opens. Polling before then would make all sentinels
             # run CLI tools at once. A new cluster skips this wait because it has no API user yet.
-            for node in () if state.fresh or state.data.marked("recover") else nodes:
+            if state.fresh or state.data.marked("recover"):
+                return
+            for node in nodes:
                 if not await state.refuses_clients(node):
                     await state.queries.wait_for_api(node)
 
@@ -233,7 +238,7 @@ class NodeSentinel(SentinelActor):
         """
         state = self._state
         data = state.data.state()
-        server, own, failed = await self._own()
+        server, own, failed = await self._observe_server()
         self._own_status = own
         # A running server may finish joining at any moment, so announce that this node is blank (has no data) only
         # while its server is stopped.
@@ -243,22 +248,32 @@ class NodeSentinel(SentinelActor):
         store = await self._store(peers, data, server)
         if store is not None:
             peers = tuple([await self._with_announcement(peer) for peer in peers])
-        bootstraps = frozenset((state.node,)) if state.fresh else frozenset[str]()  # No other node has joined yet.
+
+        members: frozenset[str] = frozenset()
+        running: frozenset[str] = frozenset()
+        if own is not None:
+            members = own.members
+            running = own.running
+        elif state.fresh:  # No other node has joined yet.
+            members = frozenset((state.node,))
+        abandoned = None
+        if state.data.marked("recover"):
+            abandoned = frozenset(state.data.named("recover"))
         return plan.View(
             node=state.node,
             nodes=state.config.nodes,
             data=data,
             server=server,
             failed=failed,
-            members=own.members if own else bootstraps,
-            running=own.running if own else frozenset(),
+            members=members,
+            running=running,
             peers=peers,
             store=store,
             incarnation=state.data.incarnation(),
-            abandoned=frozenset(state.data.named("recover")) if state.data.marked("recover") else None,
+            abandoned=abandoned,
         )
 
-    async def _own(self) -> tuple[Literal["stopped", "starting", "up"], Status | None, bool]:
+    async def _observe_server(self) -> tuple[Literal["stopped", "starting", "up"], Status | None, bool]:
         """Return the local server's state, its cluster status, and whether it failed to start with its current data."""
         state = self._state
         server = self._state.server
@@ -277,9 +292,11 @@ class NodeSentinel(SentinelActor):
         try:
             own = await state.queries.status(state.node)
         except CtlFailed as error:
-            self._silent = self._silent + 1 if error.kind == "timeout" else 0
-            if state.settled and self._silent and (self._silent < MAX_UNRESPONSIVE or await state.ctl.is_responsive()):
-                # The node is still up. It is either slow or waiting for an unresponsive peer.
+            if error.kind == "timeout":
+                self._status_timeouts += 1
+            else:
+                self._status_timeouts = 0
+            if state.settled and await self._is_only_slow():
                 return "up", state.status, False
             state.unsettle(f"the server's status check failed: {error}")
             if state.has_started:
@@ -294,10 +311,16 @@ class NodeSentinel(SentinelActor):
             return "starting", None, booting_s > state.timings.slow_boot_s
         finally:
             self._status_s = time.monotonic() - asked_at
-        self._silent = 0
+        self._status_timeouts = 0
         if state.data.marked("joining"):
             await self._check_join(own)
         return "up", own, False
+
+    async def _is_only_slow(self) -> bool:
+        """Return whether a node whose status call failed is still up, but slow or waiting for an unresponsive peer."""
+        if self._status_timeouts == 0:
+            return False
+        return self._status_timeouts < MAX_UNRESPONSIVE or await self._state.ctl.is_responsive()
 
     async def _check_join(self, own: Status) -> None:
         """Remove the `joining` marker after a successful join. Raises `NotFormed` if the node is the only member."""
@@ -317,9 +340,9 @@ class NodeSentinel(SentinelActor):
         is_complete = own is not None and set(config.nodes) <= own.running
         booting_s = time.monotonic() - self._state.server.started_at
         timings = self._state.timings
-        boots = server == "starting" and (data != "kept" or booting_s < timings.slow_boot_s)
-        starts = server == "stopped" and data == "kept" and not failed
-        if is_complete or ((boots or starts) and not self._state.data.marked("recover")):
+        is_booting = server == "starting" and (data != "kept" or booting_s < timings.slow_boot_s)
+        will_start = server == "stopped" and data == "kept" and not failed
+        if is_complete or ((is_booting or will_start) and not self._state.data.marked("recover")):
             self._peers = ()  # In this state, the next action does not depend on the peers.
         elif fresh or time.monotonic() - self._peers_asked_at >= timings.peer_poll_s or not self._is_poll_expensive():
             # Before an irreversible action, use the command-line tools, which also verify the Erlang cookie.
@@ -360,10 +383,10 @@ class NodeSentinel(SentinelActor):
                     # A cluster already exists. Release the lease so that a member of that cluster can acquire it.
                     await store.release(state.master)
                     state.master = None
-                self._latest = await self._incarnations.in_redis()
-                return plan.StoreView(
-                    master=await store.holder(CLUSTER_MASTER), recovering=await store.holder(CLUSTER_RECOVERING)
-                )
+                self._latest_incarnation = await self._incarnations.in_redis()
+                master = await store.holder(CLUSTER_MASTER)
+                recovering = await store.holder(CLUSTER_RECOVERING)
+                return plan.StoreView(master=master, recovering=recovering)
         except (StoreError, TimeoutError):
             state.master = None
             return None
@@ -379,11 +402,10 @@ class NodeSentinel(SentinelActor):
         key = blank_lease(self._state.node)
         with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
             announced = await store.holder(key)
-            if (
-                announced not in (None, node)
-                and (lease := await store.acquire(key, announced, ANNOUNCEMENT_TTL_S)) is not None
-            ):
-                await store.release(lease)
+            if announced is not None and announced != node:
+                outdated = await store.acquire(key, announced, ANNOUNCEMENT_TTL_S)
+                if outdated is not None:
+                    await store.release(outdated)
             if node is not None:
                 await store.acquire(key, node, ANNOUNCEMENT_TTL_S)
 
@@ -392,7 +414,9 @@ class NodeSentinel(SentinelActor):
         if peer.reachability != "up":
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
                 announced = await self._state.store.holder(blank_lease(peer.name))
-                return replace(peer, blank=True) if announced == peer.name else replace(peer, joins=announced)
+                if announced == peer.name:
+                    return replace(peer, blank=True)
+                return replace(peer, joins=announced)
         return peer
 
     # -- acting
@@ -440,7 +464,8 @@ class NodeSentinel(SentinelActor):
             self.ctx.emit(ClusterSettled(at=state.now(), broker=state.node, members=members, missing=missing))
             state.notify_changed()
         number = state.data.incarnation()
-        if later := await self._incarnations.save_to_redis():
+        later = await self._incarnations.save_to_redis()
+        if later:
             self.ctx.emit(StaleData(at=state.now(), broker=state.node, own=number, known=later))
         await self._incarnations.save_to_cluster()  # Save the number before any queue relies on this node.
         if state.data.marked("growing"):  # If `grow` fails, the next poll retries it.
@@ -481,18 +506,21 @@ class NodeSentinel(SentinelActor):
             if not known:
                 state.notify_changed()
             return state.timings.peer_poll_s
-        if state.server.running:  # `_own` enforces the boot timeout.
+        if state.server.running:  # `_observe_server` enforces the boot timeout.
             left_s = state.server.started_at + state.config.boot_timeout_s - time.monotonic()
             timeout_s = max(min(state.timings.slow_boot_s, left_s), BOOT_POLL_S)
             return await self._wait_for_boot([state.node], timeout_s, BOOT_POLL_S)
         state.unsettle(reason)
         now = time.monotonic()
-        if self._waiting[0] != on:
-            self._waiting = (on, now)
+        if self._waiting_on != on:
+            self._waiting_on = on
+            self._waiting_since = now
         limit_s = state.timings.cluster_wait_s
-        if now - self._waiting[1] > limit_s:
+        if now - self._waiting_since > limit_s:
             raise NotFormed(f"{state.node} timed out after {limit_s:g} s: {reason}")
-        return state.timings.peer_poll_s if self._is_poll_expensive() else POLL_S
+        if self._is_poll_expensive():
+            return state.timings.peer_poll_s
+        return POLL_S
 
     def _emit_action(self, action: plan.Action) -> None:
         """Emit an event for a planned action if that action differs from the previous one."""

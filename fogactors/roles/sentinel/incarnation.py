@@ -54,17 +54,19 @@ class Incarnations:
 
         The peers' port mappers are queried first, at `port`, so that no time is spent on nodes that are down.
         """
-        in_cluster = in_redis = 0
+        in_cluster = 0
         reached = await probe_peers(peers, port)
-        for peer in (name for name, how in reached.items() if how == "up"):
+        running = [name for name, reachability in reached.items() if reachability == "up"]
+        for peer in running:
             with suppress(CtlFailed):  # The peer may still be booting.
                 number = await self._state.queries.parameter(peer, self._parameter)
-                in_cluster = int(number) if number.isdecimal() else 0
+                if number.isdecimal():
+                    in_cluster = int(number)
                 break
-        with (
-            suppress(StoreError, TimeoutError),
-            anyio.fail_after(QUERY_TIMEOUT_S),
-        ):  # The brokers must be able to start without Redis.
+
+        in_redis = 0
+        # The brokers must be able to start without Redis.
+        with suppress(StoreError, TimeoutError), anyio.fail_after(QUERY_TIMEOUT_S):
             in_redis = await self.in_redis()
         self._in_cluster = in_cluster
         return max(in_cluster, in_redis)
@@ -105,4 +107,5 @@ class Incarnations:
         return 0
 
     async def _known(self) -> frozenset[int]:
-        return frozenset(int(each) for each in await self._state.store.members(self._key) if each.isdecimal())
+        numbers = await self._state.store.members(self._key)
+        return frozenset(int(number) for number in numbers if number.isdecimal())

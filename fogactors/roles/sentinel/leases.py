@@ -17,6 +17,7 @@ from fogactors.store import CLUSTER_MASTER, CLUSTER_MEMBERS
 from fogactors.store.outage import ComponentOutage
 
 STORE_S: Final = 5.0
+RELEASE_S: Final = 2.0
 RETRY_S: Final = 1.0
 """The retry interval in seconds while Redis is unavailable.
 
@@ -38,7 +39,7 @@ class LeaseKeeper(SentinelActor):
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
         state = self._state
         if exit.kind == "stopped" and state.master is not None:  # Release the lease early for a faster handover.
-            with anyio.move_on_after(2.0, shield=True):
+            with anyio.move_on_after(RELEASE_S, shield=True):
                 try:
                     await state.store.release(state.master)
                 except StoreError:
@@ -57,7 +58,9 @@ class LeaseKeeper(SentinelActor):
             error = str(failure) or "timed out"
         self._outage.update(error)
         rest_s = state.config.lease_s / 3
-        return min(rest_s, RETRY_S) if self._outage.is_active else rest_s
+        if self._outage.is_active:
+            return min(rest_s, RETRY_S)
+        return rest_s
 
     async def _renew(self) -> None:
         state = self._state

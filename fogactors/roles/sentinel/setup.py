@@ -41,7 +41,8 @@ class ClusterSetup(SentinelActor):
         if not state.is_complete:
             self._cluster_done = False
         if not state.settled or state.master is None:
-            self._users_done = self._queues_done = False
+            self._users_done = False
+            self._queues_done = False
             self._late_at = None
             return float("inf")
         if self._late_at is None:
@@ -58,13 +59,16 @@ class ClusterSetup(SentinelActor):
             await self._import(queues=True)
             await state.ctl.enable_feature_flags()
             await state.ctl.rebalance()
-            self._cluster_done = self._queues_done = True
+            self._cluster_done = True
+            self._queues_done = True
             self._emit_done("topology, feature flags; leaders are balanced")
         elif not self._queues_done and is_late:
             await self._import(queues=True)
             self._queues_done = True
             self._emit_done("topology, without the nodes that are missing")
-        return float("inf") if self._queues_done else max(0.1, self._late_at - self.ctx.now())
+        if self._queues_done:
+            return float("inf")
+        return max(0.1, self._late_at - self.ctx.now())
 
     async def _remove_users(self) -> None:
         """Remove RabbitMQ's default user, and any users created by fogactors that are no longer in `[users]`.
@@ -73,7 +77,8 @@ class ClusterSetup(SentinelActor):
         """
         ours = {user["name"] for user in self._state.definitions(False)["users"]}
         removed: list[str] = []
-        for name, tags in sorted((await self._state.ctl.users()).items()):
+        users = await self._state.ctl.users()
+        for name, tags in sorted(users.items()):
             if TAG in tags and ours and name not in ours:
                 removed.append(name)
             elif name != DEFAULT_USER:

@@ -157,8 +157,9 @@ class SentinelState:
     @property
     def has_majority(self) -> bool:
         """Whether the local node reports that a majority of its cluster is running."""
-        status = self.status if self.settled else None
-        return status is not None and len(status.running) >= majority(len(status.members))
+        if not self.settled or self.status is None:
+            return False
+        return len(self.status.running) >= majority(len(self.status.members))
 
     async def refuses_clients(self, node: str) -> bool:
         """Return whether a node's AMQP port is known to be closed.
@@ -169,7 +170,7 @@ class SentinelState:
         host = host_of(node)
         ports = {port for name, port in self.broker_addresses if name == host}
         # If nodes share a host, any of its ports may be this node's, and the URL may not list them all.
-        is_listed = len(ports) >= sum(host_of(each) == host for each in self.config.nodes)
+        is_listed = len(ports) >= sum(host_of(member) == host for member in self.config.nodes)
         return is_listed and all([await is_port_closed(host, port) for port in ports])
 
     def notify_changed(self) -> None:

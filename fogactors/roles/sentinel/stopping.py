@@ -32,7 +32,8 @@ class ServerKeeper(SentinelActor):
         server = self._state.server
         while not self.ctx.stop_requested:
             running = server.running
-            await first_of(self.ctx.wait_stop, server.wait if running else state.changed.wait)
+            wait_for_change = server.wait if running else state.changed.wait
+            await first_of(self.ctx.wait_stop, wait_for_change)
             if running and not server.running and not self.ctx.stop_requested:
                 self.ctx.emit(BrokerExited(at=state.now(), broker=state.node, code=server.returncode))
                 state.request_poll()
@@ -43,8 +44,9 @@ class ServerKeeper(SentinelActor):
         stop_timeout_s = self._state.config.stop_timeout_s
         if exit.kind != "stopped":
             return
-        in_order = await state.server.stop(stop_timeout_s)
-        outcome = "done" if in_order else f"killed: it had not exited after {stop_timeout_s:g} s"
+        outcome = "done"
+        if not await state.server.stop(stop_timeout_s):
+            outcome = f"killed: it had not exited after {stop_timeout_s:g} s"
         self.ctx.emit(ShutdownStep(at=state.now(), broker=state.node, step="stop server", outcome=outcome))
         if state.stop_lease is not None:
             with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
@@ -90,7 +92,8 @@ class Stopper(SentinelActor):
         state = self._state
         wait_s = self._state.config.stop_wait_s
         previous: str | None = None
-        started_at = replied_at = loop_time()
+        started_at = loop_time()
+        replied_at = started_at
         deadline = started_at + wait_s
         latest = started_at + state.config.total_stop_wait_s
         outage_s = min(state.timings.stop_lease_wait_s, wait_s / 2)  # Leave half of the time for the quorum check.
@@ -105,7 +108,8 @@ class Stopper(SentinelActor):
             else:
                 replied_at = loop_time()
                 if holder is not None and holder != previous:
-                    previous, deadline = holder, min(replied_at + wait_s, latest)
+                    previous = holder
+                    deadline = min(replied_at + wait_s, latest)
                 if state.stop_lease is not None:
                     return "done", deadline
             await anyio.sleep(POLL_S)
@@ -117,7 +121,9 @@ class Stopper(SentinelActor):
         state = self._state
         with anyio.fail_after(STORE_S):
             state.stop_lease = await state.store.acquire(CLUSTER_STOPPING, state.node, self._lease_s)
-            return state.node if state.stop_lease is not None else await state.store.holder(CLUSTER_STOPPING)
+            if state.stop_lease is not None:
+                return state.node
+            return await state.store.holder(CLUSTER_STOPPING)
 
     @property
     def _lease_s(self) -> float:

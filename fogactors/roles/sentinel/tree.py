@@ -62,16 +62,18 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
         raise ConfigError(f"[cluster] nodes must include this node ({config.node}) to run node-sentinel")
     environ = environment(config, inherited)
     url = context.broker_url
+    management_urls = default_management_urls(url) if url else {}
+    addresses = parse_hosts(url).hosts if url else ()
     ctl = Ctl(config.node, config.command, environ, context.timings)
     return SentinelState(
         config=config,
         ctl=ctl,
-        queries=NodeQueries(config, ctl, default_management_urls(url) if url else {}),
+        queries=NodeQueries(config, ctl, management_urls),
         server=ServerProcess(config, environ),
         data=DataDir(Path(config.data_dir), config.node),
         store=context.store,
         definitions=definitions,
-        broker_addresses=parse_hosts(url).hosts if url else (),
+        broker_addresses=addresses,
         now=context.now,
         timings=context.timings,
     )
@@ -88,7 +90,12 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
     bus = context.create_bus(ROLE)
     context.health.ready("broker", lambda: state.reason)
     bus_branch = controlled(context, ROLE, bus, ChildSpec(id="announcer", factory=partial(Announcer, state, bus)))
-    beats = replace(context, broker_node=lambda: state.node if state.has_started and state.server.running else "")
+
+    def running_node() -> str:
+        if state.has_started and state.server.running:
+            return state.node
+        return ""
+
     prepare_s = config.total_stop_wait_s + STOP_DRAIN_S
     return SupervisorSpec(
         id=ROLE,
@@ -99,7 +106,7 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
             ChildSpec(id="server", factory=partial(ServerKeeper, state), shutdown_s=config.stop_timeout_s + 15.0),
             ChildSpec(id="sentinel", factory=partial(NodeSentinel, state)),
             ChildSpec(id="leases", factory=partial(LeaseKeeper, state, context.heartbeat.ttl_s)),
-            heartbeat.tree(beats),
+            heartbeat.tree(replace(context, broker_node=running_node)),
             ChildSpec(id="bus", factory=partial(BusBranchStarter, state, bus_branch), restart="transient"),
             ChildSpec(id="stopper", factory=partial(Stopper, state), shutdown_s=prepare_s + 10.0),
             ChildSpec(id="setup", factory=partial(ClusterSetup, state)),

@@ -99,7 +99,10 @@ class Watcher(SentinelActor):
             await self._announce(condition, on=True)
         self._conditions = conditions
         self._seen = status
-        self._ask_at = time.monotonic() + self._state.timings.quorum_retry_s if critical is None else float("inf")
+        if critical is None:
+            self._ask_at = time.monotonic() + self._state.timings.quorum_retry_s
+        else:
+            self._ask_at = float("inf")
 
     def _status_of_silent(self, reached: Mapping[str, Reachability]) -> Status | None:
         """Infer the status of a running but unresponsive server. Return `None` if it cannot be inferred.
@@ -108,9 +111,11 @@ class Watcher(SentinelActor):
         the others. Both happen only when most of the other nodes are down.
         """
         nodes = self._state.config.nodes
-        running = frozenset(node for node, how in reached.items() if how == "up")
+        running = frozenset(node for node, reachability in reached.items() if reachability == "up")
         has_majority = len(running) + 1 >= majority(len(nodes))
-        return None if has_majority else Status(members=frozenset(nodes), running=running)
+        if has_majority:
+            return None
+        return Status(members=frozenset(nodes), running=running)
 
     async def _critical(self, status: Status) -> str | None:
         """Return the queues that would lose quorum if this node stopped, or `None` if the check failed.
@@ -125,7 +130,8 @@ class Watcher(SentinelActor):
             return None
 
     async def _announce(self, condition: Condition, *, on: bool) -> None:
-        state, (what, node, detail) = self._state, condition
+        state = self._state
+        what, node, detail = condition
         change = ClusterChange(what=what, on=on, node=node, detail=detail, seen_by=state.node, at=state.now())
         state.unsent.append(change)
         self.ctx.emit(

@@ -158,7 +158,7 @@ async def test_polling_interval_grows_with_status_call_duration(tmp_path):
         assert who_looks._poll_interval(0.1) == 0.1
         await here.sentinel.server.start()
         await eventually((tmp_path / "up").exists, "the server is up")
-        await who_looks._own()
+        await who_looks._observe_server()
         assert 0.6 <= who_looks._poll_interval(0.1) <= actor.MAX_PAUSE_S
         assert who_looks._poll_interval(20.0) == 20.0
 
