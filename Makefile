@@ -63,8 +63,13 @@ VERSION ?= $(lastword $(PYTHONS))
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 STORE_SCENARIOS := $(PY) -m pytest tests/swarm/test_store_scenarios.py
 
-help: ## List the available targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s  %s\n", $$1, $$2 }' Makefile
+# A line that starts with `##@` is a heading, and the text after a target's `##` is its description.
+help:
+	@echo "Usage: make TARGET [ARGS=...]"
+	@awk -F ':.*## ' '/^##@ / { printf "\n%s:\n", substr($$0, 5) } \
+		/^[a-z-]+:.*## / { printf "  %-18s  %s\n", $$1, $$2 }' Makefile
+
+##@ Try it
 
 demo: $(RUNTIME) ## Run a job on three nodes, and kill a node and the servers, e.g. make demo ARGS=--keep
 	@$(PY) -m fogactors demo $(ARGS)
@@ -77,9 +82,6 @@ demo-cluster: ## Run the same job on three RabbitMQ nodes, and kill the master (
 	@[ "$$(id -u)" = 0 ] || { echo "Run it as root, or run 'make demo', which needs no privileges." >&2; exit 2; }
 	@$(SUBMAKE) --silent $(TEST) >&2
 	@$(PY) -m tests.cli.demo.cluster $(ARGS)
-
-recording: $(TEST) ## Regenerate the README's recording of the demo, docs/images/demo.svg
-	@$(PY) -m tests.cli.demo.recording docs/images/demo.svg
 
 shop: $(RUNTIME) ## Run the example in examples/shop, on the embedded broker or on RabbitMQ
 	@cd examples/shop && ../../$(PY) shop.py
@@ -94,6 +96,14 @@ edge: $(RUNTIME) ## Run the example in examples/edge: two sites, a center, an ou
 photos: $(RUNTIME) ## Run the example in examples/photos: upload images, and get a contact sheet
 	@$(PIP) install -c constraints.txt pillow
 	@$(PY) examples/photos/web.py $(ARGS)
+
+##@ Develop
+
+venv: $(DEV) ## Create the virtual environment in .venv and install the development tools
+
+fmt: $(DEV) ## Format the code and apply automatic lint fixes
+	@$(PY) -m ruff check --fix --quiet --exit-zero .
+	@$(PY) -m ruff format .
 
 check: lint ## Check formatting, lint, import rules and types
 	@echo "== types"
@@ -112,6 +122,18 @@ lint: $(DEV)
 docs: $(DOCS) ## Build the documentation site in build/docs; warnings and broken links fail the build
 	@$(PY) -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/docs
 	@echo "Open build/docs/index.html in a browser."
+
+services: $(DEV) ## Start RabbitMQ and Redis and print their URLs (set RABBITMQ=4.0 for the older version)
+	@$(PY) -m tests.services start
+
+services-stop: $(DEV) ## Stop the servers that `make services` started
+	@$(PY) -m tests.services stop
+
+clean: ## Remove the virtual environments, build output and caches
+	@rm -rf .venv .venv-bench build dist fogactors.egg-info .pytest_cache .ruff_cache .hypothesis .coverage htmlcov
+	@find . -name .git -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
+
+##@ Test
 
 # This target must change nothing outside the repository, except for temporary files and package caches.
 test: $(COMPILED) ## Run the fast tests and a smoke test (about 3 minutes), e.g. make test ARGS=tests/core
@@ -168,22 +190,7 @@ test-full: check docs ## Run everything, including the slow tests, the version m
 	@$(STAGE) "Swarm testbed" $(PY) -m pytest --ignore-glob 'tests/swarm/*_scenarios.py' -m swarm $(ARGS)
 	@$(STAGE) "Swarm scenarios" $(SUBMAKE) failover
 
-failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/reference/failover.md (requires root on Linux)
-	@export FOG_FAILOVER=docs/reference/failover.json FOG_SWARM_RATE=$${FOG_SWARM_RATE:-100}; failed=0; \
-	$(SCENARIOS) $(ARGS) || failed=1; \
-	FOG_SWARM_RATE=500 $(SCENARIOS) -m overload $(ARGS) || failed=1; \
-	FOG_SWARM_RABBITMQ=4.0 $(SCENARIOS) -m versions $(ARGS) || failed=1; \
-	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor or edge_site" $(ARGS) || failed=1; \
-	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
-	$(PY) -m tests.swarm.failover docs/reference/failover.json; exit $$failed
-
-screenshots: $(DEV) ## Regenerate the console screenshots in docs/images/console
-	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/ops/console/test_story.py tests/ops/console/test_pictures.py
-	@for name in overview map timeline tasks task flow queues workers trees actors letter; do cp "build/screenshots/$$name.png" docs/images/console; done
-
-fmt: $(DEV) ## Format the code and apply automatic lint fixes
-	@$(PY) -m ruff check --fix --quiet --exit-zero .
-	@$(PY) -m ruff format .
+##@ Benchmark
 
 # The libraries that we benchmark against get a separate environment, which keeps their dependencies out of .venv.
 $(THEIRS): $(PY) bench/requirements.txt pyproject.toml
@@ -209,14 +216,25 @@ bench-parts: $(DEV) ## Benchmark each component: actors, bus, executor, task que
 bench-check: $(DEV) ## Fail if the CPU cost of the executor or the bus has regressed, relative to aio-pika
 	@$(PY) -m tests.services run -- $(PY) bench/bus.py --check
 
-services: $(DEV) ## Start RabbitMQ and Redis and print their URLs (set RABBITMQ=4.0 for the older version)
-	@$(PY) -m tests.services start
+##@ Regenerate figures and pictures
 
-services-stop: $(DEV) ## Stop the servers that `make services` started
-	@$(PY) -m tests.services stop
+failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/reference/failover.md (requires root on Linux)
+	@export FOG_FAILOVER=docs/reference/failover.json FOG_SWARM_RATE=$${FOG_SWARM_RATE:-100}; failed=0; \
+	$(SCENARIOS) $(ARGS) || failed=1; \
+	FOG_SWARM_RATE=500 $(SCENARIOS) -m overload $(ARGS) || failed=1; \
+	FOG_SWARM_RABBITMQ=4.0 $(SCENARIOS) -m versions $(ARGS) || failed=1; \
+	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor or edge_site" $(ARGS) || failed=1; \
+	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
+	$(PY) -m tests.swarm.failover docs/reference/failover.json; exit $$failed
 
-images: $(DEV) ## Build the three container images (see images/build for the options)
-	@sh images/build
+recording: $(TEST) ## Regenerate the README's recording of the demo, docs/images/demo.svg
+	@$(PY) -m tests.cli.demo.recording docs/images/demo.svg
+
+screenshots: $(DEV) ## Regenerate the console screenshots in docs/images/console
+	@FOG_SCREENSHOTS=build/screenshots $(PY) -m pytest tests/ops/console/test_story.py tests/ops/console/test_pictures.py
+	@for name in overview map timeline tasks task flow queues workers trees actors letter; do cp "build/screenshots/$$name.png" docs/images/console; done
+
+##@ Deploy to Docker Swarm
 
 # These targets manage the Docker Swarm stack (see docs/reference/swarm.md). Pass options in ARGS,
 # e.g. make label ARGS="--worker1 host4".
@@ -229,6 +247,9 @@ certs: $(RUNTIME) ## Create a private CA and a server certificate for TLS
 label: $(RUNTIME) ## Label the Swarm nodes to pin each broker to the host that has its volume
 	@$(PY) -m swarm label $(ARGS)
 
+images: $(DEV) ## Build the three container images (see images/build for the options)
+	@sh images/build
+
 doctor: $(RUNTIME) ## Check the Swarm before deploying: labels, engines, CPU, memory, disk and ports
 	@$(PY) -m swarm doctor $(ARGS)
 
@@ -237,6 +258,14 @@ up: $(RUNTIME) ## Deploy the stack in swarm/ and wait until it is ready
 
 update: $(RUNTIME) ## Apply changes to the stack with a rolling update, one broker at a time
 	@$(PY) -m swarm update $(ARGS)
+
+scale: $(RUNTIME) ## Set the number of executors for a tier, e.g. make scale ARGS="fog-node-1=3"
+	@$(PY) -m swarm scale $(ARGS)
+
+down: $(RUNTIME) ## Stop the stack and keep its volumes
+	@$(PY) -m swarm down $(ARGS)
+
+##@ Operate the Swarm stack
 
 status: $(RUNTIME) ## Show the stack's running containers and their hosts
 	@$(PY) -m swarm status $(ARGS)
@@ -247,9 +276,6 @@ rabbitmq: $(RUNTIME) ## Show the health of the RabbitMQ cluster
 redis: $(RUNTIME) ## Check that Redis is responding, and show the members of a replicated Redis
 	@$(PY) -m swarm redis $(ARGS)
 
-scale: $(RUNTIME) ## Set the number of executors for a tier, e.g. make scale ARGS="fog-node-1=3"
-	@$(PY) -m swarm scale $(ARGS)
-
 logs: $(RUNTIME) ## Show the logs of the stack's containers, e.g. make logs ARGS="redis --follow"
 	@$(PY) -m swarm logs $(ARGS)
 
@@ -259,14 +285,7 @@ backup: $(RUNTIME) ## Back up the Redis data and the broker definitions to backu
 restore: $(RUNTIME) ## Restore a backup, e.g. make restore ARGS="backups/20260101T000000Z --yes"
 	@$(PY) -m swarm restore $(ARGS)
 
-down: $(RUNTIME) ## Stop the stack and keep its volumes
-	@$(PY) -m swarm down $(ARGS)
-
-venv: $(DEV) ## Create the virtual environment in .venv and install the development tools
-
-clean: ## Remove the virtual environments, build output and caches
-	@rm -rf .venv .venv-bench build dist fogactors.egg-info .pytest_cache .ruff_cache .hypothesis .coverage htmlcov
-	@find . -name .git -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
+# The virtual environment
 
 $(PY):
 	@python="$(PYTHON)"; \
