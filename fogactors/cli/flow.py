@@ -38,7 +38,7 @@ async def list_(
     limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="List at most N flows.")] = 50,
     json: Json = False,
 ) -> None:
-    """List the unfinished flows, largest first. To cancel one, run `fogactors cancel ID`."""
+    """List the unfinished flows, largest first. To cancel one, run `fogactors task cancel ID`."""
     async with remote_store("flow") as store:
         found = await unfinished(store, limit + 1)
         now = store.clock.now()

@@ -18,21 +18,43 @@ from fogactors.runtime import boot
 from fogactors.runtime.process import exit_with_parent
 
 _PANELS: Final = {
-    "Run processes": ("demo.command:demo", "serve:up", "serve:run", "serve:worker"),
-    "Manage tasks": ("submit:submit", "control:cancel", "control:where", "flow:flow", "schedule:schedule", "dlq:dlq"),
-    "Inspect tasks": ("tasks:tasks", "tasks:logs", "tasks:stack"),
-    "Manage actors": ("actor:actor",),
-    "Manage edge sites": ("site:site",),
-    "Monitor": ("status:status", "queues:queues", "nodes:nodes", "control:ping", "probe:probe", "check:tree"),
-    "Control workers": ("control:pause", "control:resume", "control:drain"),
-    "Configure": ("check:check", "doctor:doctor", "topology:topology", "access:access"),
-    "Maintain data": ("serve:backup", "damage:damage", "migrate:migrate", "listen:forget", "cluster:cluster"),
+    "Run processes": {"demo": "demo.command", "up": "serve", "run": "serve", "worker": "serve"},
+    "Manage tasks and actors": {
+        "submit": "submit",
+        "task": "task",
+        "flow": "flow",
+        "schedule": "schedule",
+        "dlq": "dlq",
+        "actor": "actor",
+    },
+    "Monitor": {
+        "status": "status",
+        "queues": "queues",
+        "nodes": "nodes",
+        "ping": "control",
+        "probe": "probe",
+        "tree": "check",
+    },
+    "Control workers": {"pause": "control", "resume": "control", "drain": "control"},
+    "Configure": {"check": "check", "doctor": "doctor", "topology": "topology", "access": "access", "site": "site"},
+    "Maintain data": {
+        "backup": "serve",
+        "damage": "damage",
+        "migrate": "migrate",
+        "forget": "listen",
+        "cluster": "cluster",
+    },
 }
-"""The commands in each help panel, in display order.
-
-Each command is given as the `module:name` import path of a function or a `Typer` group.
-"""
-_COMMANDS: Final = {target.partition(":")[2]: (target, panel) for panel in _PANELS for target in _PANELS[panel]}
+"""The commands in each help panel, in display order, and the module that defines each function or `Typer` group."""
+_PANEL_OF: Final = {name: panel for panel, commands in _PANELS.items() for name in commands}
+_RENAMED: Final = {
+    "tasks": "task list",
+    "where": "task status",
+    "logs": "task logs",
+    "stack": "task stack",
+    "cancel": "task cancel",
+}
+"""The new names of the commands that were renamed after version 0.3."""
 _EXTRA_ARGS: Final = ("resume",)
 """The commands that reject unexpected arguments themselves, in order to suggest another command."""
 
@@ -41,34 +63,48 @@ class _LazyGroup(TyperGroup):
     """The top-level command group, based on `LazyGroup` in Click's documentation."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        return list(_COMMANDS)
+        return list(_PANEL_OF)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
+        if cmd_name in _RENAMED:
+            ctx.fail(f"`fogactors {cmd_name}` has been renamed to `fogactors {_RENAMED[cmd_name]}`")
+
         # For an unknown name, import all commands so that Typer can suggest the closest match.
-        for name in (cmd_name,) if cmd_name in _COMMANDS else _COMMANDS:
+        names = [cmd_name] if cmd_name in _PANEL_OF else list(_PANEL_OF)
+        for name in names:
             if name not in self.commands:
-                self.commands[name] = _load(name, *_COMMANDS[name])
+                self.commands[name] = _load(name)
         return self.commands.get(cmd_name)
 
 
 def preload(arguments: Sequence[str]) -> None:
     """Import the module that defines the first command in `arguments`."""
-    if name := next((word for word in arguments if word in _COMMANDS), None):
-        with suppress(ImportError):  # `main` repeats the import, and reports the error.
-            import_module(f"fogactors.cli.{_COMMANDS[name][0].partition(':')[0]}")
+    for word in arguments:
+        if word in _PANEL_OF:
+            with suppress(ImportError):  # `main` repeats the import, and reports the error.
+                _import_command(word)
+            return
 
 
-def _load(name: str, target: str, panel: str) -> TyperCommand | TyperGroup:
-    module, _, attribute = target.partition(":")
-    found = getattr(import_module(f"fogactors.cli.{module}"), attribute)
-    if isinstance(found, typer.Typer):
-        group = get_group(found)
+def _import_command(name: str) -> Any:
+    """Import and return the function or the `Typer` group that implements a command."""
+    module = _PANELS[_PANEL_OF[name]][name]
+    return getattr(import_module(f"fogactors.cli.{module}"), name)
+
+
+def _load(name: str) -> TyperCommand | TyperGroup:
+    definition = _import_command(name)
+    panel = _PANEL_OF[name]
+    if isinstance(definition, typer.Typer):
+        group = get_group(definition)
         group.name = name
         group.rich_help_panel = panel
         return group
-    alone = typer.Typer(add_completion=False)
-    alone.command(name, rich_help_panel=panel, context_settings={"allow_extra_args": name in _EXTRA_ARGS})(found)
-    command: Any = get_command(alone)
+
+    wrapper = typer.Typer(add_completion=False)
+    context_settings = {"allow_extra_args": name in _EXTRA_ARGS}
+    wrapper.command(name, rich_help_panel=panel, context_settings=context_settings)(definition)
+    command: Any = get_command(wrapper)
     return command
 
 

@@ -51,10 +51,7 @@ def test_help_groups_every_command_into_a_panel():
     assert titles == [
         "Options",
         "Run processes",
-        "Manage tasks",
-        "Inspect tasks",
-        "Manage actors",
-        "Manage edge sites",
+        "Manage tasks and actors",
         "Monitor",
         "Control workers",
         "Configure",

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from fogactors import task
-from fogactors.cli.control import _cancelled, _found
+from fogactors.cli.task import _describe_cancellation, _describe_status
 from fogactors.errors import ConfigError
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.program import Program
@@ -45,7 +45,7 @@ async def test_excessive_time_limit_prevents_startup():
     ],
 )
 def test_cancellation_is_formatted_as_one_line(answer, line):
-    assert _cancelled(answer) == line
+    assert _describe_cancellation(answer) == line
 
 
 @pytest.mark.parametrize(
@@ -63,4 +63,4 @@ def test_cancellation_is_formatted_as_one_line(answer, line):
     ],
 )
 def test_task_status_is_formatted_as_one_line(answer, line):
-    assert printable(_found(answer)) == line
+    assert printable(_describe_status(answer)) == line

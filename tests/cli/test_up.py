@@ -177,14 +177,14 @@ def test_up_without_tasks_leaves_work_to_external_executors():
 @pytest.mark.usefixtures("up")
 def test_task_outlives_submitting_command():
     task_id = fog("submit", "jobs.sleeps", "-i", "jobs", "--no-wait").strip()
-    assert "jobs.sleeps" in fog("where", task_id)
-    assert "cancelled" in fog("cancel", task_id)
+    assert "jobs.sleeps" in fog("task", "status", task_id)
+    assert "cancelled" in fog("task", "cancel", task_id)
 
 
 @pytest.mark.usefixtures("up")
 def test_where_shows_the_error_of_a_failed_task():
     task_id = fog("submit", "jobs.fails", "-i", "jobs", "--no-wait").strip()
-    eventually_sync(lambda: "ValueError: no luck" in fog("where", task_id), "the error")
+    eventually_sync(lambda: "ValueError: no luck" in fog("task", "status", task_id), "the error")
 
 
 @pytest.mark.usefixtures("up")
@@ -305,7 +305,7 @@ def test_results_survive_a_restart(data: Path):
         wait_line(process, "the server is up")
         result = json.loads(fog("submit", "jobs.add", "a=1", "b=2", "-i", "jobs", "--json"))
     with running("up", until="the server is up"):
-        assert "succeeded" in fog("where", result["task_id"])
+        assert "succeeded" in fog("task", "status", result["task_id"])
 
 
 def test_site_that_restarts_without_uplink_warns_about_backlog(here: Path, data: Path):
@@ -377,12 +377,12 @@ def test_damage_at_run_time_causes_a_restart_and_is_reported(here: Path):
     words, path = ("up", "-i", "texts", "--data", "data"), here / "data" / NAME
     with running(*words, until="the server is up"):
         task_id = fog("submit", "texts.text", "-i", "texts", "--no-wait").strip()
-        eventually_sync(lambda: "succeeded" in fog("where", task_id), "the result")
+        eventually_sync(lambda: "succeeded" in fog("task", "status", task_id), "the result")
     with running(*words, until="the server is up") as process:
         damaged = path.read_bytes().replace(b"10071007", b"90071007")
         with path.open("r+b") as file:
             file.write(damaged)
-        assert "9007" not in fog("where", task_id)
+        assert "9007" not in fog("task", "status", task_id)
         wait_line(process, "the data file was damaged")
         wait_line(process, "the server is up")
         assert fog("status") == Mentions("data was damaged", "store entries")

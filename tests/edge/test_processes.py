@@ -276,7 +276,7 @@ async def test_busy_site_offloads_with_the_permissions_of_a_gateway(fog, center)
             assert await handle.result(WAIT_S) == SITE
             await blocker.cancel()
         await eventually(shows_share, "the site's heartbeat")
-        logs = await fog.run("logs", handle.id, services=Services(url, "", url))
+        logs = await fog.run("task", "logs", handle.id, services=Services(url, "", url))
         assert logs.err == Mentions(f"offloaded to the center as {handle.id}@{SITE}, because")
 
 

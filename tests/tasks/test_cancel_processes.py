@@ -198,18 +198,18 @@ async def test_where_and_cancel_commands_report_task_status(fog):
         assert await done.result(10) == 1
         await eventually(lambda: it.ticks > 1, "it runs")
 
-        where = await fog.run("where", running.id)
+        where = await fog.run("task", "status", running.id)
         assert (where.code, where.err) == (0, "")
         assert where.out.startswith(f"{running.id}: running on ")
-        found = json.loads((await fog.run("where", done.id, "--json")).out)
+        found = json.loads((await fog.run("task", "status", done.id, "--json")).out)
         assert (found["state"], found["name"], found["attempts"]) == ("succeeded", f"{MODULE}.once", 1)
 
-        both = await fog.run("cancel", running.id, done.id)
+        both = await fog.run("task", "cancel", running.id, done.id)
         assert both.code == 1  # one task had already finished
         first, second = both.out.splitlines()
         assert first == Mentions(running.id, "cancelled", "running")
         assert second == Mentions(done.id, "succeeded")
-        again = await fog.run("cancel", running.id, "--json")
+        again = await fog.run("task", "cancel", running.id, "--json")
         assert (again.code, [each["state"] for each in json.loads(again.out)]) == (0, ["cancelled"])
         assert not executor.logged("actor_exited")
 
@@ -220,7 +220,7 @@ async def test_cancel_reports_unavailable_redis_and_still_stops_task(fog):
         handle = await it.submit("in_loop")
         await eventually(lambda: it.ticks > 0, "it runs")
         elsewhere = replace(fog.services, redis_url="redis://127.0.0.1:1/0")
-        done = await fog.run("cancel", handle.id, services=elsewhere)
+        done = await fog.run("task", "cancel", handle.id, services=elsewhere)
         assert (done.code, done.out, len(done.said)) == (1, "", 1)
         assert done.err == Mentions("fogactors:", handle.id)
         assert done.err == Mentions(handle.id, "running")
@@ -235,11 +235,11 @@ async def test_commands_report_unavailable_broker_and_fall_back_to_redis(fog):
         waiting = await it.submit("once", not_before=datetime.now(UTC) + timedelta(hours=1))
         elsewhere = replace(fog.services, amqp_url="amqp://a:b@127.0.0.1:1/x")
         quick = {"services": elsewhere, "BUS__BOOT_WAIT_S": "1"}
-        found = await fog.run("where", done.id, **quick)  # This lookup needs only the store.
+        found = await fog.run("task", "status", done.id, **quick)  # This lookup needs only the store.
         assert (found.code, found.err) == (0, "")
-        unknown = await fog.run("where", waiting.id, **quick)
+        unknown = await fog.run("task", "status", waiting.id, **quick)
         assert (unknown.code, unknown.out) == (0, f"{waiting.id}: queued or unknown\n")
-        cancelled = await fog.run("cancel", waiting.id, **quick)
+        cancelled = await fog.run("task", "cancel", waiting.id, **quick)
         assert (cancelled.code, cancelled.out, len(cancelled.said)) == (3, "", 1)
         assert cancelled.err == Mentions(waiting.id, "cancelled", "executors")
         assert (await waiting.outcome(WITHIN_S)).state == "cancelled"

@@ -208,8 +208,8 @@ async def test_restricted_users_can_cancel_pause_and_drain(fog: Fog, walled: Wal
     args = json.dumps({"mark": str(tmp_path / "mark"), "until": str(tmp_path / "until")})
     sent = await fog.submit("hold", "--args", args, "--no-wait", **submitter)
     await eventually((tmp_path / "mark").exists, f"the task runs, {sent} {executor}")
-    assert (await fog.run("where", sent.out.strip(), **submitter)).out.split()[1] == "running"
-    assert (await fog.run("cancel", sent.out.strip(), **submitter)).code == 0
+    assert (await fog.run("task", "status", sent.out.strip(), **submitter)).out.split()[1] == "running"
+    assert (await fog.run("task", "cancel", sent.out.strip(), **submitter)).code == 0
     refused = await fog.run("pause", **submitter)
     assert (refused.code, " ".join(refused.said) == Mentions("pause", "operator")) == (2, True), refused
     for command in ("pause", "resume"):
@@ -445,7 +445,7 @@ async def test_operator_can_manage_flows(fog: Fog, walled: Walled):
         assert listed.out == Mentions(waiting.id, "chain(double)", "0/1"), listed
         shown = await fog.run("flow", "show", failed.id, **operator)
         assert shown.out == Mentions(f"{failed.id}.1 (double) failed", "number"), shown
-        assert f"flow show {failed.id}" in (await fog.run("where", failed.id, **operator)).err
+        assert f"flow show {failed.id}" in (await fog.run("task", "status", failed.id, **operator)).err
         resumed = await fog.run("flow", "resume", failed.id, **operator)
         assert (resumed.code, resumed.said) == (0, [])
         assert (await failed.outcome(30)).generation == 1

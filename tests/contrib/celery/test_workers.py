@@ -184,9 +184,9 @@ def test_signal_receiver_can_add_a_queue(shop: Shop):
 
 def test_history_shows_celerys_representation_and_the_output(shop: Shop):
     result = shop.code.echo.apply_async([1], {"card": "4242-4242"}, kwargsrepr="{'card': 'hidden'}")
-    until(lambda: "echoing" in shop.run("logs", result.id))
-    assert result.id in shop.run("tasks", "hidden", "--json")
-    assert result.id not in shop.run("tasks", "4242-4242", "--json")
+    until(lambda: "echoing" in shop.run("task", "logs", result.id))
+    assert result.id in shop.run("task", "list", "hidden", "--json")
+    assert result.id not in shop.run("task", "list", "4242-4242", "--json")
 
 
 def test_custom_call_method_keeps_the_request(shop: Shop):

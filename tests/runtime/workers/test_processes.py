@@ -437,18 +437,20 @@ async def test_commands_show_a_running_task_and_keep_its_output(app: App, name: 
     await app.worker("--processes", "2")
     handle = await app.submit(name, {"token": "hunter2"})
     await eventually((app.fog.folder / "talking").exists, "the output", WAIT_S)
-    follow = app.fog.start("logs", handle.id, "--follow")
-    running = json.loads((await app.fog.run("tasks", "--json")).out)
+    follow = app.fog.start("task", "logs", handle.id, "--follow")
+    running = json.loads((await app.fog.run("task", "list", "--json")).out)
     assert [(row["id"], row["state"]) for row in running] == [(handle.id, "running")]
-    assert (await app.fog.run("stack", handle.id)).out == Mentions("app.py", "in_loop" if name == "in_loop" else "talk")
+    assert (await app.fog.run("task", "stack", handle.id)).out == Mentions(
+        "app.py", "in_loop" if name == "in_loop" else "talk"
+    )
     await eventually(lambda: "logged" in follow.out, "the followed output", WAIT_S)
     app.release()
     expected = ["printed (hidden)", Mentions("WARNING app: logged 1"), "goodbye"]
     assert (await follow.wait()).out.splitlines() == expected
-    assert (await app.fog.run("logs", handle.id)).out.splitlines() == expected
-    found = json.loads((await app.fog.run("tasks", handle.id, "--json")).out)
+    assert (await app.fog.run("task", "logs", handle.id)).out.splitlines() == expected
+    found = json.loads((await app.fog.run("task", "list", handle.id, "--json")).out)
     assert [(row["id"], row["state"]) for row in found] == [(handle.id, "succeeded")]
-    assert (await app.fog.run("stack", handle.id)).code == 1
+    assert (await app.fog.run("task", "stack", handle.id)).code == 1
 
 
 @pytest.mark.parametrize(("first", "second"), [("reconfigure", "in_thread"), ("reconfigure_child", "in_child")])
@@ -458,7 +460,7 @@ async def test_output_is_captured_after_an_earlier_task_replaced_the_streams(app
     await (await app.submit(first)).result(WAIT_S)
     app.release()
     handle = await app.submit(second, {"token": "hunter2"})
-    lines = (await app.fog.run("logs", handle.id, "--follow")).out.splitlines()
+    lines = (await app.fog.run("task", "logs", handle.id, "--follow")).out.splitlines()
     assert lines == ["printed (hidden)", Mentions("WARNING app: logged 1"), "goodbye"]
 
 
@@ -476,4 +478,4 @@ async def test_following_ends_if_the_submission_is_recorded_after_the_result(app
         for state in ("succeeded", "queued"):
             writer.add(task, "work.app", state, task.created)
             await writer.write()
-    assert (await app.fog.run("logs", task.id, "--follow")).code == 0
+    assert (await app.fog.run("task", "logs", task.id, "--follow")).code == 0

@@ -1,0 +1,460 @@
+"""The `fogactors task` commands, which inspect and cancel tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import shutil
+import sys
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import asynccontextmanager, suppress
+from datetime import datetime
+from functools import cache
+from typing import Annotated, Any, Final, get_args
+
+import anyio
+import msgspec
+import typer
+from msgspec import Struct
+
+from fogactors.bus.commands import CommandClient
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
+from fogactors.edge.client import SiteTracker
+from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError, WireError
+from fogactors.features.client import CLIENT_HOOKS
+from fogactors.ops.activity import activity_of
+from fogactors.ops.formats import described, span
+from fogactors.ops.index import CUT, ROWS, STATES, Index, TaskFilter
+from fogactors.ops.redaction import Redactor
+from fogactors.runtime.connect import Clients, connect
+from fogactors.runtime.observe.terminal import PlainTable, create_console
+from fogactors.store import Store
+from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
+from fogactors.tasks.executor.inspection import Inspection
+from fogactors.tasks.history import WRITE_EVERY_S, records_of_task
+from fogactors.tasks.output import KEPT_CHARS
+from fogactors.tasks.requests import OFFLOADED
+from fogactors.util.text import printable
+from fogactors.wire.calls import BAD_VALUE
+from fogactors.wire.ids import FLOW
+from fogactors.wire.messages import TaskState
+
+EXIT_NOT_FOUND: Final = 1
+EXIT_NOT_CANCELLED: Final = 1
+_ERASE_LINE: Final = "\r\x1b[K"
+_COLUMNS: Final = ("id", "name", "state", "attempt", "run_s", "worker", "queue", "at", "args", "error")
+_SEARCH_CHARS: Final = 200
+
+FOLLOW_S: Final = 0.5
+"""The interval at which `logs --follow` polls for new output, in seconds."""
+STACK_WAIT_S: Final = 3.0
+CONCURRENCY: Final = 100
+"""The number of tasks to cancel concurrently. Each cancellation may wait up to one second for an executor's reply."""
+
+task = typer.Typer(help="List, inspect and cancel tasks.", no_args_is_help=True)
+
+TaskId = Annotated[str, typer.Argument(metavar="ID", help="The ID of a task.")]
+
+
+@task.command("list")
+@in_loop
+async def list_tasks(
+    words: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[WORD]...", help="Search IDs, names, arguments and errors, as in order-7 or cents=1250."
+        ),
+    ] = None,
+    state: Annotated[str, typer.Option("--state", metavar="STATE", help="Search for this state, such as failed.")] = "",
+    name: Annotated[
+        str, typer.Option("--name", metavar="PATTERN", help="Search for task names such as 'shop.*'.")
+    ] = "",
+    since: Annotated[
+        str, typer.Option("--since", metavar="TIME", help="Only tasks since this age or date, such as 2h.")
+    ] = "",
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=1, max=10_000, help="The maximum number of tasks to list.")
+    ] = ROWS,
+    json: Json = False,
+) -> None:
+    """List the running tasks, or search the history.
+
+    Running tasks are listed oldest first. With any search option, the most recently updated tasks come first."""
+    if state and state not in STATES:
+        raise ConfigError(f"unknown state {state!r}; the states are: {', '.join(STATES)}")
+    text = " ".join(words or ())[:_SEARCH_CHARS]
+    wanted = msgspec.convert({"q": text, "state": state, "name": name, "since": since}, TaskFilter)
+    is_search = wanted != TaskFilter()
+
+    async with connect(remote_settings(), "tasks") as clients:
+        if is_search:
+            rows, total = await _search(clients, wanted, limit)
+        else:
+            rows, total = await _running(clients, limit)
+
+    if json:
+        print_json(rows)
+    elif rows:
+        _print_tasks(rows, total)
+    elif is_search:
+        print_stderr("no task in the history matches")
+    else:
+        print_stderr("no tasks are running; for earlier tasks, use --since 1h")
+
+
+def _print_tasks(rows: list[dict[str, Any]], total: int) -> None:
+    table = PlainTable(
+        "id", "name", "state", "attempt", "run time", "worker", "details", numbers=("attempt", "run time")
+    )
+    table.columns[0].min_width = max(len(row["id"]) for row in rows)  # An ID is useless if it is truncated.
+    for row in rows:
+        table.add_row(
+            row["id"], row["name"], row["state"], str(row["attempt"]), span(row["run_s"]), row["worker"], _details(row)
+        )
+    create_console().print(table)
+    if total > len(rows):
+        print_stderr(f"showing {len(rows):,} of {total:,} tasks")
+
+
+def _details(row: dict[str, Any]) -> str:
+    """Return a task's error, or else its arguments, or else its progress."""
+    if row.get("error"):
+        return row["error"]
+    if arguments := described(row.get("args") or ""):
+        return arguments
+    note = row.get("note", "")
+    if row.get("progress") is None:
+        return note
+    return f"{row['progress']:.0%} {note}"
+
+
+async def _running(clients: Clients, limit: int) -> tuple[list[dict[str, Any]], int]:
+    """Return the rows of the oldest running tasks, and the total number of running tasks."""
+    rows: list[dict[str, Any]] = []
+    total = 0
+    store = await clients.open_store()
+    bus = await clients.open_bus()
+    for reply in await CommandClient(bus).ask("inspect"):
+        with suppress(*BAD_VALUE):
+            inspection = msgspec.json.decode(reply.data or b"", type=Inspection)
+            total += inspection.load.running
+            for id_, status in inspection.running.items():
+                run_s = max(0.0, (store.clock.now() - status.since).total_seconds())
+                rows.append({"id": id_, "run_s": round(run_s, 3), **msgspec.structs.asdict(status)})
+    return sorted(rows, key=lambda row: row["since"])[:limit], total
+
+
+async def _search(clients: Clients, wanted: TaskFilter, limit: int) -> tuple[list[dict[str, Any]], int]:
+    """Return the rows of the latest matching tasks in the history, and the total number of matches."""
+    store = await clients.open_store()
+    index = Index(Redactor(clients.settings.console.hide))
+    now = store.clock.now().timestamp()
+    wanted.where(now)  # Reject an invalid search before reading the history.
+    try:
+        with create_console(stderr=True).status("reading the history"):
+            while (page := await store.history.read(index.position)).chunks:
+                await index.add(page, now)
+
+        rows: list[dict[str, Any]] = []
+        for number in range(1, math.ceil(limit / ROWS) + 1):
+            for row in await index.search(msgspec.structs.replace(wanted, page=number), now):
+                rows.append({column: row[column] for column in _COLUMNS})
+
+        counts = await index.counts(wanted, now)
+        total = counts.get(wanted.state, 0) if wanted.state else sum(counts.values())
+        return rows[:limit], total
+    finally:
+        await index.close()
+
+
+@asynccontextmanager
+async def _tracker() -> AsyncGenerator[Tracker]:
+    """Yield a task tracker. It connects to the broker only when it must send a command to the workers."""
+    async with connect(remote_settings(), "command") as clients:
+        # All requests share one connection attempt, so the command times out only once if the broker is unreachable.
+        open_bus = cache(lambda: asyncio.create_task(clients.open_bus()))
+        factory = SiteTracker if clients.settings.uses_up else Tracker
+        yield factory(
+            clients.bus,
+            clients.store,
+            CLIENT_HOOKS,
+            result_ttl_s=clients.settings.store.result_ttl_s,
+            open_bus=open_bus,
+        )
+
+
+@task.command("status")
+@in_loop
+async def show_status(
+    id: Annotated[str, typer.Argument(metavar="ID", help="The ID of a task or flow.")],  # noqa: A002
+    json: Json = False,
+) -> None:
+    """Show a task's status: finished, running, queued or unknown.
+
+    For a running task, the output includes the worker and the start time. For a failed task, it includes the error."""
+    async with _tracker() as tracker:
+        status = await tracker.where(id)
+    print_result(json, status, _describe_status(status))
+    if json:
+        return
+    if id.endswith(FLOW) and status.state in ("running", "failed"):
+        print_stderr(f"for its steps and their errors, run `fogactors flow show {id}`")
+    elif status.state in ("failed", "worker_lost"):
+        print_stderr(f"for its traceback and arguments, run `fogactors dlq show {status.task_id}`")
+
+
+def _describe_status(status: TaskStatus) -> str:
+    line = f"{status.task_id}: {status.state}"
+    if status.worker:
+        line += f" on {status.worker}"
+    if status.since:
+        preposition = "at" if status.is_finished else "since"
+        line += f" {preposition} {status.since.isoformat(timespec='seconds')}"
+    if status.attempts:
+        line += f", attempt {status.attempts}"
+    if status.name:
+        line += f", {status.name}"
+    if status.progress is not None:
+        line += f", {status.progress:.0%} done"
+    if status.note:
+        line += f" ({' '.join(status.note.split())})"
+    if status.error:
+        line += f": {' '.join(status.error.split())}"
+    return line
+
+
+class AttemptOutput(Struct):
+    """The output of one attempt. `output` is the end of the output, and `written` is its total length."""
+
+    generation: int
+    attempt: int
+    started: datetime | None
+    state: str
+    worker: str
+    output: str
+    written: int
+    error: str = ""
+
+
+class _OutputReader:
+    """A reader of a task's attempts, which combines the history with the reply of the worker that runs the task."""
+
+    def __init__(self, task_id: str, commands: CommandClient, store: Store, redactor: Redactor) -> None:
+        self._task_id = task_id
+        self._commands = commands
+        self._store = store
+        self._redactor = redactor
+        self._finished_attempts: list[AttemptOutput] = []
+        self.notes: set[str] = set()
+        self.is_known = False
+        self.is_running = False
+        self.is_finished = False
+
+    async def read_history(self) -> None:
+        """Read the finished attempts, and print any new notes about the task."""
+        records = await records_of_task(self._store, self._task_id)
+        for record in records:
+            if record.note and record.note not in self.notes:
+                self.notes.add(record.note)
+                print_stderr(f"the task was {record.note}")
+
+        self._finished_attempts = [
+            AttemptOutput(
+                record.generation,
+                record.attempt,
+                record.started,
+                record.state,
+                record.worker,
+                self._redactor.scrubbed(record.name, record.args, record.output),
+                record.written,
+                f"{record.error.type}: {record.error.message}" if record.error else "",
+            )
+            for record in records
+            if record.started and record.state != "running"
+        ]
+        if records:
+            # A submitter may write its `queued` record after the task has finished.
+            last = max(reversed(records), key=lambda record: (record.generation, record.state != "queued"))
+            self.is_known = True
+            self.is_finished = last.state in get_args(TaskState)
+
+    async def read_attempts(self) -> list[AttemptOutput]:
+        """Return the finished attempts, followed by the running attempt if there is one."""
+        if self.is_finished:
+            return self._finished_attempts
+
+        activity = await activity_of(self._commands, "logs", self._task_id, self._redactor)
+        self.is_running = activity is not None
+        if activity is None:  # The attempt may just have finished.
+            await self.read_history()
+            return self._finished_attempts
+
+        self.is_known = True
+        status = activity.status
+        running = AttemptOutput(
+            activity.generation,
+            status.attempt,
+            status.since,
+            "running",
+            status.worker,
+            activity.output,
+            activity.written,
+        )
+        return [*self._finished_attempts, running]
+
+
+@task.command()
+@in_loop
+async def logs(
+    id: TaskId,  # noqa: A002
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Print new output until the task finishes.")] = False,
+    json: Json = False,
+) -> int:
+    """Show the end of what each attempt of a task has printed and logged.
+
+    Exits 1 if the task is neither running nor in the history."""
+    if follow and json:
+        raise ConfigError("--follow cannot be combined with --json")
+
+    shown: dict[object, int] = {}
+    async with connect(remote_settings(), "logs") as clients:
+        bus = await clients.open_bus()
+        store = await clients.open_store()
+        reader = _OutputReader(id, CommandClient(bus), store, Redactor(clients.settings.console.hide))
+        await reader.read_history()
+        while True:
+            attempts = await reader.read_attempts()
+            if not json:
+                _print_new(attempts, shown, follow)
+            if not follow or reader.is_finished or not reader.is_known:
+                break
+            await anyio.sleep(FOLLOW_S if reader.is_running else 4 * WRITE_EVERY_S)
+
+    if json:
+        print_json(attempts)
+    if not reader.is_known:
+        print_stderr(f"task {id} is neither running nor in the history; see `fogactors task status {id}`")
+        return EXIT_NOT_FOUND
+
+    if any(note.startswith(OFFLOADED) for note in reader.notes):
+        print_stderr("to see its output, run `fogactors task logs` with that ID at the center")
+    elif not json and not any(shown.values()):
+        print_stderr("the task has no output" if shown else "the task has not started")
+    if not json and reader.is_finished and attempts:
+        last = attempts[-1]
+        if follow or last.error:
+            print_stderr(printable(f"the task has finished: {last.error or last.state}"))
+    return 0
+
+
+def _print_new(attempts: Sequence[AttemptOutput], shown: dict[object, int], follow: bool) -> None:
+    """Print the output that follows the positions in `shown`, and update those positions.
+
+    A progress bar may still replace an unfinished line. With `follow`, such a line is therefore shown only on a
+    terminal, where the next call erases it.
+    """
+    can_redraw = follow and sys.stdout.isatty()
+    if can_redraw:
+        print(_ERASE_LINE, end="", flush=True)
+    for attempt in attempts:
+        key = (attempt.generation, attempt.attempt, attempt.started)
+        if key not in shown:
+            replay = f" of replay {attempt.generation}" if attempt.generation else ""
+            print_stderr(f"attempt {attempt.attempt}{replay} on {attempt.worker}: {attempt.state}")
+            shown[key] = 0
+
+        unfinished = ""
+        if follow and attempt.state == "running":
+            unfinished = attempt.output.rpartition("\n")[2]
+        output = attempt.output.removesuffix(unfinished)
+        new = attempt.written - len(unfinished) - shown[key]
+        if output and new > 0:
+            if shown[key]:
+                output = output[-new:]
+            text = printable(output, keep="\n\t").removesuffix("\n")
+            if new > KEPT_CHARS:
+                text = CUT + text
+            print(text)
+            shown[key] += new
+        if can_redraw:
+            sys.stdout.write(printable(unfinished)[: shutil.get_terminal_size().columns - 1])
+        sys.stdout.flush()
+
+
+@task.command()
+@in_loop
+async def stack(id: TaskId, json: Json = False) -> int:  # noqa: A002
+    """Show the stack of a running task, with the innermost call last.
+
+    Exits 1 if no worker reports that it is running the task."""
+    async with connect(remote_settings(), "stack") as clients:
+        bus = await clients.open_bus()
+        redactor = Redactor(clients.settings.console.hide)
+        activity = await activity_of(CommandClient(bus), "stack", id, redactor, STACK_WAIT_S)
+        if activity is None:
+            print_stderr(await _explain_missing_stack(clients, id))
+            return EXIT_NOT_FOUND
+
+    status = activity.status
+    if json:
+        print_json({"id": id, **msgspec.structs.asdict(status), "stack": activity.stack})
+    else:
+        print_line(
+            f"{status.name} on {status.worker}, attempt {status.attempt}, since {status.since:%Y-%m-%d %H:%M:%S} UTC"
+        )
+        print(printable(activity.stack, keep="\n").rstrip() or "  (not in the task's own code)")
+    return 0
+
+
+async def _explain_missing_stack(clients: Clients, task_id: str) -> str:
+    with suppress(StoreError, WireError):
+        store = await clients.open_store()
+        if result := await store.result(task_id):
+            return f"task {task_id} is not running; its state is {result.state}"
+    return (
+        f"no worker reports that it is running task {task_id}; see `fogactors task status {task_id}`, or, if the task "
+        "is blocking its worker's event loop, the LoopBlocked entry in that worker's log"
+    )
+
+
+@task.command()
+@in_loop
+async def cancel(
+    ids: Annotated[list[str], typer.Argument(metavar="ID...", help="The IDs of the tasks to cancel.")],
+    json: Json = False,
+) -> int:
+    """Cancel queued or running tasks.
+
+    Exits 1 if a task has already finished or cannot be cancelled."""
+    unique_ids = list(dict.fromkeys(ids))
+    cancellations: dict[str, Cancellation] = {}
+    errors: list[Exception] = []
+    limit = anyio.CapacityLimiter(CONCURRENCY)
+
+    async def cancel_one(tracker: Tracker, id_: str) -> None:
+        async with limit:
+            try:
+                cancellations[id_] = await tracker.cancel(id_)
+            except (BusError, StoreError, TaskResultError) as error:  # Continue with the remaining tasks.
+                errors.append(error)
+
+    async with _tracker() as tracker, anyio.create_task_group() as group:
+        for id_ in unique_ids:
+            group.start_soon(cancel_one, tracker, id_)
+
+    results = [cancellations[id_] for id_ in unique_ids if id_ in cancellations]
+    print_result(json, results, *map(_describe_cancellation, results))
+    if errors:
+        raise ExceptionGroup("some tasks could not be cancelled", errors)
+    if any(result.state != "cancelled" for result in results):
+        return EXIT_NOT_CANCELLED
+    return 0
+
+
+def _describe_cancellation(cancellation: Cancellation) -> str:
+    line = f"{cancellation.task_id}: {cancellation.state}"
+    if cancellation.found != "not held":
+        line += f", it was {cancellation.found} on {cancellation.worker}"
+    if cancellation.note:
+        line += f"; {cancellation.note}"
+    return line
