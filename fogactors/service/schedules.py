@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
 from fogactors.errors import ScheduleError, TaskError, WireError
-from fogactors.features.schedules.store import Definition, Template, Timing, service_of
+from fogactors.features.schedules.store import Definition, ScheduledTask, Timing, service_of
 from fogactors.features.schedules.timing import TimingOptions, create_timing
 from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.task import TaskCall, TaskDef
@@ -202,9 +202,11 @@ class Schedules:
                 f"the task's arguments are {len(call.args)} bytes, over the limit of {ARGS_LIMIT}; "
                 "pass a reference to the data, such as an ID, instead"
             )
-        template = Template(name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields())
+        scheduled = ScheduledTask(
+            name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields()
+        )
         # Encode and decode the definition, so that an option of the wrong type fails here instead of in every worker.
-        definition = Definition(timing=timing, task=template, retry_s=to_seconds(settings.retry.max_s))
+        definition = Definition(timing=timing, task=scheduled, retry_s=to_seconds(settings.retry.max_s))
         return decode(encode(definition), Definition)
 
 

@@ -10,7 +10,7 @@ import pytest
 from fogactors import Durable, Service
 from fogactors.errors import TaskExpired
 from fogactors.features.schedules import rules
-from fogactors.features.schedules.store import Definition, Template, Timing
+from fogactors.features.schedules.store import Definition, ScheduledTask, Timing
 from fogactors.runtime import timekeeping
 from fogactors.util.timeline import Timeline
 from tests.support.machine import Machine
@@ -120,7 +120,7 @@ NOW = datetime(2030, 1, 1, 2, 40, tzinfo=UTC)
 
 def stepped(timing: Timing, *steps_s: float):
     """Return a schedule and the time, after the clock was stepped at 02:40."""
-    schedule = rules.define(None, "shop/report", Definition(timing=timing, task=Template(name="report")), NOW)
+    schedule = rules.define(None, "shop/report", Definition(timing=timing, task=ScheduledTask(name="report")), NOW)
     offset = 0.0
     for step_s in steps_s:
         offset += step_s

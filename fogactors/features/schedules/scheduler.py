@@ -50,11 +50,11 @@ from fogactors.features.schedules.rules import (
 from fogactors.features.schedules.store import (
     Definition,
     Schedule,
+    ScheduledTask,
     ScheduleMismatch,
     ScheduleRun,
     SchedulesChanged,
     ScheduleStore,
-    Template,
     schedule_channel,
 )
 from fogactors.features.schedules.timing import describe
@@ -395,7 +395,7 @@ class Scheduler:
             _, noticed = self._overdue[schedule.id] = schedule.wake, now
         return now >= noticed + rules.PUBLISH
 
-    def _explain(self, task: Template) -> str | None:
+    def _explain(self, task: ScheduledTask) -> str | None:
         """Return why this worker cannot run a task, or `None` if it can."""
         try:
             return self.registry.get(task.name).mismatch(task.args)
@@ -469,7 +469,7 @@ class Scheduler:
             return False
         return await self.store.statuses.get(run.task_id) is None
 
-    async def _is_queue_paused(self, task: Template) -> bool:
+    async def _is_queue_paused(self, task: ScheduledTask) -> bool:
         try:
             queue = self.submitter.queue_for(task.priority, task.tier, task.cpu, task.memory_mb)
         except NoTierFits:  # This error is reported when the next run is published.

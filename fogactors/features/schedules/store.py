@@ -47,7 +47,7 @@ class Timing(Struct, frozen=True, kw_only=True, omit_defaults=True):
     missed_max: int = 100
 
 
-class Template(Struct, frozen=True, kw_only=True, omit_defaults=True):
+class ScheduledTask(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The task to submit for each run. The fields are arguments of `Submitter.submit_raw`."""
 
     name: str
@@ -67,7 +67,7 @@ class Definition(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The user-defined part of a schedule. `retry_s` is the maximum delay before a retry, in seconds."""
 
     timing: Timing
-    task: Template
+    task: ScheduledTask
     retry_s: float = 0.0
 
 

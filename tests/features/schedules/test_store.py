@@ -7,7 +7,14 @@ import pytest
 from msgspec import Raw
 from msgspec.structs import replace
 
-from fogactors.features.schedules.store import Definition, Schedule, ScheduleStore, Template, Timing, schedule_channel
+from fogactors.features.schedules.store import (
+    Definition,
+    Schedule,
+    ScheduledTask,
+    ScheduleStore,
+    Timing,
+    schedule_channel,
+)
 
 pytestmark = pytest.mark.asyncio
 
@@ -16,7 +23,7 @@ ID = "shop/report"
 
 
 def stored(schedule_id: str, revision: str, wake_s: float = 0) -> Schedule:
-    definition = Definition(timing=Timing(every_s=5), task=Template(name="report", args=Raw(b'{"a":[1,null]}')))
+    definition = Definition(timing=Timing(every_s=5), task=ScheduledTask(name="report", args=Raw(b'{"a":[1,null]}')))
     wake = AT + timedelta(seconds=wake_s)
     return Schedule(id=schedule_id, revision=revision, definition=definition, next_due=AT, wake=wake, outbox=(AT,))
 
