@@ -29,7 +29,7 @@ from fogactors.wire.work import actor_queue, work_topology
 
 def site_flows(service: str, submitter: Submitter) -> RelayedFlows:
     """Return the client for flows. A flow is forwarded as a task that contains the flow's ID and nodes."""
-    store = submitter.direct.store
+    store = submitter.components.store
 
     async def perform(operation: FlowOperation, returns: Any) -> Any:
         match operation:

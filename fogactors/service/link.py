@@ -247,7 +247,7 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
             await fog.stop()
             await worker.aclose()
 
-        session.payloads = fog.submitter.direct.payloads
+        session.payloads = fog.submitter.components.payloads
         link = Link(fog.submitter, session, store, stack, _only(Node(NODE)), drain, actors=sender)
         link.schedules = fog.scheduler.client
         with service.connection.pinned():
@@ -268,7 +268,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
         factory = SiteSubmitter if is_central else partial(Submitter, tracker=OffloadTracker)
         submitter = create_submitter(settings, session.bus, store, name, factory=factory)
         await stack.enter_async_context(submitter)
-        session.payloads = submitter.direct.payloads
+        session.payloads = submitter.components.payloads
         nodes = partial(_reject_nodes, name) if is_central else partial(live_nodes, store, name)
         link = Link(submitter, session, store, stack, nodes, central=name if is_central else None)
         if service.actor_types:

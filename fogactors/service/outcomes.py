@@ -87,7 +87,7 @@ async def stage_flow(link: Link, flow: Flow[Any]) -> ActorMessage:
         submission.load()
         for node in nodes:
             if has_references(node.task):
-                await link.submitter.direct.payloads.store_references(node.task, Holder(f"{flow_id}.{node.number}"))
+                await link.submitter.components.payloads.store_references(node.task, Holder(f"{flow_id}.{node.number}"))
     (headers, traceparent), args = submission.stamp, Raw(json.encode((flow.name, list(map(Raw, encoded)))))
     return ActorMessage(
         id=flow_id, method="", args=args, correlation_id=correlation_id(), traceparent=traceparent, headers=headers
@@ -105,7 +105,7 @@ async def publish_work(link: Link, message: ActorMessage, *, is_flow: bool) -> N
             handle = await link.submitter.resubmit(Message(body), redirect=True)
     except (TaskError, MessageTooLarge, WireError) as error:  # The outbox does not retry these errors.
         if message.holder is not None:
-            now = link.submitter.direct.now()
+            now = link.submitter.components.now()
             info = error_info(error)
             await link.store.record(TaskResult(task_id=message.id, name="", state="failed", error=info, finished=now))
         raise
@@ -136,7 +136,7 @@ async def _hold(link: Link, holder: str | None, task_id: str) -> None:
 async def release(link: Link, holder: str) -> None:
     """Release an actor's hold, so that the held results can expire."""
     if link.central is None:
-        await link.store.holds.release(holder, link.submitter.direct.result_ttl_s)
+        await link.store.holds.release(holder, link.submitter.components.result_ttl_s)
 
 
 async def read_outcome(service: Service, task_id: str, holder: str) -> tuple[str, Raw | TaskFailure | None]:

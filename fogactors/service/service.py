@@ -197,7 +197,7 @@ class Service:
         self._resources: list[Resource[Any]] = []
         self.connection = ServiceConnection(self.title, self._open_link)
         self.origin = _caller_directory()
-        self.is_direct = False
+        self.connects_in_child = False
         """If true, a child process opens its own connections instead of using its worker's connections."""
         self.missing_broker = ""
         """If set, connecting without a broker raises `BusUnavailable` with this text instead of running in memory."""
@@ -699,7 +699,7 @@ class Service:
         return await settings_of(self)
 
     def _open_link(self) -> AbstractAsyncContextManager[Link]:
-        if is_child_process() and not self.is_direct:
+        if is_child_process() and not self.connects_in_child:
             from fogactors.service.process import ProcessLink
 
             return nullcontext(cast("Link", ProcessLink(self.name)))

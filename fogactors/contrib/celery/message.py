@@ -99,9 +99,9 @@ current_run: Final[ContextVar[Run | None]] = ContextVar("fogactors Celery run", 
 
 
 @cache
-def _service(name: str, is_direct: bool) -> Service:
+def _service(name: str, connects_in_child: bool) -> Service:
     service = Service(name)
-    service.is_direct = is_direct
+    service.connects_in_child = connects_in_child
     service.origin = Path()  # Discovery must use the application's project, not this module's.
     service.missing_broker = f"{SCHEME} found no broker; start `fogactors up --celery APP`, or set FOGACTORS_URL"
     return service

@@ -168,7 +168,7 @@ class SiteSubmissions:
                 self._check_label(found[1].label)
             except WireError:
                 return  # Each task is rejected separately, so that it becomes a dead letter at the site.
-            await self._center.submitter(found[0]).direct.prepare(str(found[1]))
+            await self._center.submitter(found[0]).components.prepare(str(found[1]))
 
     async def _read_task(self, queue: str, item: Item, body: bytes) -> Step:
         task = decode(body, TaskMessage, item.content_type)

@@ -73,8 +73,8 @@ class FlowHooks(ExecutorHooks):
         self._advancer = Advancer.of(executor.bus, store, config, executor.emit, executor.history, config.step_ttl_s)
         longest = longest_s(config.consumer_timeout_s)
         options: dict[str, Any] = {"max_time_limit_s": longest, "routes": config.routes, "timings": config.timings}
-        direct = Submitter(executor.bus, store, executor.tiers, ClientHooks(), **options).direct
-        self._replacer = Replacer(structs.replace(direct, payloads=executor.payloads))
+        components = Submitter(executor.bus, store, executor.tiers, ClientHooks(), **options).components
+        self._replacer = Replacer(structs.replace(components, payloads=executor.payloads))
         self._flows = FlowStore(store)
         self._window = config.timings.flow_window
         self._store = executor.guarded

@@ -39,7 +39,7 @@ from fogactors.wire.messages import TaskMessage
 
 if TYPE_CHECKING:
     from fogactors.features.flows.advance import Advancer
-    from fogactors.tasks.client.submitter import DirectRoute
+    from fogactors.tasks.client.submitter import SubmitterComponents
 
 
 def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:
@@ -76,14 +76,14 @@ def outline_nodes(plan: Plan) -> list[bytes]:
 class Replacer:
     """A client that stores returned flows."""
 
-    direct: DirectRoute
+    components: SubmitterComponents
 
     async def submit(self, task: TaskMessage, returned: Outline, advancer: Advancer) -> str:
         """Submit the flow that an ordinary task has returned, and return its ID. Raises the errors of `Flow.submit`."""
         flow = Outlined(f"chain({task.name})", [decode(each, FlowNode) for each in returned.nodes])
         flow_id = marked_flow_id(TaskIds().new(), await advancer.store.loss.mark())
         with relayed((task.headers, task.traceparent)):
-            submission = Submission(flow, flow_id, self.direct, advancer)
+            submission = Submission(flow, flow_id, self.components, advancer)
         await submit_in_worker(submission.run)
         return flow_id
 
@@ -109,7 +109,7 @@ class Replacer:
         for each in returned.nodes:
             node = decode(each, FlowNode)
             if node.name:
-                task = self.direct.route(decode(bytes(node.task), TaskMessage))
+                task = self.components.route(decode(bytes(node.task), TaskMessage))
                 placements.add(task.tier)
                 node = with_task(node, task, head)  # Check and measure the message before anything is stored.
             nodes.append(node)
@@ -117,22 +117,22 @@ class Replacer:
                 await anyio.lowlevel.checkpoint()
         uploads = (node for node in nodes if has_references(node.task))
         try:
-            await store_payloads(self.direct, flow_id, uploads, f"returned {number} ")
+            await store_payloads(self.components, flow_id, uploads, f"returned {number} ")
         except StoreUnreachable:
             return "wait"
         token = random_hex(8)
-        deadline = loop_time() + self.direct.timings.flow_submit_s
+        deadline = loop_time() + self.components.timings.flow_submit_s
 
         async def attempt() -> Replacement:
             with suppress(StoreUnavailable, BusUnavailable):
                 for placement in placements:
-                    await self.direct.prepare(placement)
+                    await self.components.prepare(placement)
                 return await submit_in_worker(partial(self._store, head, number, step.generation, token, nodes))
             return "wait"
 
         async def retry() -> Replacement:
             while loop_time() < deadline:
-                await anyio.sleep(self.direct.timings.retry_s)
+                await anyio.sleep(self.components.timings.retry_s)
                 if (reply := await attempt()) != "wait":
                     return reply
             return "wait"
@@ -143,10 +143,10 @@ class Replacer:
     async def _store(
         self, head: FlowHead, number: int, generation: int, token: str, nodes: list[FlowNode]
     ) -> Replacement:
-        reserved = await FlowStore(self.direct.store).reserve(head.id, number, generation, token, nodes)
+        reserved = await FlowStore(self.components.store).reserve(head.id, number, generation, token, nodes)
         if not isinstance(reserved, Reservation):
             return reserved
-        stage = partial(FlowStore(self.direct.store).stage, head.id, number, generation, token)
+        stage = partial(FlowStore(self.components.store).stage, head.id, number, generation, token)
         reply: Replacement = "staged"
         remaining = len(nodes)
         for batch in _batches(_moved(node, reserved, head) for node in nodes):

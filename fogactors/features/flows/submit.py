@@ -33,7 +33,7 @@ from fogactors.wire.ids import flow_key
 from fogactors.wire.messages import Headers, TaskMessage
 
 if TYPE_CHECKING:
-    from fogactors.tasks.client.submitter import DirectRoute, Submitter
+    from fogactors.tasks.client.submitter import Submitter, SubmitterComponents
 
 R = TypeVar("R")
 
@@ -46,21 +46,21 @@ class FlowSubmitter:
     """A client that submits, resumes and reads flows over the connections of a task submitter."""
 
     def __init__(self, submitter: Submitter) -> None:
-        self._direct = direct = submitter.direct
+        self._components = components = submitter.components
         self._new_id = submitter.new_id
-        bus = direct.bus
-        store = direct.store
-        now = direct.now
-        ttl_s = direct.result_ttl_s
-        self.advancer = Advancer(bus, store, now, ttl_s, "submitter", log_event, direct.history, direct.timings)
+        bus = components.bus
+        store = components.store
+        now = components.now
+        ttl_s = components.result_ttl_s
+        self.advancer = Advancer(bus, store, now, ttl_s, "submitter", log_event, components.history, components.timings)
 
     async def new_id(self) -> str:
         """Return an unused flow ID. Raises `StoreUnavailable`."""
-        return marked_flow_id(self._new_id(), await self._direct.store.loss.mark())
+        return marked_flow_id(self._new_id(), await self._components.store.loss.mark())
 
     async def submission(self, flow: Flow[R], flow_id: str = "") -> Submission[R]:
         """Prepare a flow for submission, without storing it or publishing anything. Raises `StoreUnavailable`."""
-        return Submission(flow, flow_id or await self.new_id(), self._direct, self.advancer)
+        return Submission(flow, flow_id or await self.new_id(), self._components, self.advancer)
 
 
 class Submission(Generic[R]):
@@ -73,11 +73,11 @@ class Submission(Generic[R]):
     Args:
         flow: The flow to submit.
         id_: The flow's ID.
-        direct: The route to the steps' queues.
+        components: The components of the submitter that publishes the steps.
         advancer: The advancer that publishes the first steps.
     """
 
-    def __init__(self, flow: Flow[R], id_: str, direct: DirectRoute, advancer: Advancer) -> None:
+    def __init__(self, flow: Flow[R], id_: str, components: SubmitterComponents, advancer: Advancer) -> None:
         head = FlowHead(
             id=id_,
             name=flow.name,
@@ -92,7 +92,7 @@ class Submission(Generic[R]):
         self._flow = flow
         self._plan = Plan(flow)
         self._nodes: Iterable[Planned] = self._plan
-        self._direct = direct
+        self._components = components
         self._new_placements: set[str] = set()
         self._advancer = advancer
         self._last_batch: list[FlowNode] = []
@@ -149,10 +149,10 @@ class Submission(Generic[R]):
         advancer = self._advancer
         head = self._head
         while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
-            await self._direct.prepare(self._new_placements.pop())
+            await self._components.prepare(self._new_placements.pop())
         if uploads := [node for node in batch if has_references(node.task)]:
             async with background(self._renew):
-                await store_payloads(self._direct, head.id, uploads)
+                await store_payloads(self._components, head.id, uploads)
         self._last_batch = batch
         async with announcing(batch):
             is_first = not self._has_started
@@ -214,7 +214,7 @@ class Submission(Generic[R]):
     def _with_task(self, planned: Planned) -> FlowNode:
         if (task := draft(planned, self._advancer.now())) is None:
             return planned.node
-        self._new_placements.add(self._direct.route(task).tier)
+        self._new_placements.add(self._components.route(task).tier)
         if planned.node.slot == END:
             self._head = replace(self._head, result_ttl=task.result_ttl)
         return with_task(planned.node, task, self._head)
@@ -268,10 +268,12 @@ def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
     return replace(node, queue=task.origin or "", task=Raw(body))
 
 
-async def store_payloads(direct: DirectRoute, flow_id: str, nodes: Iterable[FlowNode], prefix: str = "") -> None:
+async def store_payloads(
+    components: SubmitterComponents, flow_id: str, nodes: Iterable[FlowNode], prefix: str = ""
+) -> None:
     """Upload the payloads of steps and error handlers. Their holders are named after their task IDs and `prefix`."""
     for node in nodes:
         # The flow keeps the payloads once it is stored. A part's handler may be queued after the flow has expired.
-        ttl_s = None if node.handles == "part" else 2 * direct.timings.flow_abandoned_s
+        ttl_s = None if node.handles == "part" else 2 * components.timings.flow_abandoned_s
         holder = Holder(f"{prefix}{flow_id}.{node.number}", keys=[flow_key(flow_id)], ttl_s=ttl_s)
-        await direct.payloads.store_references(node.task, holder)
+        await components.payloads.store_references(node.task, holder)

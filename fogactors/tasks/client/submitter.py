@@ -90,8 +90,8 @@ POLL_SIZE: Final = 1000
 FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
 
 
-class DirectRoute(Struct, frozen=True):
-    """The parts of a submitter that a feature needs to store tasks, and to publish them directly to their queues.
+class SubmitterComponents(Struct, frozen=True):
+    """The components of a submitter that a feature needs to store tasks, and to publish them to their queues.
 
     Attributes:
         bus: The broker that hosts the queues.
@@ -172,7 +172,7 @@ class Submitter:
         result_ttl_s = to_seconds(result_ttl_s)
         self._keys = hooks.keys(store, self._idempotency_ttl_s, self._routes.name, timings)
         self._tracker = tracker(bus, store, hooks, result_ttl_s=result_ttl_s, now=self._now)
-        self.direct = DirectRoute(
+        self.components = SubmitterComponents(
             bus,
             store,
             Payloads(store, payloads, timings, scope=self._routes.name),
@@ -320,7 +320,7 @@ class Submitter:
         except (QueueFull, Unroutable):
             is_only_message = not (call.reserved_id or message.may_be_duplicate)
             if is_only_message and has_references(message.args):
-                await self.direct.payloads.release(message.id)
+                await self.components.payloads.release(message.id)
             raise
         if task.settings.id is not None:  # The application may have saved the ID that it chose.
             await self._redirect(message, task_id)
@@ -373,14 +373,14 @@ class Submitter:
         """
         if may_need_payloads(task.args, self._max_body):
             holder = Holder(task.id, delay_s=task.wait_s or 0.0)
-            await self.direct.payloads.attach(task, "args", self._max_body, holder)
+            await self.components.payloads.attach(task, "args", self._max_body, holder)
 
     async def fetch(self, value: Raw) -> object:
         """Download the payloads of a result. See `Payloads.fetch`.
 
         :meta private:
         """
-        return await self.direct.payloads.fetch(value)
+        return await self.components.payloads.fetch(value)
 
     def _message(self, call: TaskCall[Any]) -> TaskMessage:
         task = call.task
@@ -668,7 +668,7 @@ class Submitter:
             if task.idempotency_key is not None:
                 task_id = await self._publish_once(task)
                 if task_id != task.id and not task.may_be_duplicate and has_references(task.args):
-                    await self.direct.payloads.release(task.id)
+                    await self.components.payloads.release(task.id)
                 if outgoing is not None:
                     outgoing.id = task_id
                 return task_id

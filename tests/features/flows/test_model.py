@@ -24,7 +24,7 @@ from fogactors.features.flows.returned import Replacer, outline
 from fogactors.features.flows.store import FlowStore
 from fogactors.features.flows.submit import draft, with_task
 from fogactors.store import Store
-from fogactors.tasks.client.submitter import DirectRoute
+from fogactors.tasks.client.submitter import SubmitterComponents
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.task import Outline
 from fogactors.util.timings import Timings
@@ -157,7 +157,9 @@ class Run:
         elif part.kind == "replace":
             timings = Timings(flow_submit_s=0)
             payloads = Payloads(self.store)
-            replacer = Replacer(DirectRoute(None, self.store, payloads, lambda: AT, 600, None, timings, route, prepare))
+            replacer = Replacer(
+                SubmitterComponents(None, self.store, payloads, lambda: AT, 600, None, timings, route, prepare)
+            )
             if self.rng.random() < 0.3:
                 await self.stage_and_crash(step)
             if not isinstance(returned := outline(work, part.parts[0].build()), Outline):

@@ -73,7 +73,7 @@ def limit_disk(monkeypatch, folder: Path, size_mb: float) -> None:
 
 async def replay(fog: Fog) -> None:
     """Replay all dead letters, as `fogactors dlq replay` does."""
-    assert (await Operator(fog.bus, fog.submitter.direct.store).replay(Selection())).done
+    assert (await Operator(fog.bus, fog.submitter.components.store).replay(Selection())).done
 
 
 async def pass_time(seconds: float = 0) -> None:

@@ -139,7 +139,7 @@ async def test_result_waits_for_space_in_the_cache(service, tmp_path, monkeypatc
 
 async def test_evicted_value_still_holds_the_files_inside_it(service, measure):
     async with service.testing() as fog:
-        payloads = fog.submitter.direct.payloads
+        payloads = fog.submitter.components.payloads
         raw = await payloads.put(Raw(to_json([photo(0.1), "x " * 1000])), 1000, Holder("first"))
         clear_cache()
         await payloads.store_references(raw, Holder("second"))

@@ -103,7 +103,7 @@ async def test_failed_deletion_is_retried(service, measure, share, monkeypatch):
 
 def use_url(fog, url: str) -> None:
     """Give the client a different `[payloads] url` from that of the workers."""
-    fog.submitter.direct.payloads.config = PayloadConfig(url=url)
+    fog.submitter.components.payloads.config = PayloadConfig(url=url)
 
 
 async def test_client_with_another_folder_is_rejected(service, measure, share, tmp_path):
@@ -134,7 +134,7 @@ async def test_client_may_use_any_store_that_workers_read(service, measure, shar
 
 async def test_misconfigured_worker_does_not_block_clients_permanently(service, measure, share):
     async with service.testing() as fog:
-        misconfigured = Payloads(fog.submitter.direct.store, scope=service.name)
+        misconfigured = Payloads(fog.submitter.components.store, scope=service.name)
         misconfigured.config = PayloadConfig()
         await misconfigured.register_reader()
         await asyncio.sleep(REFRESH_S + 1)
@@ -152,7 +152,7 @@ async def test_payload_is_uploaded_again_if_the_folder_lacks_it(service, measure
 
 async def test_worker_that_starts_without_the_mount_stores_no_result(service, measure, share, tmp_path):
     async with service.testing() as fog:
-        unmounted = Payloads(fog.submitter.direct.store, scope=service.name)
+        unmounted = Payloads(fog.submitter.components.store, scope=service.name)
         unmounted.config = PayloadConfig(url=tmp_path.as_uri())
         with pytest.raises(StoreRejected, match="mounted"):
             await unmounted.put(Raw(to_json(data(0.1))), 1000, Holder("result a", "result"))

@@ -65,7 +65,7 @@ async def test_argument_is_deleted_after_its_task_succeeds(service, measure):
         await (await measure.submit(data(2))).result(30)
         await pass_time()
         assert is_empty(fog)
-        assert (await fog.submitter.direct.store.budget.usage()).kinds["payloads"] == 0
+        assert (await fog.submitter.components.store.budget.usage()).kinds["payloads"] == 0
 
 
 async def test_argument_is_deleted_after_a_cancellation(service, measure):
@@ -148,7 +148,7 @@ async def test_purging_a_dead_letter_deletes_its_argument(service, measure):
     async with service.testing() as fog:
         await (await measure.submit(data(2), True)).outcome(30)
         await pass_time()
-        await Operator(fog.bus, fog.submitter.direct.store).purge(Selection())
+        await Operator(fog.bus, fog.submitter.components.store).purge(Selection())
         await pass_time()
         assert is_empty(fog)
 
@@ -254,7 +254,7 @@ async def test_submission_fails_if_memory_stays_short(service, measure):
         await measure.submit(data(4, 1))
         with pytest.raises(StoreFull, match=r"share of the store's memory.*\[payloads\] url"):
             await measure.submit(data(4, 2))
-        assert (await fog.submitter.direct.payloads.index.report()).is_short
+        assert (await fog.submitter.components.payloads.index.report()).is_short
         assert stored_bytes(fog) > 4 * MIB
 
 
@@ -285,7 +285,7 @@ async def test_dead_letters_are_evicted_before_results(service, measure, render)
         clear_cache()
         assert await kept.result(5) == data(5, 1)
         assert [each.dead_letter_id for each in fog.recorder.of(DeadLetterPayloadEvicted)] == [failed]
-        assert (await fog.submitter.direct.payloads.index.report()).evicted_dead_letters == 1
+        assert (await fog.submitter.components.payloads.index.report()).evicted_dead_letters == 1
 
 
 async def test_replayed_dead_letter_is_not_evicted(service, measure):

@@ -98,7 +98,7 @@ async def test_waiting_upload_is_reported(service, app):
     async with service.testing() as fog:
         await app.work["result"].submit()
         await asyncio.sleep(5)
-        assert (await fog.submitter.direct.payloads.index.report()).error == "the bucket failed"
+        assert (await fog.submitter.components.payloads.index.report()).error == "the bucket failed"
 
 
 @pytest.mark.parametrize("producer", PRODUCERS)

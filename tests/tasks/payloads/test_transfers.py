@@ -389,7 +389,7 @@ async def test_outage_uses_no_attempt_and_the_download_resumes(service, reverse,
     async with service.testing(**LATER) as fog:
         handle = await submit_remotely(reverse, data(3.5))
         await asyncio.sleep(100)
-        assert "restarting" in (await fog.submitter.direct.payloads.index.report()).error
+        assert "restarting" in (await fog.submitter.components.payloads.index.report()).error
         downloads.error = None
         result = await handle.outcome(300)
     assert (result.state, result.attempts) == ("succeeded", 1)
