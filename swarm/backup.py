@@ -184,7 +184,7 @@ def restore_redis(docker: Docker, services: Sequence[str], container: str, folde
         DockerFailed: Redis did not stop in time, or a Docker command failed.
     """
     [found] = docker.inspect("container", container)
-    [volume] = [each["Name"] for each in found["Mounts"] if each["Destination"] == "/data"]
+    [volume] = [mount["Name"] for mount in found["Mounts"] if mount["Destination"] == "/data"]
     image = found["Image"]  # This is a digest, so it identifies exactly the running version.
     try:
         docker.run("service", "scale", "--detach", *(f"{service}=0" for service in services))
@@ -230,20 +230,20 @@ def missing_from(existing: str, copy: str) -> bytes:
     missing: dict[str, list[Any]] = {}
     for part, named_by in _RESTORED.items():
 
-        def identity(each: Mapping[str, Any], named_by: tuple[str, ...] = named_by) -> str:
-            return json.dumps([each.get(key) for key in named_by], sort_keys=True)
+        def identity(item: Mapping[str, Any], named_by: tuple[str, ...] = named_by) -> str:
+            return json.dumps([item.get(key) for key in named_by], sort_keys=True)
 
-        have = {identity(each) for each in live.get(part, ())}
+        have = {identity(item) for item in live.get(part, ())}
         missing[part] = [
-            each
-            for each in kept.get(part, ())
-            if identity(each) not in have and not (part == "policies" and each["name"].startswith(_OURS))
+            item
+            for item in kept.get(part, ())
+            if identity(item) not in have and not (part == "policies" and item["name"].startswith(_OURS))
         ]
     # The export omits the exclusive queues of running processes, but not their bindings, which cannot be imported.
-    queues = {(each.get("vhost"), each["name"]) for each in kept.get("queues", ())}
+    queues = {(queue.get("vhost"), queue["name"]) for queue in kept.get("queues", ())}
     missing["bindings"] = [
-        each
-        for each in missing["bindings"]
-        if each.get("destination_type") != "queue" or (each["vhost"], each["destination"]) in queues
+        binding
+        for binding in missing["bindings"]
+        if binding.get("destination_type") != "queue" or (binding["vhost"], binding["destination"]) in queues
     ]
     return json.dumps({part: found for part, found in missing.items() if found}).encode()

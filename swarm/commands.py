@@ -31,7 +31,7 @@ from swarm.env import (
     warnings,
 )
 from swarm.host import HostInfo, ask_hosts
-from swarm.inside import broker_view, container_of, in_redis, local_redis, redis_info, replication
+from swarm.inside import Replication, broker_view, container_of, in_redis, local_redis, redis_info, replication
 from swarm.labels import apply_labels, choose, consequences, plan_labels
 from swarm.secrets import missing, prune
 from swarm.stack import MEMBERS, SINGLE, Stack, read_stack, switched_on
@@ -162,9 +162,9 @@ def label(
         return
     for line in warned:
         _report(f"warning: {line}")
-    for each in changes:
-        words = [f"{key}={value}" for key, value in each.add.items()] + [f"without {key}" for key in each.remove]
-        print(f"{each.node}: {', '.join(words)}")
+    for change in changes:
+        words = [f"{key}={value}" for key, value in change.add.items()] + [f"without {key}" for key in change.remove]
+        print(f"{change.node}: {', '.join(words)}")
     if not changes and not warned:
         print("all labels are already set")
 
@@ -206,12 +206,12 @@ def doctor(
     for name, value in values.items():
         level = "error" if placeholders({name: value}) else "warning"  # `deploy` rejects placeholders.
         findings += [Finding(level, str(env), text) for text in warnings({name: value})]
-    errors = sum(each.level == "error" for each in findings)
+    errors = sum(finding.level == "error" for finding in findings)
     if json:
         print_json({"ok": not errors, "findings": findings, "nodes": found, "hosts": replies})
     else:
-        for each in findings:
-            print_line(f"{each.level}: {each.about}: {each.text}")
+        for finding in findings:
+            print_line(f"{finding.level}: {finding.about}: {finding.text}")
         counts = f"{count_of(errors, 'error')}, {count_of(len(findings) - errors, 'warning')}"
         print(f"{len(found)} nodes, {len(needs)} services: {counts}")
     raise typer.Exit(1 if errors else 0)
@@ -248,9 +248,10 @@ def deploy(
     printed = stacks.deploy(client, wanted)
     if not json:
         print(printed, end="")
-    states = (
-        wait_converged(client, stack, list(read.services), wait, _report) if wait else service_states(client, stack)
-    )
+    if wait:
+        states = wait_converged(client, stack, list(read.services), wait, _report)
+    else:
+        states = service_states(client, stack)
     # A broker accepts connections long after its container starts. Wait for the cluster only on the first deployment,
     # because later deployments must succeed even if a host is unavailable.
     if wait and is_new and _has_local(client, stack, states, read.brokers):
@@ -292,18 +293,18 @@ def _check_nodes(client: Docker, read: Stack, stack: str) -> None:
     Errors raise `ConfigError` only on the first deployment, because later deployments must work while a host is down.
     """
     findings = examine(nodes(client), needs_of(read))
-    errors = [f"{each.about} {each.text}" for each in findings if each.level == "error"]
+    errors = [f"{finding.about} {finding.text}" for finding in findings if finding.level == "error"]
     if errors and not service_names(client, stack):
         more = f" (and {len(errors) - 1} more; see `make doctor`)" if len(errors) > 1 else ""
         raise ConfigError(f"{errors[0]}{more}; use --no-doctor to deploy anyway")
-    for each in findings:
-        _report(f"{each.level}: {each.about} {each.text}")
+    for finding in findings:
+        _report(f"{finding.level}: {finding.about} {finding.text}")
 
 
 def _has_local(client: Docker, stack: str, states: list[ServiceState], names: Collection[str]) -> bool:
     """Return whether any of the named services has a container on this host that can be used to query them."""
     try:
-        container_of(client, stack, [each.name for each in states if each.name in names])
+        container_of(client, stack, [state.name for state in states if state.name in names])
     except ConfigError:
         return False
     return True
@@ -323,16 +324,35 @@ def _with_passwords(client: Docker, env: Path, stack: str) -> dict[str, str]:
     return {**values, **new}
 
 
+def _check_in_sync(member: str, group: Replication) -> None:
+    """Reject a backup of an outdated Redis member. Without a primary, only warn, because no better copy may exist."""
+    if member in group.in_sync:
+        return
+    text = f"{member} may have outdated data: {'; '.join(group.problems)}"
+    if group.primary:
+        raise ConfigError(f"{text}; run this on the host of {group.primary}")
+    _report(f"warning: {text}")
+
+
+def _check_all_reachable(group: Replication) -> None:
+    if "unreachable" in group.roles.values():
+        raise ConfigError(
+            f"a restore needs all Redis members: {'; '.join(group.problems)}; restore the missing host, or assign its "
+            "placement to another host with `make label`"
+        )
+
+
 def _prune(client: Docker, stack: str) -> list[str]:
     """Remove superseded secrets and configs, and return their names. Errors are only printed, as the stack is up."""
     try:
         removed, problems = prune(client, stack)
     except DockerFailed as error:
-        removed, problems = [], [str(error)]
+        removed = []
+        problems = [str(error)]
     if removed:
         _report(f"removed unused secrets and configs: {', '.join(removed)}")
-    for each in problems:
-        _report(f"could not remove an old secret or config: {each}")
+    for problem in problems:
+        _report(f"could not remove an old secret or config: {problem}")
     return removed
 
 
@@ -342,13 +362,20 @@ def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, obj
         print_json(states if more is None else {**more, "services": states})
         return
     table = PlainTable("service", "tasks", "state", "on", "image")
-    for each in states:
-        state = "up" if each.is_converged else each.update if each.update not in ("", "completed") else "starting"
-        table.add_row(each.name, f"{each.running}/{each.wanted}", state, ", ".join(each.hosts), each.image)
+    for service in states:
+        if service.is_converged:
+            state = "up"
+        elif service.update in ("", "completed"):
+            state = "starting"
+        else:
+            state = service.update
+        table.add_row(
+            service.name, f"{service.running}/{service.wanted}", state, ", ".join(service.hosts), service.image
+        )
     create_console().print(table)
-    for each in states:
-        if each.problem:
-            print_line(f"{each.name}: {each.problem}")
+    for service in states:
+        if service.problem:
+            print_line(f"{service.name}: {service.problem}")
 
 
 # -- manage
@@ -364,9 +391,12 @@ def status(stack: StackName = "fog", json: Json = False) -> None:
     if not states:
         raise ConfigError(f"stack {stack!r} does not exist; run `make up` to deploy it")
     _print_states(states, json=json)
-    problems = replication(client, stack).problems if _has_local(client, stack, states, MEMBERS) else ()
-    for each in problems:
-        _report(f"redis: {each}")
+    if _has_local(client, stack, states, MEMBERS):
+        problems = replication(client, stack).problems
+    else:
+        problems = ()
+    for problem in problems:
+        _report(f"redis: {problem}")
     raise typer.Exit(0 if not problems and all(state.is_converged for state in states) else 1)
 
 
@@ -389,7 +419,10 @@ def scale(
             raise ConfigError(f"expected SERVICE=N, e.g. fog-node-1=3, got {text!r}")
         wanted[name] = int(number)
     stacks.scale(client, stack, read_stack(file, {}), wanted)
-    states = wait_converged(client, stack, list(wanted), wait, _report) if wait else service_states(client, stack)
+    if wait:
+        states = wait_converged(client, stack, list(wanted), wait, _report)
+    else:
+        states = service_states(client, stack)
     _print_states([state for state in states if state.name in wanted], json=json)
 
 
@@ -433,7 +466,8 @@ def down(
     if json:
         print_json({"removed": removed})
     else:
-        print(f"{stack}: removed; its volumes were kept" if removed else f"{stack}: no such stack")
+        outcome = "removed; its volumes were kept" if removed else "no such stack"
+        print(f"{stack}: {outcome}")
 
 
 @swarm.command()
@@ -496,11 +530,8 @@ def backup(
     client = _docker()
     folder = out or Path("backups") / datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     service, redis = local_redis(client, stack)
-    if service != SINGLE and service not in (group := replication(client, stack)).in_sync:
-        text = f"{service} may have outdated data: {'; '.join(group.problems)}"
-        if group.primary:
-            raise ConfigError(f"{text}; run this on the host of {group.primary}")
-        _report(f"warning: {text}")  # This may be the only copy that is left.
+    if service != SINGLE:
+        _check_in_sync(service, replication(client, stack))
     broker = container_of(client, stack, read_stack(file, {}).brokers)
     copy = copies.save(client, stack, redis, broker, folder)
     sizes = {name: (folder / name).stat().st_size for name in copy.files}
@@ -532,13 +563,10 @@ def restore(
     if only != "rabbitmq":
         service, redis = local_redis(client, stack)
         services = [SINGLE] if service == SINGLE else MEMBERS
-        if service != SINGLE and "unreachable" in (group := replication(client, stack)).roles.values():
-            raise ConfigError(
-                f"a restore needs all Redis members: {'; '.join(group.problems)}; restore the missing host, or assign "
-                "its placement to another host with `make label`"
-            )
+        if service != SINGLE:
+            _check_all_reachable(replication(client, stack))
         _report(f"restarting Redis with the backup from {copy.made}")
-        copies.restore_redis(client, [f"{stack}_{each}" for each in services], redis, folder)
+        copies.restore_redis(client, [f"{stack}_{member}" for member in services], redis, folder)
         wait_converged(client, stack, services, _REDIS_UP_S, _report)
         if service != SINGLE:
             stacks.wait_replication(client, stack, _REDIS_UP_S, _report)

@@ -113,7 +113,7 @@ def _reject_former_replication(docker: Docker, name: str) -> None:
 
     The members' secret is the evidence, because it outlives `make down`.
     """
-    if found := sorted(each for each in docker.names("secret") if each.startswith(f"{name}_{PEER_USED}_")):
+    if found := sorted(secret for secret in docker.names("secret") if secret.startswith(f"{name}_{PEER_USED}_")):
         raise ConfigError(
             f"{REPLICATED} is off, but this stack's Redis is replicated, and a single Redis could start with outdated "
             f"data; set {REPLICATED}=on, or switch with `make backup`, `make down`, "
@@ -216,7 +216,7 @@ def down(docker: Docker, name: str, timeout: float, report: Reporter = lambda _:
         left = {"services": services, "networks": networks, "containers": containers}
         if not any(left.values()):
             return not first
-        shown = ", ".join(f"{len(each)} {what}" for what, each in left.items() if each)
+        shown = ", ".join(f"{len(names)} {what}" for what, names in left.items() if names)
         if time.monotonic() >= deadline:
             raise DockerFailed(
                 f"{shown} remain after {timeout:g} s; inspect them, or run `docker stack rm {name}` again"
@@ -275,7 +275,7 @@ def update(docker: Docker, wanted: Deployment, step_s: float, report: Reporter =
         except DockerFailed as error:
             left = ", ".join(steps[number:] or stack.scalable)
             raise DockerFailed(f"{service}: {error}; {left} and the remaining services were not updated") from error
-    return _update_roles(docker, wanted, step_s, {each.name for each in before if each.running < each.wanted}, report)
+    return _update_roles(docker, wanted, step_s, {old.name for old in before if old.running < old.wanted}, report)
 
 
 def check_members(docker: Docker, name: str) -> None:
@@ -323,7 +323,7 @@ def _password_rounds(docker: Docker, wanted: Deployment) -> list[Deployment]:
 def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], report: Reporter) -> list[str]:
     """Return the brokers in update order. Raises `ConfigError` if it is unsafe to stop any of them."""
     brokers = wanted.stack.brokers
-    absent = [name for name in brokers if name not in {each.name for each in before}]
+    absent = [name for name in brokers if name not in {old.name for old in before}]
     if absent:
         raise ConfigError(f"cannot update the stack: missing services {', '.join(absent)}; run `make up` first")
     first = None
@@ -340,7 +340,7 @@ def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], r
             f"cannot stop a broker while the cluster is degraded: {'; '.join(missing)}; use `make up` "
             "to update all brokers anyway, without waiting for replicas"
         )
-    (state,) = [each for each in before if each.name == first]
+    (state,) = [old for old in before if old.name == first]
     if not state.running and _NO_HOST in state.problem:
         raise ConfigError(
             f"{first} is not running and cannot be scheduled: {state.problem}; restore its host, or assign its "
@@ -447,4 +447,4 @@ def _update_roles(
     if late:
         output = [f"{name}: {error}" for name, error in late.items()]
         raise DockerFailed("; ".join(output if "other services" in late else [*output, "other services were updated"]))
-    return sorted(states, key=lambda each: each.name)
+    return sorted(states, key=lambda state: state.name)

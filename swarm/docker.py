@@ -92,7 +92,10 @@ class Docker:
         if not names:
             return []
         # `docker inspect --type` does not support secrets or configs.
-        words = (kind, "inspect") if kind in ("secret", "config") else ("inspect", "--type", kind)
+        if kind in ("secret", "config"):
+            words = (kind, "inspect")
+        else:
+            words = ("inspect", "--type", kind)
         text = self.run(*words, *names)
         try:
             return json.loads(text)
@@ -149,7 +152,7 @@ class SwarmNode:
 def nodes(docker: Docker) -> list[SwarmNode]:
     """Return all nodes, managers first, sorted by name. Raises `DockerFailed`, e.g. if this host is not a manager."""
     ids = docker.run("node", "ls", "--quiet").split()
-    found = [_node(each) for each in docker.inspect("node", *ids)]
+    found = [_node(node) for node in docker.inspect("node", *ids)]
     return sorted(found, key=lambda node: (not node.manager, node.name))
 
 
@@ -223,7 +226,8 @@ def service_states(docker: Docker, stack: str) -> list[ServiceState]:
     rows = docker.run("node", "ls", "--format", "{{.ID}} {{.Hostname}}").splitlines()
     hosts = {id_: name for id_, _, name in (row.partition(" ") for row in rows)}
     return [
-        _state(stack, each, [task for task in tasks if task["ServiceID"] == each["ID"]], hosts) for each in services
+        _state(stack, service, [task for task in tasks if task["ServiceID"] == service["ID"]], hosts)
+        for service in services
     ]
 
 
@@ -283,7 +287,8 @@ def wait_converged(
             lacking = [str(state) for state in states if not state.is_converged]
             lacking += [f"{name} (not found)" for name in sorted(set(names) - {state.name for state in states})]
         except DockerFailed as error:  # Queries fail temporarily while the managers elect a new leader.
-            states, lacking = [], [str(error)]
+            states = []
+            lacking = [str(error)]
         if not lacking:
             return states
         text = "; ".join(lacking)

@@ -63,7 +63,7 @@ def needs_of(stack: Stack) -> list[Need]:
                 constraints=tuple(constraints.split(" and ")) if constraints else (),
                 memory_mb=stack.memory_mb(service),
                 ports=tuple(stack.ports.get(service, ())),
-                pinned=any(each["type"] == "volume" and "source" in each for each in volumes),
+                pinned=any(volume["type"] == "volume" and "source" in volume for volume in volumes),
                 broker=service in stack.brokers,
             )
         )
@@ -72,7 +72,7 @@ def needs_of(stack: Stack) -> list[Need]:
 
 def eligible_nodes(need: Need, nodes: Iterable[SwarmNode]) -> list[SwarmNode]:
     """Return the nodes that meet the constraints, including nodes that are not ready."""
-    return [node for node in nodes if all(_meets(each, node) for each in need.constraints)]
+    return [node for node in nodes if all(_meets(constraint, node) for constraint in need.constraints)]
 
 
 def _meets(constraint: str, node: SwarmNode) -> bool:
@@ -98,7 +98,7 @@ def examine(
     found = [*_managers(nodes), *_engines(nodes), *_placement(nodes, needs), *_size(nodes, needs)]
     if hosts is not None:
         found += [*_disks(nodes, hosts), *_ports(nodes, needs, hosts, running), *_tcp_retries(nodes, hosts)]
-    return sorted(found, key=lambda each: each.level != "error")
+    return sorted(found, key=lambda finding: finding.level != "error")
 
 
 def unencrypted_management_warning(needs: Iterable[Need]) -> list[Finding]:
@@ -202,7 +202,7 @@ def _ports(
 
 
 def _tcp_retries(nodes: Sequence[SwarmNode], hosts: Mapping[str, HostInfo]) -> Iterator[Finding]:
-    late = [node.name for node in nodes if (info := hosts.get(node.name)) and (info.tcp_retries2 or 0) > RETRIES]
+    late = [node.name for node in nodes if node.name in hosts and (hosts[node.name].tcp_retries2 or 0) > RETRIES]
     if late:
         text = "takes minutes to drop connections to a host that lost power, which delays reconnection; run `sysctl -w "
         yield Finding("warning", ", ".join(late), f"{text}net.ipv4.tcp_retries2=5` and persist it in /etc/sysctl.d")

@@ -69,7 +69,8 @@ def parse(text: str, environment: Mapping[str, str]) -> Iterator[Assignment]:
         unset: list[str] = []
         try:
             if named[2] is None:
-                value, end = environment.get(name), named.end(1)
+                value = environment.get(name)
+                end = named.end(1)
             elif text[at : at + 1] in ("'", '"'):
                 value, end = _quoted(text, at, variables, unset)
             else:

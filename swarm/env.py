@@ -70,14 +70,14 @@ def read_env(path: Path, environment: Mapping[str, str] = os.environ) -> dict[st
             the file and line but never a value.
     """
     found: dict[str, str] = {}
-    for each in _assignments(path, _text(path), environment):
-        if not each.is_complete and _is_ours(each.name):
+    for assignment in _assignments(path, _text(path), environment):
+        if not assignment.is_complete and _is_ours(assignment.name):
             raise ConfigError(
-                f"{path}: line {each.line}: {each.name}: the value refers to a variable that is not set; set it, or "
-                "write $$ for a literal dollar sign"
+                f"{path}: line {assignment.line}: {assignment.name}: the value refers to a variable that is not set; "
+                "set it, or write $$ for a literal dollar sign"
             )
-        if each.value is not None:
-            found[each.name] = each.value
+        if assignment.value is not None:
+            found[assignment.name] = assignment.value
     return found
 
 
@@ -157,9 +157,13 @@ def warnings(values: Mapping[str, str]) -> list[str]:
         value = values.get(name)
         if value is None or (name not in examples and len(value) >= _SHORTEST):
             continue
-        short = f"has fewer than {_SHORTEST} characters"
-        what = "is empty" if not value else "is a placeholder" if name in examples else short
-        found.append(f"{name} {what}; generate a strong password with `make secrets ARGS='--renew {name}'`")
+        if not value:
+            problem = "is empty"
+        elif name in examples:
+            problem = "is a placeholder"
+        else:
+            problem = f"has fewer than {_SHORTEST} characters"
+        found.append(f"{name} {problem}; generate a strong password with `make secrets ARGS='--renew {name}'`")
     return found
 
 
@@ -194,13 +198,13 @@ def add_values(path: Path, values: Mapping[str, str]) -> Path | None:
     target = path.resolve()  # Preserve a symlink, and write the backup next to its target.
     old = _text(target)
     text = old or "# Usernames and passwords for the stack. Keep this file secret. See docs/reference/swarm.md.\n"
-    present = [each for each in _assignments(path, old) if each.name in values]
-    for each in reversed(present):
-        text = f"{text[: each.start]}{each.name}={values[each.name]}{text[each.end :]}"
+    present = [assignment for assignment in _assignments(path, old) if assignment.name in values]
+    for assignment in reversed(present):
+        text = f"{text[: assignment.start]}{assignment.name}={values[assignment.name]}{text[assignment.end :]}"
     newline = "\r\n" if "\r\n" in text else "\n"
     if not text.endswith("\n"):
         text += newline
-    replaced = {each.name for each in present}
+    replaced = {assignment.name for assignment in present}
     text += "".join(f"{name}={value}{newline}" for name, value in values.items() if name not in replaced)
     try:
         copy = _copy(target) if target.exists() else None

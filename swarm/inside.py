@@ -45,10 +45,12 @@ class BrokerView:
 
     def lacking(self, size: int) -> list[str]:
         """Return a message for each problem that leaves a cluster of `size` brokers degraded."""
-        found = [f"{len(self.running)} of {size} brokers are running"] if len(self.running) < size else []
+        found: list[str] = []
+        if len(self.running) < size:
+            found.append(f"{len(self.running)} of {size} brokers are running")
         found += [f"member {node} is not running" for node in self.members if node not in self.running]
-        found += [f"alarm: {each}" for each in self.alarms]
-        found += [f"partition: {each}" for each in self.partitions]
+        found += [f"alarm: {alarm}" for alarm in self.alarms]
+        found += [f"partition: {partition}" for partition in self.partitions]
         if not found and not self.queues:
             found.append("no queues have been declared yet")
         if self.short:
@@ -126,7 +128,7 @@ def redis_info(docker: Docker, container: str) -> dict[str, str]:
 def replication(docker: Docker, stack: str) -> Replication:
     """Query the replicated Redis through the member on this host. Raises `ConfigError` or `DockerFailed`."""
     found = read_json(docker.run("exec", container_of(docker, stack, MEMBERS), "member.py", "status"))
-    return Replication(**{each.name: found[each.name] for each in fields(Replication)})
+    return Replication(**{field.name: found[field.name] for field in fields(Replication)})
 
 
 def broker_view(docker: Docker, container: str, size: int, *, node: str | None = None) -> BrokerView:
@@ -144,7 +146,7 @@ def broker_view(docker: Docker, container: str, size: int, *, node: str | None =
 
 def view_of(status: Mapping[str, Any], queues: Sequence[Mapping[str, Any]], size: int) -> BrokerView:
     """Summarize the output of `rabbitmqctl cluster_status` and `list_queues`."""
-    replicated = [each for each in queues if each["type"] in ("quorum", "stream")]
+    replicated = [queue for queue in queues if queue["type"] in ("quorum", "stream")]
     short: dict[str, tuple[str, ...]] = {}
     for queue in replicated:
         # A column that does not apply to a queue is an empty string.
@@ -156,7 +158,9 @@ def view_of(status: Mapping[str, Any], queues: Sequence[Mapping[str, Any]], size
     return BrokerView(
         members=tuple(sorted(status["disk_nodes"])),
         running=tuple(sorted(status["running_nodes"])),
-        alarms=tuple(f"{each.get('resource', '?')} on {each.get('node', '?')}" for each in status.get("alarms") or ()),
+        alarms=tuple(
+            f"{alarm.get('resource', '?')} on {alarm.get('node', '?')}" for alarm in status.get("alarms") or ()
+        ),
         partitions=tuple(f"{node} cannot reach {', '.join(lost)}" for node, lost in partitions.items() if lost),
         short=short,
         queues=len(replicated),

@@ -99,7 +99,8 @@ def consequences(
     Raises:
         ConfigError: The stack is `running`, and two of its brokers would be without data at the same time.
     """
-    moves = {place: old for place in BROKERS if (old := _old(place, chosen[place], found)) is not None}
+    previous = {place: _old(place, chosen[place], found) for place in BROKERS}
+    moves = {place: old for place, old in previous.items() if old is not None}
     if running:
         _check(moves, chosen, found)
     output = [_of_move(place, old, chosen[place], found, stack) for place, old in moves.items()]
@@ -162,7 +163,7 @@ def _of_move(place: str, old: SwarmNode, new: SwarmNode, found: Sequence[SwarmNo
 
 
 def _remedy(place: str, node: SwarmNode, found: Sequence[SwarmNode]) -> str:
-    others = [each for each in found if each.name == node.name and each.ready]
+    others = [other for other in found if other.name == node.name and other.ready]
     if others:
         return f"use --{place} {others[0].id} to assign it to the other node named {node.name}"
     return f"use --{place} NODE to assign it to another node"
@@ -194,7 +195,8 @@ def _called(node: SwarmNode, found: Sequence[SwarmNode]) -> str:
 
 def _word(node: SwarmNode, found: Sequence[SwarmNode]) -> str:
     """Return the node's name, or its ID if another node has the same name."""
-    return node.id if sum(each.name == node.name for each in found) > 1 else node.name
+    is_ambiguous = sum(other.name == node.name for other in found) > 1
+    return node.id if is_ambiguous else node.name
 
 
 def _free(place: str, found: Sequence[SwarmNode], chosen: Mapping[str, SwarmNode]) -> SwarmNode:
@@ -218,11 +220,13 @@ def _changes(place: str, chosen: Mapping[str, SwarmNode], found: Sequence[SwarmN
             gone = tuple(key for key in wanted if key in other.labels and not _held(key, other, chosen))
             changes.append(Change(_called(other, found), other.id, place, {}, gone))
     add = {key: value for key, value in wanted.items() if node.labels.get(key) != value}
-    return [*changes, Change(_called(node, found), node.id, place, add)] if add else changes
+    if not add:
+        return changes
+    return [*changes, Change(_called(node, found), node.id, place, add)]
 
 
 def _held(key: str, node: SwarmNode, chosen: Mapping[str, SwarmNode]) -> bool:
-    return any(each.id == node.id and key in PLACEMENTS[place] for place, each in chosen.items())
+    return any(host.id == node.id and key in PLACEMENTS[place] for place, host in chosen.items())
 
 
 def apply_labels(docker: Docker, changes: Sequence[Change]) -> None:

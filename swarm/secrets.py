@@ -75,7 +75,8 @@ def of_certs(stack: str, folder: Path, values: Mapping[str, str]) -> list[Secret
 
 def of_payloads(stack: str, values: Mapping[str, str]) -> list[Secret]:
     """Return the secret with the URL of the object store, if there is one. Raises `ConfigError` if it is invalid."""
-    if not (url := values.get(PAYLOADS_URL)):
+    url = values.get(PAYLOADS_URL)
+    if not url:
         return []
     if not url.startswith(("s3://", "gs://", "az://")):
         raise ConfigError(f"{PAYLOADS_URL}: expected an s3://, gs:// or az:// URL; the containers share no folder")
@@ -119,7 +120,7 @@ def missing(
     lacking = [name for name in PASSWORDS if not values.get(name) and name not in renew]
     for name in lacking:
         pattern = re.compile(rf"{re.escape(stack)}_{PASSWORDS[name]}_[0-9a-f]{{8}}")
-        other = next((each for each in existing if pattern.fullmatch(each)), None)
+        other = next((candidate for candidate in existing if pattern.fullmatch(candidate)), None)
         if other is not None:
             raise ConfigError(
                 f"{name} is missing, but the swarm already has the secret {other}; use the .env file that it was "
@@ -131,10 +132,10 @@ def missing(
 def in_use(services: Iterable[Mapping[str, Any]], key: str) -> Iterator[str]:
     """Yield the name of the secret that each of the inspected services uses for `key`."""
     for service in services:
-        for each in service["Spec"]["TaskTemplate"]["ContainerSpec"].get("Secrets") or ():
-            file: dict[str, Any] = each.get("File") or {}
+        for secret in service["Spec"]["TaskTemplate"]["ContainerSpec"].get("Secrets") or ():
+            file: dict[str, Any] = secret.get("File") or {}
             if file.get("Name") == key:
-                yield each["SecretName"]
+                yield secret["SecretName"]
 
 
 # -- old versions
@@ -177,14 +178,14 @@ def superseded(
     """
     used = {name for service in services for name in _used(service, _KINDS[kind])}
     unused: dict[str, list[tuple[str, str]]] = {}
-    for each in existing:
-        name: str = each["Spec"]["Name"]
-        labels: dict[str, str] = each["Spec"].get("Labels") or {}
+    for item in existing:
+        name: str = item["Spec"]["Name"]
+        labels: dict[str, str] = item["Spec"].get("Labels") or {}
         versioned = _VERSIONED.fullmatch(name)
         # The `fog.key` label does not identify the stack that a secret belongs to, so check the name as well.
         ours = versioned is not None and (kind == "config" or versioned[1] == f"{stack}_{labels.get('fog.key')}")
         if versioned and ours and name not in used:
-            unused.setdefault(versioned[1], []).append((each["CreatedAt"], name))
+            unused.setdefault(versioned[1], []).append((item["CreatedAt"], name))
     return [name for versions in unused.values() for _, name in sorted(versions)[:-1]]
 
 
@@ -192,4 +193,4 @@ def _used(service: Mapping[str, Any], kind: str) -> Iterator[str]:
     for spec in (service["Spec"], service.get("PreviousSpec")):
         if spec:
             files: list[dict[str, Any]] = spec["TaskTemplate"].get("ContainerSpec", {}).get(kind) or []
-            yield from (each[f"{kind[:-1]}Name"] for each in files)
+            yield from (file[f"{kind[:-1]}Name"] for file in files)

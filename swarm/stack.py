@@ -72,7 +72,7 @@ class Stack:
     @property
     def secrets(self) -> list[str]:
         """Return the keys of all secrets in the files."""
-        return list(dict.fromkeys(key for each in self.documents for key in _table(each, "secrets")))
+        return list(dict.fromkeys(key for document in self.documents for key in _table(document, "secrets")))
 
     @property
     def ports(self) -> dict[str, list[int]]:
@@ -116,13 +116,12 @@ class Stack:
         """
         written: list[Path] = []
         for number, document in enumerate(self.documents):
-            kept = {name: each for name, each in _table(document, "services").items() if name in services}
+            kept = {name: service for name, service in _table(document, "services").items() if name in services}
             # Keys that start with x- only hold YAML anchors, which are already resolved.
-            part: dict[str, Any] = {key: each for key, each in document.items() if not key.startswith("x-")} | {
-                "services": kept
-            }
+            part: dict[str, Any] = {key: value for key, value in document.items() if not key.startswith("x-")}
+            part["services"] = kept
             if "configs" in part:
-                part["configs"] = {key: self._absolute(each) for key, each in _table(part, "configs").items()}
+                part["configs"] = {key: self._absolute(config) for key, config in _table(part, "configs").items()}
             path = folder / f"{number}.json"  # JSON is valid YAML.
             path.write_text(json.dumps(part))
             written.append(path)
@@ -145,7 +144,7 @@ class Stack:
 
     def _secrets_of(self, service: str) -> list[str]:
         found = self.services[service].get("secrets") or ()
-        return [each if isinstance(each, str) else each["source"] for each in found]
+        return [entry if isinstance(entry, str) else entry["source"] for entry in found]
 
 
 def _table(document: Mapping[str, Any], key: str) -> dict[str, Any]:
@@ -172,8 +171,8 @@ def read_stack(file: Path, values: Mapping[str, str]) -> Stack:
         members = _table(replicated, "services")
         first = _merged(documents[0], {key: _table(replicated, key) for key in ("volumes", "secrets")})
         # Docker merges the override files last, so they must not undo the members' variables.
-        variables = {name: {"environment": each["environment"]} for name, each in members.items()}
-        documents = [_with_members(first, members), *(_with_members(each, variables) for each in documents[1:])]
+        variables = {name: {"environment": member["environment"]} for name, member in members.items()}
+        documents = [_with_members(first, members), *(_with_members(document, variables) for document in documents[1:])]
     return Stack(files, tuple(documents))
 
 
@@ -195,9 +194,10 @@ def _with_members(document: dict[str, Any], members: Mapping[str, Any]) -> dict[
     """Return the document with `members` in place of the single Redis, whose definition they inherit."""
     services: dict[str, Any] = {}
     for name, service in _table(document, "services").items():
-        services |= (
-            {key: _merged(service, each) for key, each in members.items()} if name == SINGLE else {name: service}
-        )
+        if name == SINGLE:
+            services |= {key: _merged(service, member) for key, member in members.items()}
+        else:
+            services[name] = service
     return document | {"services": services}
 
 
