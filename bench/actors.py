@@ -105,9 +105,12 @@ class Bench:
 
             def cpu_s() -> Figures:
                 others = {"worker": worker} | self.servers
-                return {"sender": time.process_time()} | {name: compare.cpu_s(each) for name, each in others.items()}
+                return {"sender": time.process_time()} | {
+                    name: compare.cpu_s(process) for name, process in others.items()
+                }
 
-            await send(tell, range(sent := self.count(KEYS)), KEYS, TELLERS)  # Warm up.
+            sent = self.count(KEYS)
+            await send(tell, range(sent), KEYS, TELLERS)  # Warm up.
             await self.handled()
             for name, verb, keys, callers, count in (
                 ("tells, 10,000 keys", tell, KEYS, TELLERS, self.count(50_000)),
@@ -120,7 +123,7 @@ class Bench:
                     await self.handled()
                 sent += count
             states = self.redis.hvals("fog:actor:state:bench-actors/Counter")
-            assert sum(json.loads(each)[1]["total"] for each in states) == sent, "messages were lost or repeated"
+            assert sum(json.loads(state)[1]["total"] for state in states) == sent, "messages were lost or repeated"
             self.record("one ask at a time", median_ms=await latency_ms(self.count(500)))
             await asyncio.gather(*(Counter.ref("slow").tell(Counter.sleep, 0.1) for _ in range(SLOW_MESSAGES)))
             self.record("one ask at a time, alongside a slow key", median_ms=await latency_ms(self.count(500)))
@@ -129,7 +132,8 @@ class Bench:
         async with self.worker() as worker:
             started_mb = worker.memory_info().rss / 1e6
             await send(tell, range(WAVE), 1_000, TELLERS)  # The baseline includes the buffers of a busy worker.
-            usage, before_mb = await self.handled(), worker.memory_info().rss / 1e6
+            usage = await self.handled()
+            before_mb = worker.memory_info().rss / 1e6
             for start in range(0, count, WAVE):
                 await send(tell, range(start, min(count, start + WAVE)), count, TELLERS)
                 usage = await self.handled()
@@ -155,7 +159,8 @@ class Bench:
                 print(mode, count, file=driver.stdin, flush=True)
                 return json.loads(driver.stdout.readline())
 
-            call("batched", count := self.count(5_000))  # Warm up.
+            count = self.count(5_000)
+            call("batched", count)  # Warm up.
             for mode in ("concurrent", "batched"):
                 with self.meter(f"Ray asks, {mode}", count, lambda: {"ray": compare.cpu_s(driver)}):
                     call(mode, count)
@@ -165,7 +170,7 @@ class Bench:
 
 def server(url: str) -> psutil.Process:
     """Return the process of the test server that has this URL."""
-    return psutil.Process(next(each.running.pid for each in records() if url in each.variables.values()))
+    return psutil.Process(next(record.running.pid for record in records() if url in record.variables.values()))
 
 
 async def tell(key: str) -> None:
@@ -203,7 +208,8 @@ async def latency_ms(count: int) -> float:
 async def measure(options: argparse.Namespace) -> dict[str, list[Figures]]:
     run = Bench(0.2 if options.quick else 1)
     rounds = options.rounds or (1 if options.quick else 3)
-    bench.url, bench.store = run.env["BENCH_AMQP"], run.env["BENCH_REDIS"]
+    bench.url = run.env["BENCH_AMQP"]
+    bench.store = run.env["BENCH_REDIS"]
     original = run.redis.config_get(*REDIS_CONFIG)
     await run.bus.open()
     try:
@@ -221,8 +227,8 @@ async def measure(options: argparse.Namespace) -> dict[str, list[Figures]]:
         run.redis.flushdb()
         for name, value in original.items():
             run.redis.config_set(name, value)
-        for each in (TASKS, ACTORS):
-            await run.bus.delete(each.queue)
+        for definition in (TASKS, ACTORS):
+            await run.bus.delete(definition.queue)
         await run.bus.close()
         await close_store(run.store)
     return run.figures
@@ -238,10 +244,12 @@ def describe(figures: Figures) -> str:
 def ratios(medians: dict[str, Figures]) -> Figures:
     """Return the ratios for which the project has targets."""
     found = {"tell rate / task rate (at least 70%)": medians["tells, 10,000 keys"]["per_s"] / medians["tasks"]["per_s"]}
-    if ray_us := [each["cpu_us"] for name, each in medians.items() if name.startswith("Ray asks")]:
+    ray_us = [median["cpu_us"] for name, median in medians.items() if name.startswith("Ray asks")]
+    if ray_us:
         for name in ("asks, 10,000 keys", "asks, one key"):
             found[f"CPU of {name} / Ray (at most 20%)"] = medians[name]["cpu_us"] / min(ray_us)
-    if idle := medians.get("idle actors"):
+    idle = medians.get("idle actors")
+    if idle:
         found["Redis bytes per idle actor / 200 (below 100%)"] = idle["redis_mb"] * 1e6 / idle["actors"] / 200
         found["idle states / their budget (below 100%)"] = idle["budget_used_mb"] / idle["budget_limit_mb"]
         found["worker memory after / before (100%)"] = idle["worker_after_mb"] / idle["worker_before_mb"]
@@ -263,13 +271,14 @@ def main() -> int:
     figures = anyio.run(measure, options, backend_options={"use_uvloop": find_spec("uvloop") is not None})
     load.append(os.getloadavg()[0])
     medians = {
-        name: {key: statistics.median(each[key] for each in runs) for key in runs[0]} for name, runs in figures.items()
+        name: {key: statistics.median(measured[key] for measured in runs) for key in runs[0]}
+        for name, runs in figures.items()
     }
     if options.json:
         print(json.dumps({"medians": medians, "ratios": ratios(medians), "rounds": figures, "load": load}, indent=2))
         return 0
-    for name, each in medians.items():
-        print(f"{name:40} {describe(each)}")
+    for name, median in medians.items():
+        print(f"{name:40} {describe(median)}")
     for name, ratio in ratios(medians).items():
         print(f"{name:48} {ratio:4.0%}")
     print(f"load average: {load[0]:.1f} before, {load[1]:.1f} after")

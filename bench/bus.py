@@ -290,11 +290,11 @@ def report(figures: dict[tuple[str, str], list[Figure]]) -> dict[str, dict[str, 
     time. For both, a value above 1 is better than aio-pika.
     """
     rows: dict[str, dict[str, Any]] = {}
-    for (what, who), each in figures.items():
-        pairs = list(zip(each, figures[what, PLAIN], strict=True))
+    for (what, who), runs in figures.items():
+        pairs = list(zip(runs, figures[what, PLAIN], strict=True))
         rows.setdefault(what, {})[who] = {
-            "per_s": round(statistics.median(figure.per_s for figure in each)),
-            "cpu_us": round(statistics.median(figure.cpu_us for figure in each), 1),
+            "per_s": round(statistics.median(figure.per_s for figure in runs)),
+            "cpu_us": round(statistics.median(figure.cpu_us for figure in runs), 1),
             "ratio": round(statistics.median(ours.per_s / plain.per_s for ours, plain in pairs), 2),
             "cpu_ratio": round(statistics.median(plain.cpu_us / ours.cpu_us for ours, plain in pairs), 2),
         }

@@ -99,16 +99,16 @@ def worker(rival: Rival, environment: dict[str, str]) -> Iterator[psutil.Process
         family = [whole, *whole.children(recursive=True)]
         process.terminate()
         psutil.wait_procs(family, timeout=15)
-        for each in family:
-            if each.is_running():
-                each.kill()
+        for member in family:
+            if member.is_running():
+                member.kill()
         process.wait()
 
 
 def cpu_s(worker: psutil.Process) -> float:
     """Return the total CPU time of a worker and its child processes."""
-    times = [each.cpu_times() for each in (worker, *worker.children(recursive=True))]
-    return sum(each.user + each.system for each in times)
+    times = [process.cpu_times() for process in (worker, *worker.children(recursive=True))]
+    return sum(usage.user + usage.system for usage in times)
 
 
 async def waiting(bus: AmqpBus, queue: str, at_most: int) -> None:
@@ -123,10 +123,12 @@ async def measure(rival: Rival, bus: AmqpBus, environment: dict[str, str]) -> Fi
     with worker(rival, environment) as process:
         counted = rival.tasks * 2 // 3
         await waiting(bus, rival.queue, counted)
-        wall, cpu = time.perf_counter(), cpu_s(process)
+        wall = time.perf_counter()
+        cpu = cpu_s(process)
         counted = (await bus.inspect(rival.queue)).ready
         await waiting(bus, rival.queue, 0)
-        wall, cpu = time.perf_counter() - wall, cpu_s(process) - cpu
+        wall = time.perf_counter() - wall
+        cpu = cpu_s(process) - cpu
     return Figure(counted / wall, cpu / counted * 1e6)
 
 
@@ -185,9 +187,10 @@ def table(figures: dict[str, list[Figure]]) -> str:
     known = versions()
     lines = ["| | results | tasks/s | lowest to highest | CPU microseconds per task |", "|---|---|---:|---:|---:|"]
     for rival in RIVALS:
-        if each := figures.get(rival.package):
-            rates = sorted(figure.per_s for figure in each)
-            cpu = statistics.median(figure.cpu_us for figure in each)
+        runs = figures.get(rival.package)
+        if runs:
+            rates = sorted(figure.per_s for figure in runs)
+            cpu = statistics.median(figure.cpu_us for figure in runs)
             spread = f"{rates[0]:,.0f} to {rates[-1]:,.0f}"
             name = f"{rival.package} {known[rival.package]}"
             records = "in Redis" if rival.records else "none"
@@ -208,12 +211,12 @@ def main() -> int:
     rivals = [rival for rival in RIVALS if not options.only or rival.package in options.only]
     figures = asyncio.run(compare(rivals, options.rounds))
     if options.json:
-        print(json.dumps({who: [vars(figure) for figure in each] for who, each in figures.items()}, indent=2))
+        print(json.dumps({who: [vars(figure) for figure in runs] for who, runs in figures.items()}, indent=2))
     else:
         print(table(figures))
     if options.write:
         report.write_table("compare.py", table(figures))
-        rates = {package: statistics.median(each.per_s for each in runs) for package, runs in figures.items()}
+        rates = {package: statistics.median(figure.per_s for figure in runs) for package, runs in figures.items()}
         report.write_chart("performance.svg", {"Tasks per second": rates}, ",.0f")
     return 0
 

@@ -30,10 +30,13 @@ async def run_tasks(fog: Fog) -> str:
     await start_worker(fog, "--concurrency", "200", "--tier", "light")
     async with shopping(fog.services) as submitter, connected(fog.services) as bus:
         for first in range(0, TASKS, BATCH):
-            handles = await submitter.submit_many(
-                shop.charge.call(f"order-{n}", 100, "tok") if n % 10 else shop.refund.call(f"order-{n}")
-                for n in range(first, first + BATCH)
-            )
+            calls = []
+            for number in range(first, first + BATCH):
+                if number % 10 == 0:
+                    calls.append(shop.refund.call(f"order-{number}"))
+                else:
+                    calls.append(shop.charge.call(f"order-{number}", 100, "tok"))
+            handles = await submitter.submit_many(calls)
             await handles[-1].result(timeout=120)
 
         async def is_reaped() -> bool:
@@ -48,7 +51,7 @@ async def main(fog: Fog) -> None:
     id_ = await run_tasks(fog)
     url = await start_console(fog)
     began = time.monotonic()
-    (process,) = (each for each in psutil.Process().children() if each.cmdline()[-1] == "console")
+    (process,) = (child for child in psutil.Process().children() if child.cmdline()[-1] == "console")
     async with Visitor(url) as visitor:
         await visitor.sign_in()
         await visitor.sees(f"/task?id={id_}", "Attempt 1")

@@ -139,9 +139,12 @@ async def ask_round(system: ActorSystem) -> tuple[float, float]:
 async def restart_round(system: ActorSystem) -> list[float]:
     """Crash an actor repeatedly, and return the time from each fatal message to the restart, in milliseconds."""
     started = asyncio.Event()
-    unsubscribe = system.events.subscribe(
-        lambda event: started.set() if isinstance(event, ActorStarted) and event.incarnation > 1 else None
-    )
+
+    def on_event(event: object) -> None:
+        if isinstance(event, ActorStarted) and event.incarnation > 1:
+            started.set()
+
+    unsubscribe = system.events.subscribe(on_event)
     child = ChildSpec(id="crashing", factory=Counting)
     root = await system.start(
         SupervisorSpec(id="root", children=(child,), intensity=Intensity(max_restarts=10**6, period_s=1))
@@ -175,10 +178,10 @@ async def bench(rounds: int) -> dict[str, Any]:
         took = sorted(await restart_round(system))
     figures: dict[str, Any] = {
         name: {
-            "per_s": round(statistics.median(rate for rate, _ in each)),
-            "cpu_us": round(statistics.median(cpu for _, cpu in each), 3),
+            "per_s": round(statistics.median(rate for rate, _ in runs)),
+            "cpu_us": round(statistics.median(cpu for _, cpu in runs), 3),
         }
-        for name, each in results.items()
+        for name, runs in results.items()
     }
     for ours, theirs in (("tell", "asyncio.Queue put"), ("tell_nowait", "asyncio.Queue put_nowait")):
         pairs = zip(results[ours], results[theirs], strict=True)

@@ -52,7 +52,7 @@ def install() -> None:
 def measure(library: str, store: redis.Redis) -> Figure:
     def wait_for(count: float) -> int:
         deadline = time.monotonic() + DEADLINE_S
-        while (stored := sum(each["expires"] for each in store.info("keyspace").values())) < count:
+        while (stored := sum(database["expires"] for database in store.info("keyspace").values())) < count:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"{library} stored only {stored} results")
             time.sleep(0.02)
@@ -87,13 +87,14 @@ def main() -> None:
     install()
     apply_topology()
     with redis.Redis.from_url(os.environ["FOGACTORS_TEST_REDIS_URL"]) as store:
-        rounds = [{each: measure(each, store) for each in libraries} for _ in range(options.rounds)]
+        rounds = [{library: measure(library, store) for library in libraries} for _ in range(options.rounds)]
     lines = ["| | Tasks/s | Worker CPU per task (µs) | Guarantees |", "|---|---:|---:|---|"]
     for library in libraries:
         rate = statistics.median(figures[library].per_s for figures in rounds)
         cpu_us = statistics.median(figures[library].cpu_us for figures in rounds)
         lines.append(f"| {library} | {rate:,.0f} | {cpu_us:,.0f} | {LIBRARIES[library][1]} |")
-    print(table := "\n".join(lines))
+    table = "\n".join(lines)
+    print(table)
     if options.write:
         report.write_table("drain.py", table)
 

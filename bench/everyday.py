@@ -50,9 +50,9 @@ def measure(library: str) -> dict[str, float]:
         figures = json.loads(run(client))
         # One startup is too short to measure on a machine whose speed varies.
         starts = [figures, *(json.loads(run([*client, "first"])) for _ in range(STARTS - 1))]
-        figures["first_s"] = statistics.median(each["first_s"] for each in starts)
-        memory = [each.memory_full_info() for each in (process, *process.children(recursive=True))]
-    figures["worker_mib"] = sum(getattr(each, "pss", each.uss) for each in memory) / 2**20
+        figures["first_s"] = statistics.median(start["first_s"] for start in starts)
+        memory = [member.memory_full_info() for member in (process, *process.children(recursive=True))]
+    figures["worker_mib"] = sum(getattr(usage, "pss", usage.uss) for usage in memory) / 2**20
     print(library, figures, file=sys.stderr)
     return figures
 
@@ -65,12 +65,13 @@ def main() -> None:
     options = parser.parse_args()
     libraries = options.only or list(LIBRARIES)
     apply_topology()
-    rounds = [{each: measure(each) for each in libraries} for _ in range(options.rounds)]
-    lines = [f"| | {' | '.join(LIBRARIES[each][0] for each in libraries)} |", "|---|" + "---:|" * len(libraries)]
+    rounds = [{library: measure(library) for library in libraries} for _ in range(options.rounds)]
+    lines = [f"| | {' | '.join(LIBRARIES[library][0] for library in libraries)} |", "|---|" + "---:|" * len(libraries)]
     for key, (title, spec) in ROWS.items():
-        medians = (statistics.median(figures[each][key] for figures in rounds) for each in libraries)
-        lines.append(f"| {title} | {' | '.join(format(each, spec) for each in medians)} |")
-    print(table := "\n".join(lines))
+        medians = (statistics.median(figures[library][key] for figures in rounds) for library in libraries)
+        lines.append(f"| {title} | {' | '.join(format(median, spec) for median in medians)} |")
+    table = "\n".join(lines)
+    print(table)
     if options.write:
         report.write_table("everyday.py", table)
 

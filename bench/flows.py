@@ -53,7 +53,8 @@ def cpu_s(worker: psutil.Process) -> float:
 
 def start_services(stack: ExitStack) -> Callable[[], int]:
     """Configure the environment for a broker and a store, and return a function that reads the store's peak memory."""
-    if store := os.environ.get("FOGACTORS_TEST_REDIS_URL"):
+    store = os.environ.get("FOGACTORS_TEST_REDIS_URL")
+    if store:
         os.environ["FOGACTORS_STORE__URL"] = store
         os.environ["FOGACTORS_BUS__URL"] = os.environ["FOGACTORS_TEST_AMQP_URL"]
         os.environ["FOGACTORS_BUS__MANAGEMENT_URL"] = os.environ["FOGACTORS_TEST_MANAGEMENT_URL"]
@@ -61,7 +62,8 @@ def start_services(stack: ExitStack) -> Callable[[], int]:
         stack.enter_context(running("run", "dlq-reaper", until="is up"))
         client = stack.enter_context(redis.Redis.from_url(store))
         return lambda: client.info()["used_memory_peak"] // 2**20
-    folder = os.environ["FOGACTORS_RUNTIME_DIR"] = stack.enter_context(tempfile.TemporaryDirectory())
+    folder = stack.enter_context(tempfile.TemporaryDirectory())
+    os.environ["FOGACTORS_RUNTIME_DIR"] = folder
     os.environ["FOGACTORS_STORE__MEMORY_MB"] = "512"  # The default is too small for the largest gather.
     up = stack.enter_context(running("up", "--data", f"{folder}/data", until="the server is up"))
     return lambda: peak_mib(up.pid)

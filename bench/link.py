@@ -95,7 +95,7 @@ async def traffic(pid: int) -> int:
     """Return the bytes sent and received, with headers, on the open TCP connections of a process tree."""
     listing = (await anyio.run_process(["ss", "--tcp", "--info", "--processes", "--oneline"])).stdout.decode()
     pids = [pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))]
-    sockets = " ".join(line for line in listing.splitlines() if any(f"pid={each}," in line for each in pids))
+    sockets = " ".join(line for line in listing.splitlines() if any(f"pid={pid}," in line for pid in pids))
     payload = sum(map(int, re.findall(r" bytes_(?:sent|received):(\d+)", sockets)))
     return payload + HEADER_BYTES * sum(map(int, re.findall(r" segs_(?:in|out):(\d+)", sockets)))
 
@@ -133,7 +133,7 @@ def main() -> None:
         print(f"idle traffic: {anyio.run(idle_mb, args.idle, args.processes):.0f} MB a month")
         return
     link = Link(args.round_trip_ms / 1000, args.mbit)
-    near, far = (anyio.run(measure, each, *servers, args) for each in (Link(), link))
+    near, far = (anyio.run(measure, route, *servers, args) for route in (Link(), link))
     print(f"{'':20} {'loopback':>8} {'link':>8}")
     print(f"start (s)            {near[0]:8.2f} {far[0]:8.2f}   {far[0] - near[0]:.1f} s more")
     print(f"throughput (tasks/s) {near[1]:8.0f} {far[1]:8.0f}   {far[1] / near[1]:.0%} of loopback")

@@ -35,10 +35,11 @@ import anyio
 from fogactors import File, ResultTimeout, Service
 from fogactors.testing import eventually
 
-sys.path.append(str(ROOT := Path(__file__).parents[1]))
+sys.path.append(str(Path(__file__).parents[1]))
 from examples.edge.chart import Point, draw
 from tests.support.proxy import Link, TcpProxy
 
+ROOT = Path(__file__).parents[1]
 PHASE_S = 20
 OUTAGE_S = (120, 150)
 DRAIN_S = 150
@@ -63,7 +64,8 @@ def define(service: Service) -> Any:
     return analyze
 
 
-define(vision := Service("vision"))
+vision = Service("vision")
+define(vision)
 
 
 @dataclass
@@ -80,11 +82,16 @@ class Variant:
 
     @property
     def mean_s(self) -> float:
-        return statistics.mean(each.latency_s for each in self.points)
+        return statistics.mean(point.latency_s for point in self.points)
 
     async def start(self, stack: AsyncExitStack, folder: Path) -> None:
-        self.folder, self.link, self.proxy = folder, Link(0.1, self.mbit), None
-        options = [] if self.policy == "always central" else ["offload:vision", "--concurrency", "2"]
+        self.folder = folder
+        self.link = Link(0.1, self.mbit)
+        self.proxy = None
+        if self.policy == "always central":
+            options = []
+        else:
+            options = ["offload:vision", "--concurrency", "2"]
         if self.policy != "always local":
             center = await stack.enter_async_context(up(folder / "center", "offload:vision", "--concurrency", "8"))
             self.proxy = await stack.enter_async_context(TcpProxy.to_url(center, self.link))
@@ -94,11 +101,13 @@ class Variant:
             )
             options += "--join", added.stdout.decode().strip()
             if self.is_overloaded:
-                self.other = define(service := Service("vision", url=center, store=center))
+                service = Service("vision", url=center, store=center)
+                self.other = define(service)
                 await stack.enter_async_context(service)
         python = ("-c", WHEN_FULL) if self.policy == "when full" else FOGACTORS
         url = await stack.enter_async_context(up(folder / "site", *options, python=python))
-        self.analyze = define(service := Service("vision", url=url, store=url))
+        service = Service("vision", url=url, store=url)
+        self.analyze = define(service)
         await stack.enter_async_context(service)
         await (await self.analyze.submit(-1, None)).result(timeout=60)
 
@@ -112,9 +121,9 @@ class Variant:
 
     def row(self) -> str:
         """Return a table row. The latencies are lower bounds if any tasks did not finish in time."""
-        latencies = sorted(each.latency_s for each in self.points)
+        latencies = sorted(point.latency_s for point in self.points)
         places = Counter(it.place for it in self.points)
-        logs = "".join(each.read_text() for each in self.folder.glob("*.log"))
+        logs = "".join(log.read_text() for log in self.folder.glob("*.log"))
         runs = Counter(line for line in logs.splitlines() if line.startswith("ran "))
         bound = "> " * (places["unfinished"] > 0)
         cells = [f"{bound}{seconds:.2f} s" for seconds in (self.mean_s, latencies[len(latencies) * 99 // 100])]
@@ -147,7 +156,7 @@ async def up(data: Path, *options: str, python: tuple[str, ...] = FOGACTORS) -> 
 async def cause_outage(variants: list[Variant], started: float) -> None:
     for at_s, is_down in zip(OUTAGE_S, (True, False), strict=True):
         await anyio.sleep_until(started + at_s)
-        for proxy in filter(None, (each.proxy for each in variants)):
+        for proxy in filter(None, (variant.proxy for variant in variants)):
             proxy.refusing = is_down
             proxy.cut()
 
@@ -166,7 +175,8 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
     else:
         variants += Variant("when full", 1), Variant("offload", 1), Variant("offload", 0.256)
         variants.append(Variant("offload", 10, is_overloaded=True))
-    os.environ["FOGACTORS_CACHE_DIR"], rng = str(folder / "cache"), random.Random(args.seed)
+    os.environ["FOGACTORS_CACHE_DIR"] = str(folder / "cache")
+    rng = random.Random(args.seed)
     async with AsyncExitStack() as stack:
         for number, variant in enumerate(variants):
             await variant.start(stack, folder / str(number))
@@ -176,8 +186,9 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
         async with anyio.create_task_group() as tasks:
             if args.seconds > OUTAGE_S[1]:
                 tasks.start_soon(cause_outage, variants, started)
-            for variant in (each for each in variants if each.is_overloaded):
-                tasks.start_soon(overload, variant, args.seconds)
+            for variant in variants:
+                if variant.is_overloaded:
+                    tasks.start_soon(overload, variant, args.seconds)
             while (at_s := at_s + rng.expovariate(12)) < args.seconds:
                 if at_s // PHASE_S % 2 or rng.random() < 2 / 12:
                     data = rng.randbytes(10_000 if rng.random() < 0.8 else 600_000)
@@ -188,7 +199,7 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
     print(f"{number} tasks\n\n| Policy | Mean | p99 | At the center | Sent | Ran twice |\n|---|{'---:|' * 5}")
     print(*(variant.row() for variant in variants), sep="\n")
     if args.write:
-        panels = {f"{each.title}: mean {each.mean_s:.1f} s": each.points for each in variants}
+        panels = {f"{variant.title}: mean {variant.mean_s:.1f} s": variant.points for variant in variants}
         args.write.write_text(draw(panels, OUTAGE_S))
 
 

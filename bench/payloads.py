@@ -76,10 +76,11 @@ def direct_s(source: Path, url: str) -> tuple[float, float]:
 
 
 async def run_chain(source: Path, processes: list[psutil.Process]) -> dict[str, float]:
-    times, size = dict[str, float](), source.stat().st_size  # noqa: ASYNC240
+    times: dict[str, float] = {}
+    size = source.stat().st_size  # noqa: ASYNC240
 
-    def report(each: Transfer) -> None:
-        times[each.direction] = time.perf_counter()
+    def report(transfer: Transfer) -> None:
+        times[transfer.direction] = time.perf_counter()
 
     async def run() -> None:
         times["start"] = time.perf_counter()
@@ -89,10 +90,11 @@ async def run_chain(source: Path, processes: list[psutil.Process]) -> dict[str, 
             times["finished"] = time.perf_counter()
             assert (await handle.result(1000)).size == size
 
-    before = peaks = [each.memory_info().rss for each in processes]
+    before = [process.memory_info().rss for process in processes]
+    peaks = before
     task = asyncio.create_task(run())
     while not task.done():
-        peaks = [max(peak, each.memory_info().rss) for peak, each in zip(peaks, processes, strict=True)]
+        peaks = [max(peak, process.memory_info().rss) for peak, process in zip(peaks, processes, strict=True)]
         await asyncio.sleep(0.05)
     task.result()
     return {
@@ -120,7 +122,8 @@ async def measure(place: str, size_mb: int) -> dict[str, float]:
         assert up.stderr is not None
         assert any("worker-bench is up" in line for line in up.stderr)
         os.environ["FOGACTORS_CACHE_DIR"] = str(folder / "client")
-        with (source := folder / "video.bin").open("wb") as stream:
+        source = folder / "video.bin"
+        with source.open("wb") as stream:
             stream.writelines(os.urandom(MIB) for _ in range(size_mb))
         os.sync()
         direct = await asyncio.to_thread(direct_s, source, url)
@@ -146,8 +149,8 @@ def main() -> None:
     options = parser.parse_args()
     for place in [options.only] if options.only else ["up", "s3"]:
         rounds = [asyncio.run(measure(place, options.mb)) for _ in range(options.rounds)]
-        row = {key: statistics.median(each[key] for each in rounds) for key in rounds[0]}
-        row["growth_mb"] = max(each["growth_mb"] for each in rounds)
+        row = {key: statistics.median(measured[key] for measured in rounds) for key in rounds[0]}
+        row["growth_mb"] = max(measured["growth_mb"] for measured in rounds)
         if options.json:
             print(json.dumps({"place": place, "size_mb": options.mb, **row}))
             continue

@@ -155,7 +155,7 @@ async def one_by_one(rivals: dict[str, Call], calls: int) -> dict[str, float]:
             began = time.perf_counter()
             assert await call(number, 1) == number + 1
             took[who].append(time.perf_counter() - began)
-    return {who: statistics.median(each) * 1000 for who, each in took.items()}
+    return {who: statistics.median(durations) * 1000 for who, durations in took.items()}
 
 
 async def at_once(call: Call, calls: int) -> Figure:
@@ -189,8 +189,8 @@ async def bench(url: str, rounds: int, calls: int) -> dict[str, dict[str, float]
     rows: dict[str, dict[str, float]] = {
         who: {
             "p50_ms": round(p50[who], 2),
-            "per_s": round(statistics.median(each.per_s for each in figures[who])),
-            "cpu_us": round(statistics.median(each.cpu_us for each in figures[who])),
+            "per_s": round(statistics.median(figure.per_s for figure in figures[who])),
+            "cpu_us": round(statistics.median(figure.cpu_us for figure in figures[who])),
         }
         for who in RIVALS
     }

@@ -43,7 +43,8 @@ async def measure(bus: AmqpBus, environment: dict[str, str], queued: int, worker
         await waiting(bus, OURS.queue, rest)
         took = time.perf_counter() - began
         memory = [
-            max(it.memory_info().rss for it in (each, *each.children(recursive=True))) / 2**20 for each in running
+            max(member.memory_info().rss for member in (process, *process.children(recursive=True))) / 2**20
+            for process in running
         ]
     await bus.purge(OURS.queue)
     return (left - rest) / took, memory
@@ -62,7 +63,7 @@ async def main(most_queued: int, most_workers: int) -> None:
         for queued, workers in cases:
             per_s, memory = await measure(bus, environment, queued, workers)
             print(
-                f"{queued:>10,}  {workers:>7}  {per_s:>7,.0f}  {' '.join(f'{each:.0f}' for each in memory)}", flush=True
+                f"{queued:>10,}  {workers:>7}  {per_s:>7,.0f}  {' '.join(f'{mib:.0f}' for mib in memory)}", flush=True
             )
             with redis.Redis.from_url(environment["BENCH_REDIS"]) as store:
                 store.flushdb()

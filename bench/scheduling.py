@@ -83,7 +83,7 @@ def compare(name: str, systems: list[str], options: argparse.Namespace) -> list[
             "workload": Path(name).stem,
             "sized": is_sized,
             "system": "simulation" if options.simulate else system,
-            "median": {key: statistics.median(each[key] for each in results) for key in results[0]},
+            "median": {key: statistics.median(result[key] for result in results) for key in results[0]},
             "rounds": results,
         }
         for system, results in rounds.items()
@@ -91,21 +91,24 @@ def compare(name: str, systems: list[str], options: argparse.Namespace) -> list[
 
 
 def table(results: list[dict]) -> str:
-    keys = [key for key in COLUMNS if any(key in each["median"] for each in results)]
+    keys = [key for key in COLUMNS if any(key in result["median"] for result in results)]
     rows = [["workload", "system", *(COLUMNS[key] for key in keys)], ["---", "---", *["---:"] * len(keys)]]
-    for each in results:
-        cells = [f"{each['median'][key]:.2f}" if key in each["median"] else "" for key in keys]
-        rows.append([each["workload"], each["system"], *cells])
+    for result in results:
+        cells = [f"{result['median'][key]:.2f}" if key in result["median"] else "" for key in keys]
+        rows.append([result["workload"], result["system"], *cells])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
 def write_docs(results: list[dict]) -> None:
     """Update the table and the chart. The chart shows the makespan only for workloads that declare sizes."""
     panels: dict[str, Metrics] = {}
-    for each in results:
-        title, key = ("Makespan / bound", "makespan_ratio") if each["sized"] else ("High p99 wait, s", "high_p99_s")
-        if key in each["median"]:
-            panels.setdefault(f"{each['workload']}: {title}", {})[each["system"]] = each["median"][key]
+    for result in results:
+        if result["sized"]:
+            title, key = ("Makespan / bound", "makespan_ratio")
+        else:
+            title, key = ("High p99 wait, s", "high_p99_s")
+        if key in result["median"]:
+            panels.setdefault(f"{result['workload']}: {title}", {})[result["system"]] = result["median"][key]
     report.write_table("scheduling.py", table(results))
     report.write_chart("scheduling.svg", panels, ".2f")
 

@@ -78,7 +78,8 @@ async def read_ids(center: Clients, count: int) -> Counter[str]:
     while found.total() < count:
         await anyio.sleep(0.005)
         while deliveries:
-            found[decode((delivery := deliveries.pop()).body, TaskMessage).id] += 1
+            delivery = deliveries.pop()
+            found[decode(delivery.body, TaskMessage).id] += 1
             await delivery.ack()
     return found
 
@@ -86,7 +87,8 @@ async def read_ids(center: Clients, count: int) -> Counter[str]:
 async def main(args: argparse.Namespace, folder: Path) -> None:
     servers = {"BUS__URL": "AMQP_URL", "BUS__MANAGEMENT_URL": "MANAGEMENT_URL", "STORE__URL": "REDIS_URL"}
     env = os.environ | {f"FOGACTORS_{key}": os.environ[f"FOGACTORS_TEST_{name}"] for key, name in servers.items()}
-    await apply_topology(settings := load(None, env, default_ok=True))
+    settings = load(None, env, default_ok=True)
+    await apply_topology(settings)
     names = [f"s{os.getpid()}-{number:03}" for number in range(args.sites)]
     sites = []
     expected = set()
@@ -104,11 +106,15 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
             sites.append(site)
             expected.update(ids)
         gateways = [await start_gateway(stack, center, env, names[-1]) for _ in range(2)]
-        proxy.refusing, started = False, time.monotonic()
-        while (left := sum(site.backlog.report().messages for site in sites)) and time.monotonic() < started + 900:
+        proxy.refusing = False
+        started = time.monotonic()
+        while time.monotonic() < started + 900:
+            left = sum(site.backlog.report().messages for site in sites)
+            if not left:
+                break
             if left < len(expected) / 2 and len(gateways) == 2:
                 gateways.pop(0).kill()
-            memory = ", ".join(f"{each.memory_info().rss >> 20} MiB" for each in gateways)
+            memory = ", ".join(f"{gateway.memory_info().rss >> 20} MiB" for gateway in gateways)
             print(f"{time.monotonic() - started:4.0f} s: {left:6} tasks at the sites; gateways: {memory}", flush=True)
             await anyio.sleep(4)
         found = await read_ids(center, (await center.bus.inspect(QUEUE)).ready)
@@ -119,6 +125,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sites", type=int, default=200)
     parser.add_argument("--tasks", type=int, default=1000, help="the size of each site's backlog")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit := resource.getrlimit(resource.RLIMIT_NOFILE)[1], limit))
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     with TemporaryDirectory() as directory:
         anyio.run(main, parser.parse_args(), Path(directory))

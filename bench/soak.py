@@ -103,11 +103,9 @@ async def measure(count: int, processes: dict[str, ReadMemory], ticks: Path) -> 
                 assert len(await handle.result(timeout=120)) == size
                 now = time.monotonic()
                 minute = minutes[-1]
-                minute.tasks, minute.gap_s, last_finished = (
-                    minute.tasks + 1,
-                    max(minute.gap_s, now - last_finished),
-                    now,
-                )
+                minute.tasks += 1
+                minute.gap_s = max(minute.gap_s, now - last_finished)
+                last_finished = now
 
     async def run_flows() -> None:
         while True:
@@ -128,7 +126,7 @@ async def measure(count: int, processes: dict[str, ReadMemory], ticks: Path) -> 
                 await anyio.sleep_until(min(anyio.current_time() + 1, started + 60 * number))
                 for name, read in processes.items():
                     minute.memory_mib[name] = max(minute.memory_mib.get(name, 0), read() >> 20)
-            minute.ticks = (await anyio.Path(ticks).stat()).st_size - sum(each.ticks for each in minutes)
+            minute.ticks = (await anyio.Path(ticks).stat()).st_size - sum(past.ticks for past in minutes)
             minute.gap_s = max(minute.gap_s, time.monotonic() - last_finished)
             memory = "  ".join(f"{mib:>{len(name) + 5}}" for name, mib in minute.memory_mib.items())
             row = f"{number:>6}  {minute.tasks / 60:>7,.0f}  {minute.gap_s:>6.1f}  {minute.flows:>5}  {minute.ticks:>4}"
@@ -151,7 +149,8 @@ def violations(minutes: list[Minute]) -> Iterator[str]:
     if last.tasks < 0.8 * reference.tasks:
         yield f"throughput fell from {reference.tasks / 60:,.0f} to {last.tasks / 60:,.0f} tasks/s"
     for name, mib in last.memory_mib.items():
-        if mib > MAX_GROWTH * (earlier := max(each.memory_mib[name] for each in minutes[:REFERENCE_MINUTE])):
+        earlier = max(past.memory_mib[name] for past in minutes[:REFERENCE_MINUTE])
+        if mib > MAX_GROWTH * earlier:
             yield f"{name} grew from {earlier} to {mib} MiB"
 
 
@@ -180,7 +179,8 @@ def main() -> int:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
-        (ticks := folder / "ticks").touch()
+        ticks = folder / "ticks"
+        ticks.touch()
         os.environ["SOAK_TICKS"] = str(ticks)
         processes = (start_on_redis if options.store == "redis" else start_on_up)(stack, folder)
         processes["client"] = lambda: psutil.Process().memory_info().rss

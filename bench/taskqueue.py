@@ -66,7 +66,8 @@ class Done:
             self._reached.set()
 
     async def reach(self, count: int) -> None:
-        self._wanted, self._reached = count, asyncio.Event()
+        self._wanted = count
+        self._reached = asyncio.Event()
         if self.count < count:
             await self._reached.wait()
 
@@ -106,8 +107,8 @@ async def ours(url: str, store: str | None) -> AsyncGenerator[Rival]:
 
         yield Rival(submit, done)
         await worker.stop()
-        for each in work_topology(name).queues:
-            await queue.session.bus.delete(each.name)
+        for declared in work_topology(name).queues:
+            await queue.session.bus.delete(declared.name)
 
 
 @asynccontextmanager
@@ -159,7 +160,7 @@ async def one_by_one(rivals: dict[str, Rival], tasks: int) -> dict[str, float]:
             await rival.submit(number)
             await rival.done.reach(wanted)
             took[who].append(time.perf_counter() - began)
-    return {who: statistics.median(each) * 1000 for who, each in took.items()}
+    return {who: statistics.median(durations) * 1000 for who, durations in took.items()}
 
 
 async def at_once(rival: Rival, tasks: int) -> Figure:
@@ -198,8 +199,8 @@ async def bench(url: str, store: str | None, rounds: int, tasks: int) -> dict[st
     rows: dict[str, dict[str, float]] = {
         who: {
             "p50_ms": round(p50[who], 2),
-            "per_s": round(statistics.median(each.per_s for each in figures[who])),
-            "cpu_us": round(statistics.median(each.cpu_us for each in figures[who])),
+            "per_s": round(statistics.median(figure.per_s for figure in figures[who])),
+            "cpu_us": round(statistics.median(figure.cpu_us for figure in figures[who])),
         }
         for who in rivals
     }

@@ -91,7 +91,8 @@ async def flap(center: Session, proxy: TcpProxy, args: argparse.Namespace) -> No
             proxy.cut()
             await anyio.sleep(6)
 
-    await archive.submit(File.from_bytes(os.urandom(size := 5_000_000), "door.mp4"))
+    size = 5_000_000
+    await archive.submit(File.from_bytes(os.urandom(size), "door.mp4"))
     async with background(interrupt):
         started = time.monotonic()
         seconds = await wait_for(center, 1) - started
@@ -118,7 +119,8 @@ async def running(*command: str | Path, env: dict[str, str]) -> AsyncGenerator[N
 
 
 async def main(args: argparse.Namespace, folder: Path) -> None:
-    args.mbit, url = args.mbit or MBIT[args.scenario], os.environ["FOGACTORS_TEST_AMQP_URL"]
+    args.mbit = args.mbit or MBIT[args.scenario]
+    url = os.environ["FOGACTORS_TEST_AMQP_URL"]
     os.chdir(folder)
     os.environ.update(FOGACTORS_RUNTIME_DIR=str(folder / "run"), FOGACTORS_CONSOLE__PORT="0")
     servers = {"BUS__URL": "AMQP_URL", "BUS__MANAGEMENT_URL": "MANAGEMENT_URL", "STORE__URL": "REDIS_URL"}
@@ -131,7 +133,8 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
         running("run", "dlq-reaper", env=env),
     ):
         await center.bus.declare(work_topology(hub.name))
-        proxy.refusing, name = True, f"site-{os.getpid()}"
+        proxy.refusing = True
+        name = f"site-{os.getpid()}"
         add = [*FOGACTORS, "site", "add", name, "--submits", hub.name, "--address", f"127.0.0.1:{proxy.port}"]
         token = (await anyio.run_process(add, env=env)).stdout.decode().strip()
         try:

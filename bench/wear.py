@@ -54,7 +54,7 @@ async def up(service: Service, folder: Path, *options: str) -> AsyncGenerator[tu
 
 async def main(args: argparse.Namespace, folder: Path) -> None:
     def written() -> int:
-        return sum(each.io_counters().write_bytes for each in (process, *process.children(recursive=True)))
+        return sum(member.io_counters().write_bytes for member in (process, *process.children(recursive=True)))
 
     os.environ.update(FOGACTORS_RUNTIME_DIR=str(folder / "run"), FOGACTORS_CONSOLE__PORT="0")
     async with AsyncExitStack() as stack:
@@ -62,7 +62,8 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
         add = [sys.executable, "-m", "fogactors", "site", "add", "north", "--submits", "hub", "--runs", "site"]
         token = (await anyio.run_process(add, env=os.environ | {"FOGACTORS_URL": center})).stdout.decode().strip()
         process, url = await stack.enter_async_context(up(site, folder, "--join", token))
-        hub.url = hub.store = site.url = site.store = url
+        hub.url = hub.store = url
+        site.url = site.store = url
         async with hub, site:
             for task in (forwarded, local):
                 await (await task.submit("freezer", -18.5)).result(timeout=60)

@@ -40,13 +40,19 @@ It is high enough that only the declared resources limit concurrency.
 def worker_command(system: str, node: Node, scheduler: str, *, is_sized: bool) -> str:
     """Return the Python arguments that start one worker."""
     if system == "fogactors":
-        size = f"--cpu {node.cpu} --memory {node.memory_mb}" if is_sized else f"--concurrency {node.cpu}"
+        if is_sized:
+            size = f"--cpu {node.cpu} --memory {node.memory_mb}"
+        else:
+            size = f"--concurrency {node.cpu}"
         return f"-m fogactors worker sleeping_fogactors:service {size}"
     if system == "celery":
         quiet = "--without-gossip --without-mingle --without-heartbeat"
         return f"-m celery -A sleeping_celery worker --concurrency {node.cpu} {quiet}"
     resources = f"--resources millicores={node.cpu * 1000},memory_mb={node.memory_mb}"
-    size = f"--nthreads {node.cpu * DASK_THREADS_PER_CORE} {resources}" if is_sized else f"--nthreads {node.cpu}"
+    if is_sized:
+        size = f"--nthreads {node.cpu * DASK_THREADS_PER_CORE} {resources}"
+    else:
+        size = f"--nthreads {node.cpu}"
     return f"-m distributed.cli.dask_worker {scheduler} --host 127.0.0.1 --no-nanny --no-dashboard {size}"
 
 
@@ -161,11 +167,12 @@ def replay(system: str, workload: Workload, peer_python: Path) -> tuple[Workload
         fleet = Fleet(system, sys.executable if system == "fogactors" else str(peer_python), workload, stack)
         warm_up(fleet, workload)
         origin = time.monotonic()
-        while (first := len(submitted)) < len(jobs):
+        while len(submitted) < len(jobs):
+            first = len(submitted)
             time.sleep(max(origin + jobs[first].arrival_s - time.monotonic(), 0))
             now_s = time.monotonic() - origin
-            while len(submitted) < len(jobs) and (job := jobs[len(submitted)]).arrival_s <= now_s:
-                submitted.append(job._replace(arrival_s=now_s))
+            while len(submitted) < len(jobs) and jobs[len(submitted)].arrival_s <= now_s:
+                submitted.append(jobs[len(submitted)]._replace(arrival_s=now_s))
             keys += fleet.submit(submitted[first:])
         finished = fleet.wait_for(keys, time.monotonic() + DEADLINE_S)
     runs = [Run(run.node, run.started_s - origin, run.finished_s - origin) for run in finished]

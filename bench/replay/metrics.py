@@ -39,7 +39,8 @@ def lower_bound_s(workload: Workload) -> float:
     """
     throughput = sum(node.cpu * node.speed for node in workload.nodes)
     top_speed = max(node.speed for node in workload.nodes)
-    bound_s = remaining_work = 0.0
+    bound_s = 0.0
+    remaining_work = 0.0
     for job in reversed(workload.jobs):
         remaining_work += job.duration_s * job.cpu
         bound_s = max(bound_s, job.arrival_s + max(remaining_work / throughput, job.duration_s / top_speed))
@@ -60,10 +61,14 @@ def idle_slot_s(workload: Workload, runs: Sequence[Run]) -> float:
     free_mb = [node.memory_mb for node in workload.nodes]
     free_slots = sum(free_cpu)
     overdue: dict[int, Job] = {}
-    total = previous_s = 0.0
+    total = 0.0
+    previous_s = 0.0
     for now_s, kind, index in events:
         if overdue:
-            usable = _pack(overdue.values(), free_cpu, free_mb) if workload.is_sized else min(len(overdue), free_slots)
+            if workload.is_sized:
+                usable = _pack(overdue.values(), free_cpu, free_mb)
+            else:
+                usable = min(len(overdue), free_slots)
             total += max(usable, 0) * (now_s - previous_s)
         previous_s = now_s
         job = jobs[index]

@@ -92,7 +92,9 @@ class Queue:
         (self._preferred if consumer.subscription.source.is_preferred else self._others).append(consumer)
 
     def _dispatch(self) -> None:
-        while (jobs := self._requeued or self._ready) and (consumers := self._preferred or self._others):
+        while (self._requeued or self._ready) and (self._preferred or self._others):
+            jobs = self._requeued or self._ready
+            consumers = self._preferred or self._others
             consumer = consumers.popleft()
             if not consumer.is_cancelled:
                 self._simulation.send(consumer.worker.on_delivery, consumer.subscription, jobs.popleft())
@@ -110,7 +112,8 @@ class Worker:
         capacity = Capacity(Amount(node.cpu, node.memory_mb), concurrency=0 if is_sized else node.cpu)
         sources: list[Source[Entry]] = []
         for priority, (precedence, placement) in product(PRIORITIES, enumerate(simulation.placements)):
-            if least := placement.least:
+            least = placement.least
+            if least:
                 need = capacity.need(_TIERS.largest, least.cpu or None, least.memory_mb or None)
                 is_preferred = placement.always_fits(capacity.size)
             else:
@@ -184,7 +187,8 @@ class Worker:
             queue = simulation.queues[subscription.source.queue]
             if isinstance(instruction, Subscribe):
                 simulation.counts["subscriptions"] += now >= 0
-                consumer = self._consumers[subscription] = Consumer(self, subscription, subscription.prefetch)
+                consumer = Consumer(self, subscription, subscription.prefetch)
+                self._consumers[subscription] = consumer
                 simulation.after((CONSUME_ROUND_TRIPS - 0.5) * round_trip_s, queue.consume, consumer)
             elif isinstance(instruction, Unsubscribe):
                 simulation.send(queue.cancel, self._consumers[subscription])
@@ -213,7 +217,9 @@ class Simulation:
         tiers = [Placement(name) for name in _TIERS.names]
         self._routes = [placement_of(job) if workload.is_sized else tiers[0] for job in workload.jobs]
         self.placements = tiers + sorted(set(self._routes) - set(tiers), key=_size_order)
-        self.queues = {f"{priority}.{each}": Queue(self) for priority in PRIORITIES for each in self.placements}
+        self.queues = {
+            f"{priority}.{placement}": Queue(self) for priority in PRIORITIES for placement in self.placements
+        }
         self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = count()
         rng = random.Random(seed)

@@ -32,7 +32,7 @@ if LIBRARY == "fogactors":
     from fogactors import Service
 
     app = Service("bench-everyday")
-    tasks = {each: app.task(name=each.__name__)(each) for each in (noop, compute)}
+    tasks = {function: app.task(name=function.__name__)(function) for function in (noop, compute)}
 
     def submit(function):
         return app.blocking.submit(tasks[function])
@@ -52,7 +52,7 @@ elif LIBRARY.startswith("celery"):
         broker_transport_options={"confirm_publish": True},
         worker_enable_remote_control=False,
     )
-    tasks = {each: app.task(name=each.__name__)(each) for each in (noop, compute)}
+    tasks = {function: app.task(name=function.__name__)(function) for function in (noop, compute)}
 
     def submit(function):
         return tasks[function].delay()
@@ -66,9 +66,10 @@ elif LIBRARY == "dramatiq":
     from dramatiq.results import Results
     from dramatiq.results.backends import RedisBackend
 
-    dramatiq.set_broker(broker := RabbitmqBroker(url=AMQP_URL, confirm_delivery=True))
+    broker = RabbitmqBroker(url=AMQP_URL, confirm_delivery=True)
+    dramatiq.set_broker(broker)
     broker.add_middleware(Results(backend=RedisBackend(url=REDIS_URL)))
-    tasks = {each: dramatiq.actor(each, queue_name=QUEUE, store_results=True) for each in (noop, compute)}
+    tasks = {function: dramatiq.actor(function, queue_name=QUEUE, store_results=True) for function in (noop, compute)}
 
     def submit(function):
         return tasks[function].send()

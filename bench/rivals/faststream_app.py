@@ -23,4 +23,7 @@ async def submit(count: int) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(submit(int(sys.argv[1])) if len(sys.argv) > 1 else FastStream(broker).run(log_level=30))
+    if len(sys.argv) > 1:
+        asyncio.run(submit(int(sys.argv[1])))
+    else:
+        asyncio.run(FastStream(broker).run(log_level=30))

@@ -23,9 +23,9 @@ class Point(NamedTuple):
 
 def draw(panels: Mapping[str, Sequence[Point]], outage_s: tuple[float, float]) -> str:
     """Return an SVG image with one scatter plot for each title in `panels`."""
-    points = [point for each in panels.values() for point in each]
-    end_s = max(outage_s[1], *(each.at_s for each in points))
-    highest = max(1.0, *(math.log10(each.latency_s) for each in points))
+    points = [point for panel in panels.values() for point in panel]
+    end_s = max(outage_s[1], *(point.at_s for point in points))
+    highest = max(1.0, *(math.log10(point.latency_s) for point in points))
 
     def x(at_s: float) -> float:
         return round(LEFT + WIDTH * at_s / end_s, 1)
@@ -33,7 +33,7 @@ def draw(panels: Mapping[str, Sequence[Point]], outage_s: tuple[float, float]) -
     def y(decade: float) -> float:
         return round(HEIGHT * (highest - max(decade, DECADES[0])) / (highest - DECADES[0]), 1)
 
-    places = [place for place in COLORS if any(each.place == place for each in points)]
+    places = [place for place in COLORS if any(point.place == place for point in points)]
     shapes = [
         f'<text x="{LEFT + 110 * at}" y="16" style="fill:{COLORS[place]}">● {place}</text>'
         for at, place in enumerate(places)
@@ -46,7 +46,9 @@ def draw(panels: Mapping[str, Sequence[Point]], outage_s: tuple[float, float]) -
             f'<rect x="{left}" width="{right - left:.1f}" height="{HEIGHT}" fill="#8884"/>',
             f'<text x="{left + 4}" y="{HEIGHT - 4}">outage</text>',
         ]
-        for decade in (each for each in DECADES if each <= highest):
+        for decade in DECADES:
+            if decade > highest:
+                continue
             shapes.append(f'<path d="M{LEFT} {y(decade)}h{WIDTH}" stroke="#8886"/>')
             shapes.append(f'<text x="{LEFT - 6}" y="{y(decade) + 4}" text-anchor="end">{10**decade:g} s</text>')
         for at_s in range(0, int(end_s) + 1, 40 if end_s > 100 else 5):

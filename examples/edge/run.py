@@ -61,7 +61,8 @@ async def up(data: Path, service: str, *options: str) -> AsyncGenerator[str]:
     settings["EXECUTOR__PROCESSES"] = "1"  # The center keeps its data in global variables.
     env = {key: value for key, value in os.environ.items() if key != "FOGACTORS_URL"}
     env |= {f"FOGACTORS_{key}": value for key, value in settings.items()}
-    with (log := data.with_suffix(".log")).open("w") as file:
+    log = data.with_suffix(".log")
+    with log.open("w") as file:
         process = await asyncio.create_subprocess_exec(
             *FOGACTORS, "up", service, "vision:vision", "--data", data, *options, env=env, stderr=file
         )
@@ -159,7 +160,7 @@ async def analyze_photos(url: str, cable: Cable, chart: Path) -> None:
             cable.is_cut = False
             outage_s.append(time.monotonic() - started)
             await phase("the burst continues, and the uplink is restored", 1.5, 4)
-    central = sum(each.place == "center" for each in points)
+    central = sum(point.place == "center" for point in points)
     chart.write_text(draw({"Latency of each photo": points}, tuple(outage_s)))  # noqa: ASYNC240
     print(f"  {len(points) - central} photos were analyzed at north, and {central} at the center; see {chart}")
 
@@ -167,8 +168,10 @@ async def analyze_photos(url: str, cable: Cable, chart: Path) -> None:
 async def revoke(name: str, center: str, url: str) -> None:
     print(f"Revoking {name}, as if it had been stolen")
     await run(center, "site", "remove", name)
-    while "removed" not in (error := (await read_uplink(url)).get("error", "")):
-        pass
+    error = ""
+    while "removed" not in error:
+        uplink = await read_uplink(url)
+        error = uplink.get("error", "")
     print(f"  {name} reports: {error.partition(':')[0]}")
     print(await run(center, "site", "list"))
 
@@ -185,7 +188,8 @@ async def main(folder: Path, chart: Path) -> bool:
 
         async def enroll(name: str, port: int) -> str:
             options = "--runs", "site", "--submits", "hub", "--submits", "vision", "--address", f"127.0.0.1:{port}"
-            (token := folder / f"{name}.token").write_text(await run(center, "site", "add", name, *options))
+            token = folder / f"{name}.token"
+            token.write_text(await run(center, "site", "add", name, *options))
             return await stack.enter_async_context(
                 up(folder / name, "edge:site", "--join", str(token), "--concurrency", "1")
             )
@@ -212,7 +216,7 @@ async def main(folder: Path, chart: Path) -> bool:
 
 
 if __name__ == "__main__":
-    for variable in [each for each in os.environ if each.startswith("FOGACTORS_")]:
+    for variable in [name for name in os.environ if name.startswith("FOGACTORS_")]:
         del os.environ[variable]  # Do not use a broker that is configured in the environment.
     with TemporaryDirectory() as directory:
         os.environ["FOGACTORS_RUNTIME_DIR"] = directory

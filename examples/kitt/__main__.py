@@ -62,7 +62,7 @@ async def brain(settings: Settings) -> None:
             await bus.publish("brain.print.requested", job)
         papers = await handle.result(timeout=STARTS_S)
         names.say(f"brain: task {handle[:8]} found {len(papers['papers'])} papers")
-        wait_s = next(each.message_ttl_s for each in settings.queues if each.name == names.RETRY)
+        wait_s = next(queue.message_ttl_s for queue in settings.queues if queue.name == names.RETRY)
         wanted = {"print_1 is printed", "print_2 has failed", "print_3 is printed", "3 papers on print failures"}
         if wait_s <= PATIENT_S:
             wanted.add("print_2 is printed")

@@ -16,7 +16,8 @@ MARGIN = 24
 
 
 def jpeg(image: Image.Image, name: str) -> File:
-    image.save(buffer := BytesIO(), "JPEG", quality=88)
+    buffer = BytesIO()
+    image.save(buffer, "JPEG", quality=88)
     return File.from_bytes(buffer.getvalue(), name)
 
 
@@ -48,5 +49,5 @@ def contact_sheet(thumbnails: list[Outcome[File]], names: list[str]) -> File:
 def album(paths: Iterable[Path]) -> Flow[File]:
     """Return the flow that makes a contact sheet. A file that is not an image does not fail the flow."""
     files = [File(path) for path in paths]
-    sheet = contact_sheet.partial(names=[each.name for each in files])
-    return gather((thumbnail.call(each) for each in files), into=sheet, errors="return")
+    sheet = contact_sheet.partial(names=[file.name for file in files])
+    return gather((thumbnail.call(file) for file in files), into=sheet, errors="return")

@@ -44,7 +44,8 @@ async def upload(request: Request) -> Response:
 
 async def sheet(request: Request) -> Response:
     """Submit the album's photos, and reply with the contact sheet."""
-    if not (paths := sorted(folder_of(request).glob("*/*"))):
+    paths = sorted(folder_of(request).glob("*/*"))
+    if not paths:
         return PlainTextResponse("Upload a photo first.", 404)
     try:
         handle = await album(paths).submit()

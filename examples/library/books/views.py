@@ -21,7 +21,10 @@ class UploadForm(forms.Form):
 
 
 def upload(request: HttpRequest) -> HttpResponse:
-    form = UploadForm(request.POST, request.FILES) if request.method == "POST" else UploadForm()
+    if request.method == "POST":
+        form = UploadForm(request.POST, request.FILES)
+    else:
+        form = UploadForm()
     if not form.is_valid():
         return render(request, "books/upload.html", {"form": form})
     file = form.cleaned_data["file"]
