@@ -114,4 +114,4 @@ async def browsing(url: str):
         page.on("console", lambda line: "Content Security Policy" in line.text and wrong.append(line.text))
         page.on("request", lambda request: request.url.startswith(url) or wrong.append(request.url))
         yield page
-        assert not wrong
+        assert not wrong, wrong
