@@ -59,7 +59,6 @@ if TYPE_CHECKING:
     from fogactors.service.default import default_service
     from fogactors.service.service import Service
     from fogactors.tasks.client.handle import Handle
-    from fogactors.tasks.client.submitter import Submitter
     from fogactors.tasks.client.tracker import Cancellation, TaskStatus
     from fogactors.tasks.middleware import Execution, Failure, Middleware, Outgoing, add_middleware, remove_middleware
     from fogactors.tasks.payloads.client import Transfer, track_transfers
@@ -99,7 +98,6 @@ __all__ = [
     "RetryableError",
     "Service",
     "Skip",
-    "Submitter",
     "TaskCall",
     "TaskStatus",
     "UplinkStatus",
@@ -188,7 +186,6 @@ _EXPORTS = {
     "tasks.payloads.client": ("Transfer", "track_transfers"),
     "tasks.payloads.file": ("File",),
     "tasks.client.handle": ("Handle",),
-    "tasks.client.submitter": ("Submitter",),
     "tasks.client.tracker": ("Cancellation", "TaskStatus"),
     "tasks.middleware": ("Execution", "Failure", "Middleware", "Outgoing", "add_middleware", "remove_middleware"),
     "tasks.process.setup": ("preload",),

@@ -315,14 +315,6 @@ def test_headers_reach_tasks_of_submit_each(install):
         assert [handle.result(timeout=30) for handle in shop.blocking.submit_each(in_loop).values()] == ["ada"]
 
 
-def test_submit_hook_can_reject_messages_of_the_compatibility_client(install):
-    install(Tenants())
-    with blocking.MessageQueueClient(url="memory://") as client, as_tenant("banned"):
-        for publish in (client.publish_event, client.publish_task):
-            with pytest.raises(PermissionError):
-                publish("orders", {})
-
-
 @pytest.mark.system
 @pytest.mark.asyncio
 async def test_submit_hook_runs_in_the_child_process_and_not_again_in_the_worker(install):

@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 
-from fogactors import Durable, Flow, Service, Skip, Submitter, TaskFailure, chain, gather, query
+from fogactors import Durable, Flow, Service, Skip, TaskFailure, chain, gather, query
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import RemoteError, StoreRejected
 from fogactors.features.actors import timers
 from fogactors.features.actors.events import ActorBlocked
 from fogactors.ops.actors import plan_removal, remove
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.events import TaskStarted
 from fogactors.wire.ids import FLOW
 from tests.support.polling import eventually

@@ -9,13 +9,14 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from fogactors import Flow, FlowFailure, Outcome, Submitter, chain, gather, task
+from fogactors import Flow, FlowFailure, Outcome, chain, gather, task
 from fogactors.embedded.broker.client import MemoryBus
 from fogactors.embedded.store.registry import local_store
 from fogactors.errors import FogError
 from fogactors.features.client import CLIENT_HOOKS
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.features.flows.submit import FlowSubmitter
+from fogactors.tasks.client.submitter import Submitter
 from fogactors.testing import run_virtual
 from fogactors.util.timings import Timings
 from tests.support.crash import Mortal

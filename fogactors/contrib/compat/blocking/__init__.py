@@ -4,7 +4,6 @@ Methods block, and handlers are synchronous functions that run in threads. Each 
 the same name, which runs on an event loop in a background thread. See docs/reference/messaging.md.
 """
 
-from fogactors.contrib.compat.blocking.client import MessageQueueClient
 from fogactors.contrib.compat.blocking.events import BlockingSubscription as Subscription
 from fogactors.contrib.compat.blocking.events import EventBus
 from fogactors.contrib.compat.blocking.program import run
@@ -36,7 +35,6 @@ __all__ = [
     "correlation_id",
     "run",
     # The following names support programs written for the older messaging library.
-    "MessageQueueClient",
     "Task",
     "TaskStatus",
 ]

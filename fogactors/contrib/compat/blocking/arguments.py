@@ -6,6 +6,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, TypeVar
 
+from fogactors.errors import ConfigError
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -39,3 +41,12 @@ def also_accepts(*positional: str, **aliases: str) -> Callable[[F], F]:
         return wrapper
 
     return decorate
+
+
+def check_durable(name: str, durable: bool) -> None:
+    """Raise `ConfigError` unless the queue has a name and is durable."""
+    if not name or not durable:
+        raise ConfigError(
+            f"cannot declare queue {name!r}: replicated queues require a name and durable=True; "
+            "for a temporary event subscription, use subscribe(..., group=None)"
+        )

@@ -10,15 +10,12 @@ For example::
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import dataclass
-from functools import cached_property
-from itertools import count
 from typing import Any, Final, Protocol, TypeVar, Unpack
 
-from fogactors.contrib.compat.blocking.arguments import also_accepts
-from fogactors.contrib.compat.blocking.client import MessageQueueClient, check_durable
+from fogactors.contrib.compat.blocking.arguments import also_accepts, check_durable
 from fogactors.contrib.compat.blocking.program import broker_url, program_name
 from fogactors.errors import ConfigError, UsageError
 from fogactors.features.messaging.event import GROUP_LIMIT, Event, check_pattern, group_queue
@@ -110,11 +107,6 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         self._subscriptions = []
         return copy(self._bus)
 
-    @cached_property
-    def client(self) -> MessageQueueClient:
-        """A low-level client that shares this object's connection."""
-        return MessageQueueClient(self.url, owner=self, events_exchange=self.exchange)
-
     @also_accepts("event_type", "data", "correlation_id")
     def publish(
         self,
@@ -187,16 +179,15 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         check_can_consume("subscribe")
         if group == "" and options.get("queue") is None:
             group = self._default_group
-            active = {each.queue: each for each in self._subscriptions}
+            active = {subscription.queue: subscription for subscription in self._subscriptions}
             first = queue_name or group_queue(group, pattern)
             if queue_name or first in active:
-                names = (first if number == 1 else f"{first}:{number}" for number in count(1))
-                queue = next(name for name in names if name not in active or active[name].inner.handler == handler)
-                self.client.declare_queue(queue)
-                self.client.bind_queue(queue, self.exchange, pattern)
+                queue = _queue_for(handler, first, active)
+                self._bind_queue(queue, pattern)
                 if queue in active:
                     return active[queue]
-                group, options["queue"] = None, queue
+                group = None
+                options["queue"] = queue
         elif queue_name:
             raise ConfigError(f"queue_name={queue_name!r} cannot be combined with group= or queue=")
         inner = self.ask(
@@ -205,6 +196,14 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         subscription = BlockingSubscription(self, inner)
         self._subscriptions.append(subscription)
         return subscription
+
+    def _bind_queue(self, name: str, pattern: str) -> None:
+        """Bind a queue to a pattern. Declare the queue first, unless it already exists with any arguments."""
+        queue = Topology(queues=(Queue(name),))
+        if self.ask(lambda bus: bus.session.bus.check(queue)):  # `check` returns what is missing.
+            self.ask(lambda bus: bus.session.bus.declare(queue, policies_as_arguments=True))
+        binding = Topology(bindings=(Binding(self.exchange, pattern, name),))
+        self.ask(lambda bus: bus.session.bus.declare(binding))
 
     def unsubscribe(self, subscription: BlockingSubscription, *, forget: bool = False) -> None:
         """Stop a subscription. See `fogactors.EventBus.unsubscribe`.
@@ -264,6 +263,16 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             await bus.unsubscribe_all()
 
         self._serve("start_consuming", check, stop)
+
+
+def _queue_for(handler: Callable[..., Any], first: str, active: Mapping[str, BlockingSubscription]) -> str:
+    """Return the first of the queues `first`, `first:2`, `first:3` and so on that no other handler consumes."""
+    queue = first
+    number = 1
+    while queue in active and active[queue].inner.handler != handler:
+        number += 1
+        queue = f"{first}:{number}"
+    return queue
 
 
 def check_plain(handler: Callable[..., Any]) -> None:

@@ -23,14 +23,13 @@ from typing import Any, Final, TypeVar, overload
 from fogactors import errors
 from fogactors.bus.base import CONNECT_TIMEOUT_S
 from fogactors.contrib.compat.blocking.arguments import also_accepts
-from fogactors.contrib.compat.blocking.client import ClientMixin
 from fogactors.contrib.compat.blocking.events import check_plain
 from fogactors.contrib.compat.blocking.program import broker_url, program_name
 from fogactors.features.messaging.rpc_client import RPCClient as AsyncRPCClient
 from fogactors.features.messaging.rpc_server import RPCServer as AsyncRPCServer
 from fogactors.features.messaging.rpc_server import RPCServerOptions
 from fogactors.features.messaging.session import Session
-from fogactors.service.blocking.facade import options_of
+from fogactors.service.blocking.facade import Facade, options_of
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.topology import RPC
 
@@ -55,7 +54,7 @@ class CallTimeout(errors.CallTimeout, TimeoutError):
 
 @also_accepts("url", "service", rabbitmq_url="url", queue_name="service")
 @dataclass(eq=False, repr=False)
-class RPCServer(ClientMixin[Session], RPCServerOptions):
+class RPCServer(Facade[Session], RPCServerOptions):
     """The synchronous version of `fogactors.RPCServer`, which exposes one function for other programs to call.
 
     Call `register_handler` and then `start`. The constructor also accepts the keyword arguments in `RPCServerOptions`.
@@ -134,7 +133,7 @@ class RPCServer(ClientMixin[Session], RPCServerOptions):
 
 @also_accepts("url", rabbitmq_url="url")
 @dataclass(eq=False, repr=False)
-class RPCClient(ClientMixin[AsyncRPCClient]):
+class RPCClient(Facade[AsyncRPCClient]):
     """The synchronous version of `fogactors.RPCClient`.
 
     Use it as a context manager: `with RPCClient(url) as client`. Threads can share a client without blocking each

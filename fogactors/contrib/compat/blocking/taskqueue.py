@@ -18,13 +18,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, Unpack
 
-from fogactors.contrib.compat.blocking.arguments import also_accepts
-from fogactors.contrib.compat.blocking.client import ClientMixin, check_durable
+from fogactors.contrib.compat.blocking.arguments import also_accepts, check_durable
 from fogactors.contrib.compat.blocking.events import check_plain
 from fogactors.contrib.compat.blocking.program import broker_url
 from fogactors.contrib.compat.taskqueue import HandlerOptions, QueueTask, TaskQueueOptions, check_task_type
 from fogactors.contrib.compat.taskqueue import TaskQueue as AsyncTaskQueue
-from fogactors.service.blocking.facade import like, options_of
+from fogactors.service.blocking.facade import Facade, like, options_of
 from fogactors.service.blocking.handle import BlockingHandle
 from fogactors.tasks.times import DRAIN_S
 from fogactors.util.durations import Duration
@@ -35,7 +34,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @also_accepts("url", "name", "exchange", rabbitmq_url="url", queue_name="name")
 @dataclass(eq=False, repr=False)
-class TaskQueue(ClientMixin[AsyncTaskQueue], TaskQueueOptions):
+class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
     """The synchronous version of `fogactors.TaskQueue`.
 
     Call `submit` to add tasks, or `register_handler` and then `start_worker` to run them. The constructor also accepts

@@ -2,23 +2,12 @@
 
 import json
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
-from pika import BasicProperties
 
-from fogactors.contrib.compat.blocking import (
-    Event,
-    EventBus,
-    MessageQueueClient,
-    RPCClient,
-    RPCServer,
-    Task,
-    TaskQueue,
-    TaskStatus,
-)
-from fogactors.errors import CallTimeout, ConfigError, NoSuchService, QueueMissing, Unroutable, UsageError
+from fogactors.contrib.compat.blocking import Event, EventBus, RPCClient, RPCServer, Task, TaskQueue, TaskStatus
+from fogactors.errors import CallTimeout, NoSuchService, UsageError
 from tests.contrib.compat.blocking.support import DEADLINE_S, Heard, Worker, word
 from tests.support.errors import raises
 from tests.support.polling import eventually_sync
@@ -27,25 +16,6 @@ from tests.support.polling import eventually_sync
 @pytest.fixture
 def name() -> str:
     return word()
-
-
-@pytest.fixture
-def client(backend) -> Iterator[MessageQueueClient]:
-    with MessageQueueClient(url=backend.url, connection_name="test") as client:
-        yield client
-
-
-def receive(client: MessageQueueClient, queue: str, settle=lambda channel, tag: channel.basic_ack(delivery_tag=tag)):
-    """Consume one message and return its method, properties and decoded body."""
-    received = []
-
-    def callback(channel, method, properties, body):
-        received.extend((method, properties, json.loads(body)))
-        settle(channel, method.delivery_tag)
-        channel.stop_consuming()
-
-    Worker(client.consume, queue, callback).end()
-    return received
 
 
 def run_tasks(queue: TaskQueue, count: int) -> list[Task]:
@@ -71,17 +41,6 @@ def test_records_survive_a_json_round_trip(record):
 def test_passing_both_url_and_rabbitmq_url_raises_type_error():
     with raises(TypeError, "url"):
         EventBus("memory://", rabbitmq_url="memory://")
-
-
-@pytest.mark.parametrize(
-    ("kind", "args"), [(EventBus, ()), (TaskQueue, ("tasks",)), (RPCServer, ("rpc",)), (RPCClient, ())]
-)
-def test_client_attribute_shares_its_owners_connection(kind, args, name):
-    owner = kind(f"memory://{name}", *args)
-    owner.client.declare_queue(name)
-    assert owner.is_connected
-    owner.client.disconnect()
-    assert not owner.is_connected
 
 
 def test_handler_receives_task_with_legacy_attributes(backend, name):
@@ -153,86 +112,8 @@ def test_prefetch_count_limits_concurrent_requests(backend, name):
     serving.end()
 
 
-def test_message_reaches_a_bound_queue_with_its_properties(client, name):
-    client.declare_exchange(name)
-    client.declare_queue(name)
-    client.bind_queue(name, name, "a.*")
-    client.publish(name, "a.b", {"n": 1}, BasicProperties(delivery_mode=2, correlation_id="c", expiration="600000"))
-    method, properties, body = receive(client, name)
-    assert (method.routing_key, properties.correlation_id, body) == ("a.b", "c", {"n": 1})
-
-
-def test_publishing_unroutable_message_raises_error(client, name):
-    client.declare_exchange(name)
-    with pytest.raises(Unroutable):
-        client.publish(name, "a", {}, mandatory=True)
-    with pytest.raises(QueueMissing):
-        client.publish("", name, {})
-
-
-def test_unsupported_options_are_rejected(name):
-    client = MessageQueueClient("memory://")
-    with pytest.raises(ConfigError, match="headers"):
-        client.publish("", name, {}, BasicProperties(headers={"a": 1}))
-    with pytest.raises(ConfigError, match="x-unknown"):
-        client.declare_queue(name, arguments={"x-unknown": 1})
-
-
-def test_queue_arguments_configure_dead_lettering(client, name):
-    client.declare_queue(f"{name}.dead")
-    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": f"{name}.dead", "x-max-priority": 10}
-    client.declare_queue(name, arguments=arguments)
-    client.publish("", name, 1)
-    receive(client, name, lambda channel, tag: channel.basic_nack(tag, requeue=False))
-    assert receive(client, f"{name}.dead")[2] == 1
-
-
-def test_callback_error_propagates_and_requeues_the_message(client, name):
-    client.declare_queue(name)
-    client.publish("", name, 1)
-    with pytest.raises(ZeroDivisionError):
-        receive(client, name, lambda *_: 1 / 0)
-    assert receive(client, name)[0].redelivered
-
-
-def test_consume_survives_a_reconnect_and_stops_on_disconnect(backend, client, name):
-    bodies = Heard()
-    client.declare_queue(name)
-    client.publish("", name, 1)
-    consumer = Worker(client.consume, name, lambda *args: bodies.add(args[3]))
-    bodies.wait(1)
-    backend.cut()
-    assert bodies.wait(2) == [b"1", b"1"]
-    client.disconnect()
-    consumer.end()
-
-
-def test_publish_event_reaches_event_bus_subscribers(backend, client, name):
-    events = Heard()
-    with EventBus(backend.url, "a") as bus:
-        bus.subscribe(f"{name}.#", events.add)
-        client.publish_event(f"{name}.done", {"n": 1}, event_type="status_update")
-        [event] = events.wait(1)
-    assert (event.event_type, event.data) == ("status_update", {"n": 1})
-
-
-def test_publish_task_reaches_a_task_queue_worker(backend, client, name):
-    submitted = {client.publish_task(name, {}, "work", priority): priority for priority in (1, 9)}
-    with TaskQueue(backend.url, name) as queue:
-        assert {task.task_id: task.priority for task in run_tasks(queue, 2)} == submitted
-
-
-def test_publish_task_reaches_a_plain_queue(client, name):
-    client.declare_queue(name)
-    task_id = client.publish_task(name, {"n": 1})
-    task = Task.from_dict(receive(client, name)[2])
-    assert (task.task_id, task.task_type, task.data) == (task_id, name, {"n": 1})
-
-
-def test_size_and_purge_cover_all_priorities(backend, client, name):
+def test_size_covers_all_priorities(backend, name):
     with TaskQueue(backend.url, name) as queue:
         for priority in (1, 5, 9):
             queue.submit("work", {}, priority)
-        eventually_sync(lambda: client.get_queue_size(name) == queue.get_queue_size() == 3, "three queued tasks")
-        client.purge_queue(name)
-        eventually_sync(lambda: queue.get_queue_size() == 0, "an empty queue")
+        eventually_sync(lambda: queue.get_queue_size() == 3, "three queued tasks")
