@@ -670,13 +670,12 @@ class TaskDef(Generic[P, R]):
         except Exception as error:  # Reading a property of an argument may raise any exception.
             raise TaskArgumentError(f"task {self.name}: per={'.'.join(self.limit.per)!r}: {reason(error)}") from error
 
-    def bind(self, task: TaskMessage, decoded: Decoded | None = None) -> Decoded:
+    def bind(self, task: TaskMessage) -> Decoded:
         """Return the `(args, kwargs)` for one attempt, including the injected context and resources.
 
-        `decoded` is the result of `decode_args`, if the caller has it. Raises `TaskArgumentError` if the arguments
-        cannot be decoded.
+        Raises `TaskArgumentError` if the arguments cannot be decoded.
         """
-        args, kwargs = decoded or self.decode_args(task.args)
+        args, kwargs = self.decode_args(task.args)
         if self.contexts:
             kwargs.update(self._context_arguments(AttemptInfo.of(task), None))
         if self._uses:

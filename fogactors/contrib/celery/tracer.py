@@ -53,7 +53,7 @@ class CeleryTask(SyncTaskDef[..., str]):
             return max(LEGACY_TIME_LIMIT_S, self.settings.time_limit or 0)
         return super().time_limit_of(task)
 
-    def bind(self, task: TaskMessage, decoded: Decoded | None = None) -> Decoded:
+    def bind(self, task: TaskMessage) -> Decoded:
         return self.fill(task.args, AttemptInfo.of(task))
 
     def fill(

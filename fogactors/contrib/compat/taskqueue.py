@@ -649,8 +649,8 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
             text = f"task {self.name}: the data does not match handler {self.qualname}: {reason(error)}"
             raise TaskArgumentError(text) from error
 
-    def bind(self, task: TaskMessage, decoded: Decoded | None = None) -> Decoded:
-        (data,), _ = decoded or self.decode_args(task.args)
+    def bind(self, task: TaskMessage) -> Decoded:
+        (data,), _ = self.decode_args(task.args)
         given = QueueTask(
             task.name,
             data,

@@ -143,8 +143,6 @@ class SharedBudget(Budget):
     def offer(self, idle: Amount, want: Want | None) -> None:
         if self._is_recalled:
             self._hand_back(idle, want)
-        elif want is self._want is None and self.owned == self.size:
-            pass  # This is the common case, in which there is nothing to report.
         elif want is not None and self._local.fits(want.need) and self.owned.fits(want.need):
             self._hand_back(NONE, None)
         else:

@@ -100,8 +100,6 @@ BUSY_PER_S: Final = 2000
 
 The overhead of one store request is about the cost of storing ten results.
 """
-UNAWAITED_COLLECT_S: Final = 0.02
-"""The time in seconds for which to batch results that no caller waits for. See `_can_wait`."""
 PIN_AFTER: Final = 2
 """The number of republishes after which a full worker keeps a task instead of returning it to the broker.
 
@@ -579,9 +577,8 @@ class TierExecutor(Actor[Any]):
         """Record successful results in batches. Results that arrive during one request form the next batch."""
         is_busy = self._state.rate > BUSY_PER_S
         while self._succeeded:
-            is_unawaited = all(_can_wait(held) for held, _ in self._succeeded)
-            if (is_busy or is_unawaited) and len(self._succeeded) < RESULT_BATCH:
-                await asyncio.sleep(UNAWAITED_COLLECT_S if is_unawaited else COLLECT_S)
+            if is_busy and len(self._succeeded) < RESULT_BATCH:
+                await asyncio.sleep(COLLECT_S)
             batch, self._succeeded = _split_batch(self._succeeded)
             is_cut = len(batch) < RESULT_BATCH and bool(self._succeeded)
             await self._record_batch(batch)
@@ -739,15 +736,6 @@ class TierExecutor(Actor[Any]):
             await self._drained.wait()
             if self._bus.is_open:  # Let the remaining jobs advance their flows.
                 await self._jobs.wait_idle(KILL_S)
-
-
-def _can_wait(held: HeldTask) -> bool:
-    """Return whether storing a task's result later would delay neither a caller nor the next task.
-
-    The caller of a task with a `submission` reads the outcome from its own system, such as Celery's result backend.
-    """
-    source = held.subscription.source
-    return held.task.submission is not None and source.settling < source.lookahead / 2
 
 
 def _split_batch(

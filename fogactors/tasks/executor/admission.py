@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from types import NoneType
 from typing import Any, Final
 
 from msgspec import Struct
@@ -19,9 +18,8 @@ from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext, ExecutorHooks
 from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch, Outcome, TooLarge
 from fogactors.tasks.executor.sources import QueueConsumer
-from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.retry import close_enough
-from fogactors.tasks.task import Decoded, Registry, TaskDecorator, TaskDef
+from fogactors.tasks.task import Registry, TaskDecorator, TaskDef
 from fogactors.tasks.times import delay_error, longest_s, time_limit_error
 from fogactors.tasks.unknown import duration
 from fogactors.wire.calls import brief, error_info
@@ -32,9 +30,6 @@ from fogactors.wire.topology import delayed_s
 
 GROWTH_BYTES: Final = 1024
 """The allowance in bytes for the counters, timestamp and origin that are added to a message when it is republished."""
-REUSABLE_BYTES: Final = 4096
-"""The maximum size of the arguments that a waiting task also keeps in decoded form, in bytes."""
-_SCALARS: Final = frozenset((NoneType, bool, int, float, str))
 
 
 @TaskDecorator(Registry())(name="unknown")
@@ -108,17 +103,13 @@ class Admission:
         if definition.binary:  # Schedules and other clients do not set this field.
             task.binary = definition.binary
         outcome: Outcome | None = None
-        arguments = None
         if definition is UNKNOWN_TASK:
             outcome = Mismatch("")
         elif (detail := time_limit_error(limit_s, self._longest_s)) is not None:
             # With this time limit, the broker would redeliver the task before each run could finish.
             raise TaskDefinitionError(detail)
-        elif not is_step and not has_references(task.args):  # Step inputs and payloads are fetched later.
-            try:
-                arguments = _if_reusable(definition.decode_args(task.args), len(task.args))
-            except BaseException:  # Only a mismatch is handled here. The attempt reports other errors.
-                outcome = Mismatch(detail) if (detail := definition.mismatch(task.args)) else None
+        elif not is_step and (detail := definition.mismatch(task.args)):  # A step's input is fetched later.
+            outcome = Mismatch(detail)
         is_process = definition.mode == "process"
         if task.cpu is None and task.memory_mb is None and not is_process:
             amount = self._shares[tier]
@@ -145,7 +136,6 @@ class Admission:
             outcome=outcome,
             task=task,
             definition=definition,
-            arguments=arguments,
             hooks=hooks,
             delivery=delivery,
             since=now,
@@ -185,16 +175,6 @@ class Admission:
 
 
 _REASONS: Final[dict[type[Exception], Reason]] = {UnknownTask: "unknown_task", WorkerLost: "worker_lost"}
-
-
-def _if_reusable(decoded: Decoded, size: int) -> Decoded | None:
-    """Return decoded arguments if the attempt can use them instead of decoding them again.
-
-    Only scalars qualify. Other values need many times the memory of their JSON, and may have validators or default
-    factories, which must run in the task's context.
-    """
-    args, kwargs = decoded
-    return decoded if size <= REUSABLE_BYTES and _SCALARS.issuperset(map(type, (*args, *kwargs.values()))) else None
 
 
 def now_of(task: TaskMessage, now: datetime, clock: Clock) -> datetime:

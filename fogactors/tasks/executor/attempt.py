@@ -12,7 +12,6 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from types import NoneType
 from typing import Any, Final, cast
 
 from msgspec import Raw
@@ -62,7 +61,6 @@ from fogactors.wire.ids import node_of
 from fogactors.wire.messages import ErrorInfo, Reason, TaskMessage
 
 _NULL: Final = Raw(b"null")
-_RETURNED_NONE: Final = Succeeded(_NULL)
 _FLOWS: Final = (Work, Outline)
 
 
@@ -129,7 +127,6 @@ class Attempt:
         task = held.task
         definition = held.definition
         limit_s = held.limit_s
-        decoded, held.arguments = held.arguments, None  # `bind` adds the context and resources to them.
         join(task.correlation_id or task.id, task.id, task.traceparent)
         policy = definition.settings.retry
         is_in_user_code = False
@@ -138,18 +135,16 @@ class Attempt:
             if definition.mode == "process":
                 return await self._in_process(held, slot)
             is_in_user_code = True  # Decoding the arguments runs the user's validators.
-            if decoded is None and has_references(task.args):  # Decoding a large value must not block the event loop.
+            if has_references(task.args):  # Decoding a large value must not block the event loop.
                 args, kwargs = await run_local(
                     sum(each.size for each in find_references(task.args) if each.kind != "file"), definition.bind, task
                 )
             else:
-                args, kwargs = definition.bind(task, decoded)
+                args, kwargs = definition.bind(task)
             fn = partial(_outlined, definition) if thread and definition.returns_flow else definition.fn
-            call = partial(fn, *args, **kwargs) if args or kwargs else fn
+            call = partial(fn, *args, **kwargs)
             returned = await invoke(call, "", limit_s, self.limits, held.interceptor, thread)
             is_in_user_code = False
-            if returned is None and definition.returns in (NoneType, Any):
-                return _RETURNED_NONE
             if isinstance(returned, _FLOWS):
                 returned = definition.outline(cast("object", returned))
                 if isinstance(returned, Outline):

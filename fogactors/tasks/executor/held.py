@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from fogactors.tasks.executor.hooks import ExecutorHooks
     from fogactors.tasks.interception import Interceptor
     from fogactors.tasks.output import Tail
-    from fogactors.tasks.task import Decoded, TaskDef
+    from fogactors.tasks.task import TaskDef
 
 
 class HeldTask(Entry, kw_only=True):
@@ -32,7 +32,6 @@ class HeldTask(Entry, kw_only=True):
     Attributes:
         task: The decoded message.
         definition: The task's function and options.
-        arguments: The decoded arguments if they are small scalars, kept from admission until the attempt starts.
         hooks: The hooks of the features that the task uses. A plain task has none.
         delivery: The most recent delivery of the message.
         since: When the task was delivered, on the event loop's clock.
@@ -56,7 +55,6 @@ class HeldTask(Entry, kw_only=True):
 
     task: TaskMessage
     definition: TaskDef[..., Any]
-    arguments: Decoded | None = None
     hooks: Sequence[ExecutorHooks] = ()
     delivery: Delivery
     since: float

@@ -74,8 +74,7 @@ class Jobs:
     def start(self, work: Coroutine[Any, Any, None], name: str | None = None) -> Job:
         """Start a job that runs a coroutine."""
         guarded = cast("Coroutine[Any, Any, None]", _GuardedCoroutine(work))
-        # This is a microsecond faster than uvloop's `create_task`.
-        job = asyncio.Task(guarded, loop=self.loop, name=name, context=self._context.copy())
+        job = self.loop.create_task(guarded, name=name, context=self._context.copy())
         self._jobs.add(job)
         job.add_done_callback(self._finished)
         return job

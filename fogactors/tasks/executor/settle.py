@@ -430,7 +430,7 @@ class Settler:
 
     def _result(self, held: HeldTask, state: TaskState, done: Succeeded | None = None) -> TaskResult:
         task = held.task
-        result = TaskResult(  # CPython passes up to 15 keyword arguments without building a dictionary.
+        result = TaskResult(
             task_id=task.id,
             name=task.name,
             state=state,
@@ -445,9 +445,9 @@ class Settler:
             finished=held.finished or self._config.now(),
             correlation_id=task.correlation_id,
             traceparent=task.traceparent,
+            submission=task.submission,
             result_ttl=task.result_ttl,
         )
-        result.submission = task.submission
         if done is not None and done.flow_id:
             result.code = "returned_flow"
             result.see = done.flow_id

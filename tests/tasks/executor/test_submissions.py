@@ -1,5 +1,7 @@
 """Tests for tasks that have a `submission`. Like Celery tasks, several of them may share a task ID."""
 
+from functools import partial
+
 import anyio
 import pytest
 from msgspec import Raw
@@ -54,9 +56,10 @@ async def test_results_are_batched_only_if_the_task_may_rerun(monkeypatch):
 
     monkeypatch.setattr(Store, "record_new", record)
     async with fog(registry=registry) as system:
-        for number in range(count):
-            await system.submitter.submit_raw((short if number % 10 else once).name, Raw(b"{}"), submission="a")
-            await anyio.sleep(0.002)
+        async with anyio.create_task_group() as burst:
+            for number in range(count):
+                name = (short if number % 10 else once).name
+                burst.start_soon(partial(system.submitter.submit_raw, name, Raw(b"{}"), submission="a"))
         await system.recorder.wait_for(TaskFinished, count=count)
     assert len(batches) < count / 2
     assert [each for each in batches if once.name in each] == [[once.name]] * (count // 10)
