@@ -117,8 +117,9 @@ function followUpdates(button, status) {
   connect();
 }
 
-addEventListener("resize", drawCharts);
+// The chart library is deferred, so nothing may draw a chart before this event.
 addEventListener("DOMContentLoaded", () => {
+  addEventListener("resize", drawCharts);
   offerTheme(document.getElementById("theme"));
   const pause = document.getElementById("pause");
   if (pause) followUpdates(pause, document.getElementById("updates"));
