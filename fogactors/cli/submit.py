@@ -173,7 +173,7 @@ async def _submit(settings: Settings, submit: Callable[[Submitter], Awaitable[Ha
         program.submitter() as submitter,
         move_on_when(stopping.event.wait),
     ):
-        return await _report(submit(submitter), submitter, output)
+        return await _report(submit(submitter), submitter.results, output)
     print_stderr("stopped before the task finished")
     return stopping.code or EXIT_FAILED
 

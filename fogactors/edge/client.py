@@ -30,6 +30,7 @@ from fogactors.errors import (
 from fogactors.store import Store
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import check_key
+from fogactors.tasks.client.reader import ResultReader
 from fogactors.tasks.client.submitter import Submitter
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
 from fogactors.tasks.client.waiters import Waiter
@@ -181,12 +182,8 @@ class SiteTracker(OffloadTracker):
         return local if task_id.endswith(FLOW) and central.state == "cancelled" else central
 
 
-class SiteSubmitter(Submitter):
-    """A submitter that publishes tasks to the site's broker. Its arguments are the same as for `Submitter`."""
-
-    def __init__(self, bus: Bus, store: Store, tiers: Tiers, hooks: ClientHooks, **options: Any) -> None:
-        options["history"] = False  # The site's history would list the task as queued forever.
-        super().__init__(bus, store, tiers, hooks, tracker=_CentralTracker, **options)
+class _CentralResultReader(ResultReader):
+    """A reader whose polls also ask the inbox to fetch the missing results from the center."""
 
     async def _wake_finished(self, waiters: list[Waiter]) -> list[Waiter]:
         found = await super()._wake_finished(waiters)
@@ -196,6 +193,14 @@ class SiteSubmitter(Submitter):
             except BusUnavailable as error:
                 raise StoreUnavailable(str(error)) from None  # The waiters' timeouts then mention the uplink.
         return found
+
+
+class SiteSubmitter(Submitter):
+    """A submitter that publishes tasks to the site's broker. Its arguments are the same as for `Submitter`."""
+
+    def __init__(self, bus: Bus, store: Store, tiers: Tiers, hooks: ClientHooks, **options: Any) -> None:
+        options["history"] = False  # The site's history would list the task as queued forever.
+        super().__init__(bus, store, tiers, hooks, tracker=_CentralTracker, reader=_CentralResultReader, **options)
 
     async def _publish_once(self, task: TaskMessage) -> str:
         if task.unique_until in (None, "window"):

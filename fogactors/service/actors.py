@@ -146,7 +146,7 @@ class TurnLink:
             async with sending(task, task.origin or ""):
                 await self._link.submitter.store_payloads(task)
                 self._turn.publish(self._service, task.id, task, self._holder)
-            handles.append(Handle(task.id, call.task, self._link.submitter, name=task.name))
+            handles.append(Handle(task.id, call.task, self._link.submitter.results, name=task.name))
         return handles
 
     async def submit_flow(self, flow: Flow[Any]) -> str:

@@ -147,7 +147,7 @@ async def read_outcome(service: Service, task_id: str, holder: str) -> tuple[str
 
     async def peek(link: Link) -> TaskResult | None:
         await _hold(link, holder, task_id)  # Hold before reading, so that a later result wakes the actor.
-        return await link.submitter.peek(task_id)
+        return await link.submitter.results.peek(task_id)
 
     with anyio.move_on_after(READ_S):
         while True:

@@ -57,13 +57,14 @@ WAIT_S: Final = 2.0
 
 
 class ProcessLink:
-    """The replacement for a service's `Link` and its `Submitter` in a child process."""
+    """The replacement for a service's `Link`, `Submitter` and `ResultReader` in a child process."""
 
     drain = None
 
     def __init__(self, service: str) -> None:
         self._service = service
         self.submitter = self
+        self.results = self
 
     def __getattr__(self, name: str) -> NoReturn:
         raise UsageError(
@@ -260,17 +261,17 @@ async def perform(operation: ServiceOperation, link: Link) -> object:
                 data = None if operation.data == b"null" else Raw(operation.data)
                 return await link.publish(operation.service, operation.event_type, data, operation.event_id)
         case FetchPayloads():
-            return await link.submitter.fetch(Raw(operation.references))
+            return await link.submitter.results.fetch(Raw(operation.references))
         case SendToActor():
             return await link.send_to_actor(from_json(operation.message, ActorMessage))
         case ReadActor():
             return await link.read_actor(operation.address, operation.known, operation.timeout_s)
         case CancelTask():
-            return await link.submitter.cancel(operation.task_id, name=operation.name)
+            return await link.submitter.results.cancel(operation.task_id, name=operation.name)
         case GetTaskStatus():
-            return await link.submitter.where(operation.task_id)
+            return await link.submitter.results.where(operation.task_id)
         case WaitForTask():
-            return await link.submitter.wait(operation.task_id, operation.timeout_s)
+            return await link.submitter.results.wait(operation.task_id, operation.timeout_s)
         case _:
             from fogactors.features.flows import relayed as flows
 

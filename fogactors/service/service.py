@@ -887,7 +887,7 @@ class Service:
                 "use self.ctx.submit to receive the result as a message",
                 code="deadlock",
             )
-        return await self.connection.run(lambda link: link.submitter.wait(task_id, timeout))
+        return await self.connection.run(lambda link: link.submitter.results.wait(task_id, timeout))
 
     async def results(self, handles: Iterable[Handle[R]], timeout: Duration) -> list[R]:
         """Wait for many tasks, and return their values in order. This is faster than a loop over `Handle.result`.
@@ -929,14 +929,16 @@ class Service:
 
         :meta private:
         """
-        return await self.connection.run(lambda link: link.submitter.fetch(value))
+        return await self.connection.run(lambda link: link.submitter.results.fetch(value))
 
     async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
-        """Return the stored results of several tasks, without waiting. See `collect.ReadMany`.
+        """Return the stored results of several tasks, without waiting. See `prefetch.ReadMany`.
 
         :meta private:
         """
-        return [] if current_turn() else await self.connection.run(lambda link: link.submitter.read_many(task_ids))
+        return (
+            [] if current_turn() else await self.connection.run(lambda link: link.submitter.results.read_many(task_ids))
+        )
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         """Cancel a queued or running task. See `Handle.cancel`.
@@ -953,7 +955,7 @@ class Service:
             BusUnavailable: The cancellation was recorded, but the workers could not be notified. Call `cancel` again.
             UsageError: The service is not connected.
         """
-        return await self.connection.run(lambda link: link.submitter.cancel(task_id, name=name))
+        return await self.connection.run(lambda link: link.submitter.results.cancel(task_id, name=name))
 
     async def where(self, task_id: str) -> TaskStatus:
         """Return the status of a task. See `Handle.status`.
@@ -969,7 +971,7 @@ class Service:
             BusUnavailable: Neither the store nor the workers can be reached.
             UsageError: The service is not connected.
         """
-        return await self.connection.run(lambda link: link.submitter.where(task_id))
+        return await self.connection.run(lambda link: link.submitter.results.where(task_id))
 
     # -- flows
 

@@ -289,7 +289,7 @@ class Fog:
         # Poll the store directly. The submitter is notified only about tasks that it submitted, and would check other
         # tasks only once a second.
         await eventually(lambda: self.store.result(task_id) is not None, f"the result of {task_id}", timeout)
-        return await self.submitter.wait(task_id, timeout)
+        return await self.submitter.results.wait(task_id, timeout)
 
     def executor(self, tier: str = "light") -> Ref[Any]:
         """Look up the executor of a tier.

@@ -84,7 +84,7 @@ async def test_client_raises_when_an_unsupported_store_becomes_reachable(service
             async with anyio.create_task_group() as group:
                 group.start_soon(redis.restart)
                 with raises(StoreUnsupported, code="eviction"):
-                    await submitter.wait("unknown-1", DEADLINE_S)
+                    await submitter.results.wait("unknown-1", DEADLINE_S)
             with raises(StoreUnsupported, code="eviction"):
                 await submitter.submit(tasks.nap, 0)
 

@@ -8,7 +8,7 @@ import pytest
 from fogactors import ResultTimeout, Service, TaskFailed, chain
 from fogactors.errors import UsageError
 from fogactors.store import Store
-from fogactors.tasks.client.submitter import MAX_UNAWAITED
+from fogactors.tasks.client.reader import MAX_UNAWAITED
 from fogactors.testing import eventually
 from tests.support.errors import raises
 from tests.support.timings import fast
@@ -142,12 +142,12 @@ async def test_idle_submitter_unsubscribes_and_resubscribes_for_a_waiter():
         while True:
             handle = await double.submit(1)
             await eventually(lambda handle=handle: fog.store.keys(f"*result*{handle}"), "the result")
-            if fog.submitter._unawaited >= MAX_UNAWAITED:
+            if fog.submitter.results._unawaited >= MAX_UNAWAITED:
                 break
         for _ in range(3):
             handle = await double.submit(1)
             await eventually(lambda handle=handle: fog.store.keys(f"*result*{handle}"), "the result")
-        assert fog.submitter._unawaited == MAX_UNAWAITED
+        assert fog.submitter.results._unawaited == MAX_UNAWAITED
         handle = await slow.submit()
         asyncio.get_running_loop().call_later(0.05, release.set)
         assert await handle.result(10) == (0, 0)

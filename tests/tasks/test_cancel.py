@@ -83,7 +83,7 @@ async def test_cancel_stops_task_or_reports_that_its_thread_is_still_running(kin
         handle = await system.submit(kind, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         with anyio.fail_after(30):  # Cancel returns on the executor's reply, before its own timeout.
-            answer = await system.submitter._tracker.cancel(handle.id, name=handle.name, wait_s=60)
+            answer = await system.submitter.results._tracker.cancel(handle.id, name=handle.name, wait_s=60)
         assert answer == Cancellation(task_id=handle.id, state="cancelled", found="running", worker=WORKER, note=note)
         with raises(TaskCancelled, kind.name, handle.id):
             await handle.result(5)
@@ -116,7 +116,7 @@ async def test_task_cancelled_during_delay_never_runs():
 async def test_closed_submitter_stops_listening():
     async with listening() as system:
         async with Submitter(system.bus, local_store(system.store), system.tiers, CLIENT_HOOKS) as submitter:
-            await submitter._tracker.cancel("a-1", wait_s=0.01)
+            await submitter.results._tracker.cancel("a-1", wait_s=0.01)
         assert [d.consumers for name, d in system.broker.depths().items() if name.startswith("ctl.guest.order.")] == [0]
 
 
@@ -130,9 +130,9 @@ async def test_second_cancel_returns_same_response():
 
 async def test_cancellation_error_shows_task_id_when_task_name_is_unknown():
     async with listening() as system:
-        await system.submitter._tracker.cancel("a-1", wait_s=0.01)
+        await system.submitter.results._tracker.cancel("a-1", wait_s=0.01)
         with raises(TaskCancelled, "a-1"):
-            await system.submitter.handle("a-1").result(1)
+            await system.submitter.results.handle("a-1").result(1)
 
 
 async def test_cancelling_replayed_task_applies_to_its_new_generation():
@@ -226,7 +226,7 @@ async def test_status_includes_worker_start_time_and_attempt():
         handle = await system.submit(tasks.hold, "a")
         started = await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         with anyio.fail_after(30):  # The lookup returns when the status appears, before its own timeout.
-            found = await system.submitter._tracker.where(handle.id, wait_s=60)
+            found = await system.submitter.results._tracker.where(handle.id, wait_s=60)
         assert found == TaskStatus(
             task_id=handle.id, state="running", name=tasks.hold.name, worker=WORKER, attempts=1, since=started.at
         )
@@ -285,7 +285,7 @@ async def test_executors_provide_task_status_during_store_outage():
         system.store.unavailable = True
         assert (await handle.status()).state == "running"
         with raises(StoreUnavailable, "a-1"):
-            await system.submitter._tracker.where("a-1", wait_s=0.01)
+            await system.submitter.results._tracker.where("a-1", wait_s=0.01)
         system.store.unavailable = False
         tasks.gate("a").set()
         await handle.result(5)

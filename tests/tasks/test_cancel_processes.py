@@ -194,7 +194,7 @@ async def test_where_and_cancel_commands_report_task_status(fog):
         words = ("submit", f"{MODULE}.in_loop", f"folder={it.folder}", "--tier", "light", "--no-wait")
         submitted = await fog.run(*words)
         assert submitted.code == 0
-        running, done = it.submitter.handle(submitted.out.strip()), await it.submit("once")
+        running, done = it.submitter.results.handle(submitted.out.strip()), await it.submit("once")
         assert await done.result(10) == 1
         await eventually(lambda: it.ticks > 1, "it runs")
 
@@ -250,7 +250,7 @@ async def test_concurrent_cancellations_share_one_reply_queue(fog):
         before = time.monotonic()
         async with anyio.create_task_group() as tasks:
             for number in range(100):
-                tasks.start_soon(it.submitter.cancel, f"nobodys-{number}")
+                tasks.start_soon(it.submitter.results.cancel, f"nobodys-{number}")
         duration_s = time.monotonic() - before
         path = f"/queues/{quote(fog.services.vhost, safe='')}?columns=name"
         names = [each["name"] for each in fog.services.api("GET", path)]

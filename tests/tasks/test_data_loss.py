@@ -158,7 +158,7 @@ async def test_expired_flow_is_not_reported_as_lost():
         fog.store.delete(f"*{handle.id}*")
         async with stranger(fog) as client:
             with pytest.raises(ResultTimeout):
-                await client.wait(handle.id, 0.2)
+                await client.results.wait(handle.id, 0.2)
 
 
 async def test_client_that_saw_a_flow_finish_does_not_report_it_lost():

@@ -118,7 +118,7 @@ async def test_delays_survive_broker_restarts(own, fog, kills):
         boot = await own.restart_broker(kill=kill)
         async with submitting(own.services) as submitter:
             for handle in short:
-                outcome = await submitter.handle(handle.id).outcome(4.0 + LATE_S)
+                outcome = await submitter.results.handle(handle.id).outcome(4.0 + LATE_S)
                 assert outcome.state == "succeeded"
                 assert outcome.started.timestamp() < time.time() - time.monotonic() + boot.port_open_at + 4.0 + LATE_S
         await until_waiting(own.services, steps)

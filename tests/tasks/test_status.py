@@ -51,7 +51,7 @@ async def test_status_sends_no_broker_messages(tiers):
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         before = messages()
         assert (await handle.status()).state == "running"
-        assert (await system.submitter._tracker.where("a-1", wait_s=0.05)).state == "queued or unknown"
+        assert (await system.submitter.results._tracker.where("a-1", wait_s=0.05)).state == "queued or unknown"
         assert (len(buses), messages()) == (len(tiers), before)
         tasks.gate("a").set()
 
@@ -131,7 +131,7 @@ async def test_workers_provide_status_while_store_is_full():
         handle = await system.submit(tasks.hold, "a")
         await system.recorder.wait_for(TaskStarted, task_id=handle.id)
         assert (await handle.status()).state == "running"
-        assert (await system.submitter._tracker.where("a-1", wait_s=0.01)).state == "queued or unknown"
+        assert (await system.submitter.results._tracker.where("a-1", wait_s=0.01)).state == "queued or unknown"
         system.store.full = False
         tasks.gate("a").set()
 
@@ -219,7 +219,7 @@ async def test_status_shows_latest_progress_of_task_waiting_for_subtask():
     @task(name="parent", registry=registry)
     async def parent(ctx: Context = Context()) -> None:
         contexts.append(ctx)
-        await system.submitter.wait("child-1", 30)
+        await system.submitter.results.wait("child-1", 30)
 
     async def has_progress():
         status = await handle.status()
@@ -243,7 +243,7 @@ async def test_waiting_callers_share_one_poll():
             anyio.create_task_group() as waits,
         ):
             for number in range(50):
-                waits.start_soon(submitter.wait, f"a-{number}", 30)
+                waits.start_soon(submitter.results.wait, f"a-{number}", 30)
             await eventually(lambda: polls.asked >= 10, "ten polls")
             assert reads.asked == 50
             waits.cancel_scope.cancel()
@@ -255,4 +255,4 @@ async def test_result_is_found_if_acl_rejects_shared_poll():
         store = Refusing(local_store(system.store), "finished")
         async with Submitter(system.bus, store, system.tiers, CLIENT_HOOKS, timings=QUICK) as submitter:
             handle = await system.submit(tasks.nap, 0.05)  # Only the task's own submitter is notified.
-            assert (await submitter.wait(handle.id, 5)).state == "succeeded"
+            assert (await submitter.results.wait(handle.id, 5)).state == "succeeded"

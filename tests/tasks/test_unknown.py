@@ -48,6 +48,6 @@ async def test_status_of_unknown_task_says_it_is_waiting_for_redelivery():
     async with fog(registry=Registry(), unknown_for_s=3600.0, skip_delays=False) as system:
         handle = await system.submitter.submit_raw("mistyped", ARGS)
         await eventually(lambda: system.ready("retry.1") == 1, "put aside")
-        found = await system.submitter.where(handle.id)
+        found = await system.submitter.results.where(handle.id)
         assert (found.state, found.name) == ("waiting", "mistyped")
         assert found.note == Mentions("1 s")

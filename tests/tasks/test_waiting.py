@@ -106,7 +106,7 @@ async def test_task_can_wait_again_before_reacquiring_slot():
     async def waits_twice() -> None:
         async def wait(n: int) -> None:
             await ended[n].wait()
-            await system.submitter.handle(f"elsewhere-{n}").outcome(20)
+            await system.submitter.results.handle(f"elsewhere-{n}").outcome(20)
 
         await asyncio.gather(wait(0), wait(1))
 
@@ -142,7 +142,7 @@ async def test_isolated_and_suspended_tasks_do_not_block_each_other():
         await system.recorder.wait_for(TaskIsolated)
         may_wait.set()
         await handle.result(5)
-        await system.submitter.handle("foreign-1").result(5)
+        await system.submitter.results.handle("foreign-1").result(5)
         await system.wait_idle()
 
 

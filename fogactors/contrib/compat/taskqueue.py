@@ -371,14 +371,14 @@ class TaskQueue(Connected, TaskQueueOptions):
         timeout = to_seconds(timeout)
         if self.store is None:
             raise ConfigError(f"task queue {self.name} does not store results: {NO_STORE}")
-        return await self.submitter.wait(task_id, timeout)
+        return await self.submitter.results.wait(task_id, timeout)
 
     async def fetch(self, value: Raw) -> object:
         """Download the payloads of a result, and return an object that keeps them in the cache.
 
         :meta private:
         """
-        return await self.submitter.fetch(value)
+        return await self.submitter.results.fetch(value)
 
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
         """Cancel a queued or running task. This requires a store. See `Handle.cancel`.
@@ -394,7 +394,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             StoreUnavailable: The cancellation could not be recorded.
             BusUnavailable: The cancellation was recorded, but the workers could not be notified. Call `cancel` again.
         """
-        return await self.submitter.cancel(task_id, name=name)
+        return await self.submitter.results.cancel(task_id, name=name)
 
     async def where(self, task_id: str) -> TaskStatus:
         """Return the status of a task. See `Handle.status`.
@@ -409,7 +409,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             StoreUnavailable: No worker is holding the task, and the store is unavailable.
             BusUnavailable: Neither the store nor the workers can be reached.
         """
-        return await self.submitter.where(task_id)
+        return await self.submitter.results.where(task_id)
 
     async def size(self) -> int:
         """Count the queued tasks.

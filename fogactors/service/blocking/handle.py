@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
-from weakref import ref
 
 from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.loop import check_thread
-from fogactors.tasks import slot
-from fogactors.tasks.client import collect
 from fogactors.tasks.client import handle as tasks
-from fogactors.tasks.client.push import FIRST_READ_S
+from fogactors.tasks.client.prefetch import Prefetcher, prefetch
 from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-from fogactors.util.durations import Duration, to_seconds
+from fogactors.util.durations import Duration
 from fogactors.util.forks import Process, current_process
 from fogactors.util.hints import CeleryMethod
 from fogactors.wire.messages import TaskResult
@@ -37,10 +33,11 @@ class BlockingHandle(str, Generic[R]):
 
     _facade: Facade[Any]
     _handle: tasks.Handle[R]
-    _next: Callable[[], BlockingHandle[Any] | None] | None = None
-    """A weak reference to the handle that was submitted after this one."""
-    _window: int = 1
-    """The number of results to read together with this one. It grows while the results are read in order."""
+    prefetcher: Prefetcher
+    """The state of this handle's prefetching.
+
+    :meta private:
+    """
 
     if not TYPE_CHECKING:
         get = CeleryMethod("`handle.result(timeout)`", "handle")
@@ -49,6 +46,7 @@ class BlockingHandle(str, Generic[R]):
         self = super().__new__(cls, handle.id)
         self._facade = facade
         self._handle = handle
+        self.prefetcher = Prefetcher(handle)
         return self
 
     def __repr__(self) -> str:
@@ -83,33 +81,16 @@ class BlockingHandle(str, Generic[R]):
             TaskFailed: The task raised an exception and has no retries left.
             ResultTimeout: The task did not finish in time. See `fogactors.Handle.result` for other errors.
         """
-        window = self._window
-        self._wait_for_push(timeout)
-        if window > 1 and self._handle.prefetched is None:
-            ahead = [each._handle for each in islice(self._following(), window)]
-            window = self._facade.ask(lambda service: collect.prefetch(service.read_many, ahead))
-            window = min(2 * window, collect.BATCH)
-        if (following := self._next and self._next()) is not None:
-            following._window = max(2, window)
-        if (prefetched := self._handle.prefetched) is not None:
+        if self.prefetcher.should_wait_for_push(timeout):
             check_thread()
-            return tasks.use_prefetched(self._handle, prefetched, returns)
-        return self._ask(lambda handle: handle.result(timeout, returns=returns))
+            self.prefetcher.wait_for_push()
+        self.prefetcher.read_ahead(self._prefetch)
 
-    def _wait_for_push(self, timeout: Duration | None) -> None:
-        """Wait briefly for a pushed result in this thread, which saves a call into the event loop."""
-        if (push := self._handle.push) is None or slot.current.get() is not None:  # A task must release its slot first.
-            return
-        if timeout is None or to_seconds(timeout) >= 10 * FIRST_READ_S:
-            check_thread()
-            if (result := push.wait()) is not None and collect.is_plain(result):
-                self._handle.prefetched = result
-
-    def _following(self) -> Generator[BlockingHandle[Any]]:
-        handle: BlockingHandle[Any] | None = self
-        while handle is not None:
-            yield handle
-            handle = handle._next and handle._next()
+        prefetched = self._handle.prefetched
+        if prefetched is None:
+            return self._ask(lambda handle: handle.result(timeout, returns=returns))
+        check_thread()
+        return tasks.use_prefetched(self._handle, prefetched, returns)
 
     def outcome(self, timeout: Duration) -> TaskResult:
         """Wait for the task to finish, and return its outcome.
@@ -134,10 +115,11 @@ class BlockingHandle(str, Generic[R]):
         # A forked process must not resume its parent's generator, which uses the parent's connection.
         updates: dict[Process, AsyncGenerator[TaskStatus]] = {}
 
-        async def following(handle: tasks.Handle[R]) -> TaskStatus | None:
-            return await anext(updates.setdefault(current_process(), handle.progress()), None)
+        async def next_status(handle: tasks.Handle[R]) -> TaskStatus | None:
+            statuses = updates.setdefault(current_process(), handle.progress())
+            return await anext(statuses, None)
 
-        while (status := self._ask(following)) is not None:
+        while (status := self._ask(next_status)) is not None:
             yield status
 
     def cancel(self) -> Cancellation:
@@ -147,6 +129,9 @@ class BlockingHandle(str, Generic[R]):
             The task's state after the request, and whether a worker had already received the task.
         """
         return self._ask(lambda handle: handle.cancel())
+
+    def _prefetch(self, handles: list[tasks.Handle[Any]]) -> int:
+        return self._facade.ask(lambda service: prefetch(service.read_many, handles))
 
     def _ask(self, function: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
         return self._facade.ask(lambda submitter: function(self._handle.of(submitter)))
@@ -175,22 +160,3 @@ class BlockingFlowHandle(BlockingHandle[R]):
             StoreUnavailable: The store is unreachable.
         """
         return self._ask(lambda handle: cast("FlowHandle[R]", handle).resume())
-
-
-class ReadAhead:
-    """A record of a service's submission order, used to fetch results in batches when they are read in that order.
-
-    As in an operating system's readahead, the batch size grows while the reads are sequential. A result is prefetched
-    only if the application still references its handle. If threads submit concurrently, the recorded order is
-    incomplete, which is harmless.
-    """
-
-    def __init__(self) -> None:
-        self._last: Callable[[], BlockingHandle[Any] | None] = lambda: None
-
-    def add(self, handle: BlockingHandle[T]) -> BlockingHandle[T]:
-        last = self._last()
-        self._last = (reference := ref(handle))
-        if last is not None:
-            last._next = reference  # pyright: ignore[reportPrivateUsage]
-        return handle

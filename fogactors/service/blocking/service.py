@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
 
 from fogactors.errors import FogError
 from fogactors.service.blocking.facade import Facade
-from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle, ReadAhead
+from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
 from fogactors.service.blocking.loop import check_thread
 from fogactors.tasks.client import collect
 from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.client.prefetch import SubmissionOrder
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.task import TaskCall, TaskDef, Work
@@ -50,7 +51,7 @@ class BlockingService(Facade["Service"]):
     def __init__(self, service: Service) -> None:
         super().__init__()
         self._service = service
-        self._order = ReadAhead()
+        self._order = SubmissionOrder()
 
     def __repr__(self) -> str:
         return self._service.title
@@ -94,9 +95,11 @@ class BlockingService(Facade["Service"]):
         return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service))
 
     def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
-        return (
-            BlockingFlowHandle(self, handle) if handle.endswith(FLOW) else self._order.add(BlockingHandle(self, handle))
-        )
+        if handle.endswith(FLOW):
+            return BlockingFlowHandle(self, handle)
+        wrapped = BlockingHandle(self, handle)
+        self._order.append(wrapped.prefetcher)
+        return wrapped
 
     @overload
     def submit(self, task: Flow[R], /) -> BlockingFlowHandle[R]: ...

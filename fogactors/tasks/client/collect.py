@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from itertools import takewhile
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from math import inf
 from typing import Any, Final, TypeVar, cast
 
@@ -12,20 +11,14 @@ import anyio
 
 from fogactors.errors import ResultTimeout, UsageError
 from fogactors.tasks.client.handle import Handle
-from fogactors.tasks.payloads.references import has_references
+from fogactors.tasks.client.prefetch import BATCH, ReadMany, prefetch
 from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
-from fogactors.wire.ids import FLOW
-from fogactors.wire.messages import TaskResult
 
 R = TypeVar("R")
 
-BATCH: Final = 64
-"""The maximum number of results in one reply. This limits the size of the reply to a few MiB."""
 CANCEL_S: Final = 2.0
-
-ReadMany = Callable[[list[str]], Awaitable[Sequence[TaskResult]]]
-"""A function that returns the stored results of the given tasks without waiting. It may omit any of them."""
+"""The timeout in seconds for cancelling the remaining waits when the caller stops iterating."""
 
 
 def to_handles(given: Iterable[object], from_id: Callable[[str], Handle[Any]]) -> list[Handle[Any]]:
@@ -39,23 +32,6 @@ def to_handles(given: Iterable[object], from_id: Callable[[str], Handle[Any]]) -
         inner: Any = getattr(each, "_handle", each)
         handles.append(cast("Handle[Any]", inner) if isinstance(inner, Handle) else from_id(each))
     return handles
-
-
-def is_plain(result: TaskResult) -> bool:
-    """Return whether a task has succeeded with a value that can be decoded without any further request."""
-    return result.state == "succeeded" and not (result.code or result.skipped or has_references(result.value or b""))
-
-
-async def prefetch(read: ReadMany, handles: Sequence[Handle[Any]]) -> int:
-    """Cache each successful task's result on its handle, and return the number of leading handles with a result.
-
-    Other outcomes are read on demand because they can change, for example when a dead letter is replayed.
-    """
-    wanted = {each.id: each for each in handles if each.prefetched is None and not each.endswith(FLOW)}
-    for result in await read(list(wanted)) if wanted else ():
-        if is_plain(result) and result.task_id in wanted:
-            wanted[result.task_id].prefetched = result
-    return len(list(takewhile(lambda each: each.prefetched is not None, handles)))
 
 
 async def results(read: ReadMany, handles: Sequence[Handle[R]], timeout: Duration) -> list[R]:

@@ -1,9 +1,7 @@
-"""The client that submits tasks and waits for their results."""
+"""The client that validates tasks and publishes them to their queues. `reader` waits for their results."""
 
 from __future__ import annotations
 
-import asyncio
-import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from copy import copy
@@ -22,27 +20,21 @@ from fogactors.errors import (
     MessageTooLarge,
     PartiallySubmitted,
     QueueFull,
-    ResultExpired,
-    ResultTimeout,
     StoreError,
     StoreFull,
-    StoreUnavailable,
-    StoreUnsupported,
-    SubmitterClosed,
     TaskDefinitionError,
     Unroutable,
-    WireError,
 )
 from fogactors.store import RESULT_TTL_S, Store
 from fogactors.store.breaker import within
-from fogactors.store.results import DONE, ResultsReady, duplicate_result, holder_of
+from fogactors.store.results import duplicate_result
+from fogactors.tasks.client.check import OPTIONAL_REQUEST_S, StoreCheck
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.client.hooks import ClientHooks
 from fogactors.tasks.client.idempotency import IDEMPOTENCY_TTL_S, check_key
 from fogactors.tasks.client.placements import PlacementClient
-from fogactors.tasks.client.push import FIRST_READ_S, Pushes
-from fogactors.tasks.client.tracker import Cancellation, TaskStatus, Tracker
-from fogactors.tasks.client.waiters import Waiter, Waiters
+from fogactors.tasks.client.reader import ResultReader
+from fogactors.tasks.client.tracker import Tracker
 from fogactors.tasks.context import step_decoder
 from fogactors.tasks.history import HistoryWriter
 from fogactors.tasks.interception import sending
@@ -53,18 +45,16 @@ from fogactors.tasks.payloads.references import has_references, may_need_payload
 from fogactors.tasks.placement import place
 from fogactors.tasks.retry import step_for
 from fogactors.tasks.routes import TaskRoutes
-from fogactors.tasks.slot import waiting
 from fogactors.tasks.task import TaskCall, TaskDef, call_of
 from fogactors.tasks.tiers import Tiers
 from fogactors.tasks.times import check_deadline, delay_error, longest_s, time_limit_error
-from fogactors.util.clock import loop_time
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.util.tracing import causation_id, correlation_id
 from fogactors.wire.calls import from_json
 from fogactors.wire.codec import decode, encode
-from fogactors.wire.ids import CUSTOM_CHANNEL, FLOW, TaskIds, is_custom, is_generated, notification_of
-from fogactors.wire.messages import Priority, TaskMessage, TaskResult, initial_hops
+from fogactors.wire.ids import TaskIds, is_custom
+from fogactors.wire.messages import Priority, TaskMessage, initial_hops
 from fogactors.wire.topology import RETRY_STEPS_S, retry_exchange
 from fogactors.wire.unset import without_marks
 
@@ -75,19 +65,6 @@ MAX_IN_FLIGHT: Final = 200
 """The maximum number of unconfirmed messages that `submit_many` can have in flight at one time."""
 CLOSE_S: Final = 3.0
 """The timeout in seconds for closing the reply queue."""
-CLOCK_S: Final = 30.0
-"""How often to read the store's clock, in seconds."""
-CLOCK_WAIT_S: Final = 1.0
-"""The timeout in seconds for the initial read of the store's clock, which happens before any task is submitted."""
-MEMORY_S: Final = 10.0
-"""The interval in seconds between checks for a full store while callers are waiting for results."""
-MAX_READS: Final = 100
-"""The maximum number of concurrent result lookups. More could exceed the store client's limit on pending requests."""
-MAX_UNAWAITED: Final = 50
-"""The number of consecutive notifications without a waiter after which the submitter unsubscribes."""
-POLL_SIZE: Final = 1000
-"""The number of awaited results that one poll looks for."""
-FULL: Final = "the store is low on memory, which delays results; run `fogactors status` for the memory usage"
 
 
 class SubmitterComponents(Struct, frozen=True):
@@ -113,7 +90,7 @@ class SubmitterComponents(Struct, frozen=True):
 
 
 class Submitter:
-    """A client that submits tasks and waits for their results.
+    """A client that submits tasks.
 
     Applications use `Service` instead, which creates one. The test kit provides one as `Fog.submitter`.
 
@@ -134,6 +111,11 @@ class Submitter:
         history: Whether to add a `queued` record to the task history for each submission. Defaults to `False`.
         timings: Internal timeouts and intervals, which tests can override.
         tracker: The class that looks up and cancels tasks.
+        reader: The class that waits for results.
+
+    Attributes:
+        results: The client that waits for the results of tasks, looks up their status and cancels them.
+        components: The components of this submitter that features use.
     """
 
     def __init__(
@@ -154,63 +136,50 @@ class Submitter:
         history: bool = False,
         timings: Timings = DEFAULT_TIMINGS,
         tracker: type[Tracker] = Tracker,
+        reader: type[ResultReader] = ResultReader,
     ) -> None:
-        self._ids = TaskIds()
         self._bus = bus
         self._store = store
-        self._timings = timings
-        self._routes = routes or TaskRoutes(tiers.names)
-        self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
-        self._placements = PlacementClient(bus, store, self._routes, timings)
-        self._route = lru_cache(self._routes.of)
+        self._now = now or store.clock.now
+        self._check = StoreCheck(store, timings)
+        self._ids = TaskIds()
+
         self._publish_timeout_s = to_seconds(publish_timeout_s)
         self._max_time_limit_s = to_seconds(max_time_limit_s)
-        self._now = now or store.clock.now
-        self._max_body = max_body
-        self._history = HistoryWriter(store) if history else None
         self._idempotency_ttl_s = to_seconds(idempotency_ttl_s)
-        result_ttl_s = to_seconds(result_ttl_s)
+        self._max_body = max_body
+
+        self._routes = routes or TaskRoutes(tiers.names)
+        self._route = lru_cache(self._routes.of)
+        self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
+        self._placements = PlacementClient(bus, store, self._routes, timings)
+
+        self._history = HistoryWriter(store) if history else None
         self._keys = hooks.keys(store, self._idempotency_ttl_s, self._routes.name, timings)
-        self._tracker = tracker(bus, store, hooks, result_ttl_s=result_ttl_s, now=self._now)
+        result_ttl_s = to_seconds(result_ttl_s)
+        task_tracker = tracker(bus, store, hooks, result_ttl_s=result_ttl_s, now=self._now)
+        self._payloads = Payloads(store, payloads, timings, scope=self._routes.name)
+
+        self.results = reader(self._ids.channel, store, self._check, task_tracker, self._payloads, timings)
         self.components = SubmitterComponents(
-            bus,
-            store,
-            Payloads(store, payloads, timings, scope=self._routes.name),
-            self._now,
-            result_ttl_s,
-            self._history,
-            timings,
-            self._route_stored,
-            self._placements.prepare,
+            bus=bus,
+            store=store,
+            payloads=self._payloads,
+            now=self._now,
+            result_ttl_s=result_ttl_s,
+            history=self._history,
+            timings=timings,
+            route=self._route_stored,
+            prepare=self._placements.prepare,
         )
-        self._waiters = Waiters()
-        self._reads = asyncio.Semaphore(MAX_READS)
-        self._has_custom_ids = asyncio.Event()
-        self._has_waited = asyncio.Event()
-        self._unawaited = 0
-        self._unfinished = ""
-        """The notification token of the latest submission, until that notification arrives."""
-        self._pushes = Pushes(self._ids.channel, self._note_wait)
-        self._is_store_full = False
-        self._has_flow_backpressure = False
-        self._store_error = ""
-        """The store error from the most recent result lookup, or an empty string if the store replied."""
-        self._unsupported: StoreUnsupported | None = None
-        self._is_closed = False
 
     async def __aenter__(self) -> Submitter:
-        self._is_closed = False
-        is_checked = False
-        with anyio.move_on_after(CLOCK_WAIT_S):  # `_read_clock` retries if the store is unavailable.
-            is_checked = await self._check_store()
-        self._require_supported()
+        await self._check.run_first()
         self._group = OwnedTaskGroup("submitter")
         tasks = await self._group.__aenter__()
         name = self._ids.channel
-        tasks.start_soon(self._listen, name, name=f"results of {name}")
-        tasks.start_soon(self._listen, CUSTOM_CHANNEL, name=f"results of {name} with custom IDs")
-        tasks.start_soon(self._poll, name=f"result poll of {name}")
-        tasks.start_soon(self._read_clock, is_checked, name=f"clock of {name}")
+        self.results.start(tasks)
+        tasks.start_soon(self._check.run_periodically, self.results.wake_all, name=f"clock of {name}")
         tasks.start_soon(self._keys.retry_confirms, name=f"idempotency keys of {name}")
         if self._history is not None:
             tasks.start_soon(self._history.run, name=f"history of {name}")
@@ -219,11 +188,8 @@ class Submitter:
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
     ) -> bool | None:
-        self._is_closed = True
-        for waiter in self._waiters:  # Cancel the waits, so that callers do not block until they time out.
-            waiter.scope.cancel()
         with anyio.move_on_after(CLOSE_S, shield=True):
-            await self._tracker.close()
+            await self.results.close()
             await self._placements.close()
         await self.write_history()
         return await self._group.__aexit__(exc_type, exc, tb)
@@ -240,7 +206,7 @@ class Submitter:
     async def submit(self, task: TaskCall[R], /) -> Handle[R]: ...
     @overload
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
-    @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self))
+    @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self.results))
     async def submit(self, task: TaskDef[P, R] | TaskCall[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit a task and wait for the broker to confirm it.
 
@@ -266,7 +232,7 @@ class Submitter:
         """
         return await self._submit(call_of(task, args, kwargs))
 
-    @step_decoder(lambda self, stored, _: [Handle[Any](each, None, self) for each in from_json(stored, list[str])])
+    @step_decoder(lambda self, stored, _: [self.results.handle(id_) for id_ in from_json(stored, list[str])])
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Submit many calls concurrently and wait for the broker to confirm all of them.
 
@@ -290,9 +256,13 @@ class Submitter:
         numbered = enumerate(calls)
 
         async def submit_next() -> None:
+            """Submit calls one at a time. Many of these senders run concurrently, and share the iterator."""
             try:
-                while not errors and (each := next(numbered, None)) is not None:
-                    number, call = each
+                while not errors:
+                    item = next(numbered, None)
+                    if item is None:
+                        return
+                    number, call = item
                     if number + 1 < MAX_IN_FLIGHT:  # Add senders gradually, so that a small batch stays cheap.
                         group.start_soon(submit_next)
                     handles[number] = await self._submit(call)
@@ -301,6 +271,7 @@ class Submitter:
 
         async with anyio.create_task_group() as group:
             group.start_soon(submit_next)
+
         submitted = [handles[number] for number in sorted(handles)]
         if errors:
             raise PartiallySubmitted(
@@ -308,32 +279,66 @@ class Submitter:
             ) from errors[0]
         return submitted
 
-    async def _submit(self, call: TaskCall[R]) -> Handle[R]:
-        task = call.task
-        message = _correlate(self._message(call))
-        self._unfinished = notification_of(message.id)[1]
-        has_new_id = not (call.reserved_id or message.may_be_duplicate or message.idempotency_key)
-        wants_push = self._pushes.is_wanted and has_new_id and self._store.transport.publishes_after_commit
-        push = self._pushes.request(message) if wants_push else None
-        try:
-            task_id = await self._send(message, task.settings.deadline_s)
-        except (QueueFull, Unroutable):
-            is_only_message = not (call.reserved_id or message.may_be_duplicate)
-            if is_only_message and has_references(message.args):
-                await self.components.payloads.release(message.id)
-            raise
-        if task.settings.id is not None:  # The application may have saved the ID that it chose.
-            await self._redirect(message, task_id)
-        handle = Handle(task_id, task, self, name=task.name)
-        handle.push = push
-        return handle
+    async def submit_raw(
+        self,
+        name: str,
+        args: Raw,
+        *,
+        tier: str | None = None,
+        not_before: datetime | None = None,
+        delay_s: Duration | None = None,
+        deadline_s: Duration | None = None,
+        **fields: Any,
+    ) -> Handle[Any]:
+        """Submit a task by name, without importing its definition.
 
-    async def _redirect(self, task: TaskMessage, holder: str) -> None:
-        """Store a result that redirects a task's ID to the holder of its idempotency key, if that is another task."""
-        # If the task has a status, it was already published and has since released its key.
-        if holder != task.id and await self._store.statuses.get(task.id) is None:
-            with suppress(StoreFull):  # An outbox must be able to drain while the store is full.
-                await self._store.record(duplicate_result(task, holder, self._now()), ttl_s=self._idempotency_ttl_s)
+        Args:
+            name: The name of the task.
+            args: The task's arguments, encoded as a JSON object.
+            tier: The resource tier. Defaults to the smallest tier that is large enough.
+            not_before: The earliest start time.
+            delay_s: The minimum number of seconds before the task starts, as an alternative to `not_before`.
+            deadline_s: The number of seconds within which the task must start.
+            **fields: Other `TaskMessage` fields. The options in the task's definition are not available here, so also
+                specify its priority and retries. Pass `task_id` to override the generated ID.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            FogError: Any error that `submit` raises, except those that require the task's definition.
+        """
+        task_id = fields.pop("task_id", None) or self._ids.new()
+        deadline_s = to_seconds(deadline_s)
+        times = self._times(name, not_before, to_seconds(delay_s), deadline_s)
+        message = TaskMessage(id=task_id, name=name, args=args, tier=tier or "", **times, **fields)
+        task_id = await self._send(_correlate(message), deadline_s)
+        return Handle(task_id, None, self.results, name=name)
+
+    async def resubmit(self, unsent: Message, *, redirect: bool = False) -> Handle[Any]:
+        """Retry a submission that failed with a `BusError`.
+
+        The task keeps its ID. If the first publish did reach the broker, the task may run twice, but only one result
+        is recorded.
+
+        Args:
+            unsent: The `unsent` attribute of the error.
+            redirect: If true and the task is a duplicate, store a result that redirects its ID to the original task.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            FogError: The submission failed again. See `submit` for the possible errors.
+        """
+        task = decode(unsent.body, TaskMessage, unsent.content_type)
+        if task.not_before is not None:
+            task.wait_s = _until(task.not_before, self._store.clock.now_for(task.clock_offset, self._now()))
+        task.mark_possible_duplicate()
+        task_id = await self._send(copy(task))
+        if redirect:
+            await self._redirect(task, task_id)
+        return Handle(task_id, None, self.results, name=task.name)
 
     async def reserve(self, call: TaskCall[Any]) -> str:
         """Validate a call and reserve an ID for it, without submitting it.
@@ -373,72 +378,7 @@ class Submitter:
         """
         if may_need_payloads(task.args, self._max_body):
             holder = Holder(task.id, delay_s=task.wait_s or 0.0)
-            await self.components.payloads.attach(task, "args", self._max_body, holder)
-
-    async def fetch(self, value: Raw) -> object:
-        """Download the payloads of a result. See `Payloads.fetch`.
-
-        :meta private:
-        """
-        return await self.components.payloads.fetch(value)
-
-    def _message(self, call: TaskCall[Any]) -> TaskMessage:
-        task = call.task
-        settings = call.task.settings
-        self._check_name(task.name)
-        return TaskMessage(
-            id=call.reserved_id or settings.id or self._ids.new(),
-            hops=initial_hops(may_be_duplicate=settings.id is not None),
-            name=task.name,
-            args=call.args,
-            binary=task.binary,
-            idempotency_key=task.key_for(call.args),
-            unique_s=settings.unique_s,
-            unique_until=settings.held_until,
-            **self._times(task.name, settings.not_before, settings.delay_s, settings.deadline_s),
-            **settings.message_fields(),
-        )
-
-    def _check_name(self, name: str) -> None:
-        if name.startswith("__main__.") and not self._bus.is_in_process:
-            raise TaskDefinitionError(
-                f"task {name}: executors cannot import a task defined in an interactive session or a piped "
-                "script; move the task into a module, or use @task(name=...) to match its name on the executors"
-            )
-
-    async def submit_raw(
-        self,
-        name: str,
-        args: Raw,
-        *,
-        tier: str | None = None,
-        not_before: datetime | None = None,
-        delay_s: Duration | None = None,
-        deadline_s: Duration | None = None,
-        **fields: Any,
-    ) -> Handle[Any]:
-        """Submit a task by name, without importing its definition.
-
-        Args:
-            name: The name of the task.
-            args: The task's arguments, encoded as a JSON object.
-            tier: The resource tier. Defaults to the smallest tier that is large enough.
-            not_before: The earliest start time.
-            delay_s: The minimum number of seconds before the task starts, as an alternative to `not_before`.
-            deadline_s: The number of seconds within which the task must start.
-            **fields: Other `TaskMessage` fields. The options in the task's definition are not available here, so also
-                specify its priority and retries. Pass `task_id` to override the generated ID.
-
-        Returns:
-            The handle of the task.
-
-        Raises:
-            FogError: Any error that `submit` raises, except those that require the task's definition.
-        """
-        id_ = fields.pop("task_id", None) or self._ids.new()
-        times = self._times(name, not_before, to_seconds(delay_s), deadline_s := to_seconds(deadline_s))
-        message = TaskMessage(id=id_, name=name, args=args, tier=tier or "", **times, **fields)
-        return Handle(await self._send(_correlate(message), deadline_s), None, self, name=name)
+            await self._payloads.attach(task, "args", self._max_body, holder)
 
     def new_id(self) -> str:
         """Reserve a task ID.
@@ -447,17 +387,6 @@ class Submitter:
             An unused ID, which you can pass to `submit_raw` as `task_id`.
         """
         return self._ids.new()
-
-    def _prepare(self, task: TaskMessage) -> TaskMessage:
-        """Check that a task can run, and fill in its tier and queue."""
-        self._require_supported()
-        if (problem := time_limit_error(task.long_time_limit or task.time_limit, self._max_time_limit_s)) is not None:
-            raise TaskDefinitionError(f"task {task.name}: {problem}")
-        if task.offload and not self._routes.service:
-            raise TaskDefinitionError(f"task {task.name}: offload=True requires a named service; use @service.task")
-        task.tier = self._select_tier(task.tier, task.cpu, task.memory_mb)
-        task.origin = self._route(task.priority, task.tier).queue
-        return task
 
     def queue_for(self, priority: Priority, tier: str | None, cpu: float | None, memory_mb: int | None) -> str:
         """Select the queue for a task with the given priority and resource requirements.
@@ -476,222 +405,151 @@ class Submitter:
         """
         return self._route(priority, self._select_tier(tier, cpu, memory_mb)).queue
 
-    def _route_stored(self, task: TaskMessage) -> TaskMessage:
-        """Validate a task that will be published later, and fill in its tier and queue."""
+    # Creating and checking messages
+
+    def _message(self, call: TaskCall[Any]) -> TaskMessage:
+        task = call.task
+        settings = task.settings
         self._check_name(task.name)
-        # The task may be published immediately, so `not_before` is measured from now.
-        delay_s = (task.not_before - self._now()).total_seconds() if task.not_before else task.wait_s
-        check_deadline(task.name, delay_s, task.deadline and (task.deadline - task.created).total_seconds())
-        return self._prepare(task)
-
-    async def resubmit(self, unsent: Message, *, redirect: bool = False) -> Handle[Any]:
-        """Retry a submission that failed with a `BusError`.
-
-        The task keeps its ID. If the first publish did reach the broker, the task may run twice, but only one result
-        is recorded.
-
-        Args:
-            unsent: The `unsent` attribute of the error.
-            redirect: If true and the task is a duplicate, store a result that redirects its ID to the original task.
-
-        Returns:
-            The handle of the task.
-
-        Raises:
-            FogError: The submission failed again. See `submit` for the possible errors.
-        """
-        task = decode(unsent.body, TaskMessage, unsent.content_type)
-        if task.not_before is not None:
-            task.wait_s = _until(task.not_before, self._store.clock.now_for(task.clock_offset, self._now()))
-        task.mark_possible_duplicate()
-        task_id = await self._send(copy(task))
-        if redirect:
-            await self._redirect(task, task_id)
-        return Handle(task_id, None, self, name=task.name)
-
-    def handle(self, task_id: str) -> Handle[Any]:
-        """Get a handle for a task that was submitted earlier, possibly by another process.
-
-        Args:
-            task_id: The ID of the task.
-
-        Returns:
-            A handle for the ID. This method does not check that the task exists.
-        """
-        return Handle(task_id, None, self)
-
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
-        """Cancel a task by ID. See `Handle.cancel` for details.
-
-        Args:
-            task_id: The ID of the task.
-            name: The task name to record in the result.
-
-        Returns:
-            The outcome of the cancellation.
-
-        Raises:
-            StoreUnavailable: The cancellation could not be stored. The executors were still notified, if possible.
-            BusUnavailable: The cancellation is stored, but the executors could not be notified.
-        """
-        return await self._tracker.cancel(task_id, name=name)
-
-    async def where(self, task_id: str) -> TaskStatus:
-        """Look up the status of a task by ID. See `Handle.status` for details.
-
-        Args:
-            task_id: The ID of the task.
-
-        Returns:
-            The task's current state and progress.
-
-        Raises:
-            StoreUnavailable: No executor holds the task, and the store is unavailable.
-            BusUnavailable: Neither the store nor the workers can be reached.
-        """
-        return await self._tracker.where(task_id)
-
-    async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
-        """Wait for a task to finish.
-
-        If the caller is itself a task, it releases its slot in the executor during the wait.
-
-        Args:
-            task_id: The ID of the task.
-            timeout: The maximum time to wait, in seconds.
-
-        Returns:
-            The task's result record, whether or not the task succeeded.
-
-        Raises:
-            ResultTimeout: No result was available within the timeout.
-            ResultExpired: The task has finished, but its result has expired. This is a subclass of `ResultTimeout`.
-            SubmitterClosed: The submitter was closed.
-            StoreUnsupported: The store's version, mode or configuration is not supported.
-        """
-        started = loop_time()
-        result = await waiting(lambda: self._wait(task_id, to_seconds(timeout)))
-        if (holder := holder_of(result)) is None:
-            return result
-        rest_s = round(max(0.0, started + to_seconds(timeout) - loop_time()), 3)
-        try:
-            return await waiting(lambda: self._wait(holder, rest_s))
-        except ResultTimeout as error:
-            raise type(error)(f"{task_id} has the same idempotency key as {holder}: {error}") from None
-
-    async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
-        """Return the stored results of several tasks, without waiting. See `collect.ReadMany`.
-
-        :meta private:
-        """
-        with suppress(StoreError, WireError), anyio.move_on_after(self._store.round_trip.extend(CLOCK_WAIT_S)):
-            return await self._store.results(task_ids)
-        return []  # `wait` retries, and explains the problem.
-
-    async def peek(self, task_id: str) -> TaskResult | None:
-        """Return a task's result, or `None` if it has not finished. Raises `ResultExpired` and `StoreError`.
-
-        :meta private:
-        """
-        if (result := await self._tracker.result(task_id)) is None and await self._tracker.has_expired(task_id):
-            raise _expired(task_id)
-        return result
-
-    def _note_wait(self) -> None:
-        self._unawaited = 0
-        self._pushes.is_wanted = True
-
-    async def _wait(self, task_id: str, timeout: float) -> TaskResult:
-        self._note_wait()
-        (self._has_waited if is_generated(task_id) else self._has_custom_ids).set()
-        scope = anyio.move_on_after(0 if self._is_closed else timeout)
-        unreadable = ""
-        is_woken = False
-        with self._waiters.add(task_id, scope) as waiter, scope:
-            if self._unfinished == notification_of(task_id)[1] and timeout >= self._timings.result_poll_s:
-                await self._waiters.sleep(waiter, FIRST_READ_S)  # The result is unlikely to exist yet.
-            while True:
-                self._require_supported()
-                if (result := self._pushes.take(task_id)) is not None:
-                    return result
-                try:
-                    async with self._reads:
-                        if (result := await self._tracker.result(task_id)) is not None:
-                            return result
-                        if is_woken and await self._tracker.has_expired(task_id):
-                            raise _expired(task_id)
-                    self._store_error = unreadable = ""
-                except StoreError as error:
-                    self._store_error = _explain(error)
-                except WireError as error:
-                    unreadable = f"; its record cannot be read: {error}"
-                await self._waiters.sleep(waiter)
-                is_woken = True
-        if self._is_closed:
-            text = "the task is unaffected and can be looked up by ID from another client"
-            raise SubmitterClosed(f"no result for {task_id}: the client was closed; {text}")
-        why = f"; {self._store_error}" if self._store_error else unreadable
-        if not why and (self._is_store_full or (self._has_flow_backpressure and FLOW in task_id)):
-            why = f"; {FULL}"
-        text = "it may still run, or its result may have expired"
-        raise ResultTimeout(f"no result for {task_id} within {timeout:g} s; {text}{why}")
+        return TaskMessage(
+            id=call.reserved_id or settings.id or self._ids.new(),
+            hops=initial_hops(may_be_duplicate=settings.id is not None),
+            name=task.name,
+            args=call.args,
+            binary=task.binary,
+            idempotency_key=task.key_for(call.args),
+            unique_s=settings.unique_s,
+            unique_until=settings.held_until,
+            **self._times(task.name, settings.not_before, settings.delay_s, settings.deadline_s),
+            **settings.message_fields(),
+        )
 
     def _times(
         self, name: str, not_before: datetime | None, delay_s: float | None, deadline_s: float | None
     ) -> dict[str, Any]:
         """Return the `TaskMessage` fields for the creation time, the earliest start time and the deadline."""
         clock = self._store.clock
-        now = self._now() if (offset := clock.offset) is None else clock.now_at(offset)
+        offset = clock.offset
+        now = self._now() if offset is None else clock.now_at(offset)
+        times: dict[str, Any] = {"created": now, "clock_offset": offset}
+
         if delay_s:
             not_before = now + timedelta(seconds=delay_s)
-        times: dict[str, Any] = {"created": now, "clock_offset": offset}
         if not_before is not None:
             times["wait_s"] = _until(not_before, now)
             check_deadline(name, times["wait_s"], deadline_s)
-            times["not_before"] = not_before if clock.is_shared else None
-        if deadline_s:
-            times["deadline"] = now + timedelta(seconds=deadline_s + clock.error_s) if clock.is_shared else None
+
+        # Absolute times are meaningful only if this client shares a clock with the workers.
+        if clock.is_shared:
+            times["not_before"] = not_before
+            if deadline_s:
+                times["deadline"] = now + timedelta(seconds=deadline_s + clock.error_s)
         return times
+
+    def _check_name(self, name: str) -> None:
+        if name.startswith("__main__.") and not self._bus.is_in_process:
+            raise TaskDefinitionError(
+                f"task {name}: executors cannot import a task defined in an interactive session or a piped "
+                "script; move the task into a module, or use @task(name=...) to match its name on the executors"
+            )
+
+    def _prepare(self, task: TaskMessage) -> TaskMessage:
+        """Check that a task can run, and fill in its tier and queue."""
+        self._check.require_supported()
+        problem = time_limit_error(task.long_time_limit or task.time_limit, self._max_time_limit_s)
+        if problem is not None:
+            raise TaskDefinitionError(f"task {task.name}: {problem}")
+        if task.offload and not self._routes.service:
+            raise TaskDefinitionError(f"task {task.name}: offload=True requires a named service; use @service.task")
+        task.tier = self._select_tier(task.tier, task.cpu, task.memory_mb)
+        task.origin = self._route(task.priority, task.tier).queue
+        return task
+
+    def _route_stored(self, task: TaskMessage) -> TaskMessage:
+        """Validate a task that will be published later, and fill in its tier and queue."""
+        self._check_name(task.name)
+        delay_s = task.wait_s
+        if task.not_before is not None:  # The task may be published immediately, so measure its delay from now.
+            delay_s = (task.not_before - self._now()).total_seconds()
+        if task.deadline is not None:
+            check_deadline(task.name, delay_s, (task.deadline - task.created).total_seconds())
+        return self._prepare(task)
+
+    # Publishing
+
+    async def _submit(self, call: TaskCall[R]) -> Handle[R]:
+        task = call.task
+        message = _correlate(self._message(call))
+        has_new_id = not (call.reserved_id or message.may_be_duplicate or message.idempotency_key)
+        push = self.results.expect(message, has_new_id=has_new_id)
+
+        try:
+            task_id = await self._send(message, task.settings.deadline_s)
+        except (QueueFull, Unroutable):
+            is_only_message = not (call.reserved_id or message.may_be_duplicate)
+            if is_only_message and has_references(message.args):
+                await self._payloads.release(message.id)
+            raise
+        if task.settings.id is not None:  # The application may have saved the ID that it chose.
+            await self._redirect(message, task_id)
+
+        handle = Handle(task_id, task, self.results, name=task.name)
+        handle.push = push
+        return handle
 
     async def _send(self, task: TaskMessage, deadline_s: float | None = None) -> str:
         """Publish a task and return its ID. If another task has the same idempotency key, return that task's ID."""
         self._prepare(task)
         if task.may_be_duplicate and is_custom(task.id):
-            call = b"%b %b" % (task.name.encode(), without_marks(task.args))
-            task.fingerprint = blake2b(call, digest_size=8).hexdigest()
-            with suppress(StoreError):  # Like any plain task, this one can be submitted during a store outage.
-                await within(self._store.round_trip.extend(CLOCK_WAIT_S), self._store.reuse_id(task.id))
+            await self._reuse_id(task)
+
         async with sending(task, task.origin or "") as outgoing:
             if not self._routes.is_fixed(task.tier):
                 await self._placements.prepare(task.tier)
             await self.store_payloads(task)
-            if task.idempotency_key is not None:
-                task_id = await self._publish_once(task)
-                if task_id != task.id and not task.may_be_duplicate and has_references(task.args):
-                    await self.components.payloads.release(task.id)
-                if outgoing is not None:
-                    outgoing.id = task_id
-                return task_id
-            # If this client does not share a clock with the workers, let the broker enforce the deadline.
-            await self._publish(task, deadline_s if task.deadline is None and not task.wait_s else None)
-            return task.id
+
+            if task.idempotency_key is None:
+                # If this client does not share a clock with the workers, let the broker enforce the deadline.
+                expires_s = deadline_s if task.deadline is None and not task.wait_s else None
+                await self._publish(task, expires_s)
+                return task.id
+
+            task_id = await self._publish_once(task)
+            if task_id != task.id and not task.may_be_duplicate and has_references(task.args):
+                await self._payloads.release(task.id)
+            if outgoing is not None:
+                outgoing.id = task_id
+            return task_id
+
+    async def _reuse_id(self, task: TaskMessage) -> None:
+        """Prepare a task whose ID the application chose, and which an earlier task may therefore have had."""
+        call = b"%b %b" % (task.name.encode(), without_marks(task.args))
+        task.fingerprint = blake2b(call, digest_size=8).hexdigest()
+        with suppress(StoreError):  # Like any plain task, this one can be submitted during a store outage.
+            await within(self._store.round_trip.extend(OPTIONAL_REQUEST_S), self._store.reuse_id(task.id))
+
+    async def _redirect(self, task: TaskMessage, holder: str) -> None:
+        """Store a result that redirects a task's ID to the holder of its idempotency key, if that is another task."""
+        # If the task has a status, it was already published and has since released its key.
+        if holder != task.id and await self._store.statuses.get(task.id) is None:
+            with suppress(StoreFull):  # An outbox must be able to drain while the store is full.
+                await self._store.record(duplicate_result(task, holder, self._now()), ttl_s=self._idempotency_ttl_s)
 
     async def _publish_once(self, task: TaskMessage) -> str:
+        """Publish a task unless its idempotency key is in use. Return the ID of the task that holds the key."""
         return await self._keys.publish(task, self._publish)
 
-    def _delay_s(self, task: TaskMessage) -> float:
-        """Return how long a task should wait in this broker's delay queues, in seconds."""
-        return task.wait_s or 0.0
-
     async def _publish(self, task: TaskMessage, expires_s: float | None = None) -> None:
+        """Publish a task to its queue or to a delay queue, and wait for the broker's confirm."""
         exchange, key, queue = self._route(task.priority, task.tier)
         level = task.level if self._routes.levels else None
-        rest_s = self._delay_s(task)
-        if rest_s >= RETRY_STEPS_S[0]:
+        delay_s = self._delay_s(task)
+        if delay_s >= RETRY_STEPS_S[0]:
             # Omit the AMQP priority. Messages expire only at the head of a queue, and priorities would reorder them.
-            exchange = retry_exchange(step_for(rest_s, RETRY_STEPS_S))
+            exchange = retry_exchange(step_for(delay_s, RETRY_STEPS_S))
             key = self._routes.retry_routing_key(queue)
             level = None
+
         message = Message(
             encode(task), type="task", correlation_id=task.correlation_id, priority=level, expiration=expires_s
         )
@@ -700,123 +558,15 @@ class Submitter:
         if self._history is not None:
             self._history.add(task, queue, "queued", task.created)
 
+    def _delay_s(self, task: TaskMessage) -> float:
+        """Return how long a task should wait in this broker's delay queues, in seconds."""
+        return task.wait_s or 0.0
+
     def _check_size(self, task: TaskMessage, message: Message) -> None:
-        if (size := len(message.body)) > self._max_body:
+        size = len(message.body)
+        if size > self._max_body:
             text = f"task {task.name} is {size} bytes, over the limit of {self._max_body} (max_body)"
             raise MessageTooLarge(f"{text}; reduce the size of its headers", unsent=message)
-
-    async def _read_clock(self, is_checked: bool) -> None:
-        """Read the store's clock periodically.
-
-        Workers and other server roles read the clock on each heartbeat, but clients do not send heartbeats.
-        """
-        while True:
-            is_settled = is_checked and not self._store.clock.needs_measurement
-            await anyio.sleep(self._timings.idle_s(CLOCK_S) if is_settled else self._timings.retry_s)
-            is_checked = await self._check_store()
-
-    async def _check_store(self) -> bool:
-        """Check the store and read its clock. Return whether that succeeded."""
-        try:
-            await self._store.check()
-        except StoreUnsupported as error:
-            self._unsupported = error
-            self._waiters.wake(self._waiters)
-            return False
-        except StoreError:
-            return False
-        self._unsupported = None
-        return True
-
-    def _require_supported(self) -> None:
-        if (error := self._unsupported) is not None:
-            raise StoreUnsupported(str(error), code=error.code)
-
-    async def _listen(self, channel: str) -> None:
-        """Wake the waiters whose results are announced on a channel.
-
-        The submitter unsubscribes from its own channel while there are no waiters, because a notification costs almost
-        as much CPU time as a submission.
-        """
-        if channel == CUSTOM_CHANNEL:  # All submitters share this channel, so subscribe only if necessary.
-            await self._has_custom_ids.wait()
-
-        def receive(ready: ResultsReady) -> None:
-            self._pushes.receive(channel, ready)
-            self._waiters.notify(ready.tokens)
-            if self._unfinished in ready.tokens:
-                self._unfinished = ""
-            if not self._waiters and channel != CUSTOM_CHANNEL:
-                self._unawaited += 1
-                if self._unawaited == MAX_UNAWAITED:
-                    self._has_waited = asyncio.Event()
-                    scope.cancel()
-
-        def catch_up() -> None:
-            nonlocal was_paused
-            self._waiters.wake(each for each in self._waiters if was_paused and each.task_id.startswith(channel))
-            was_paused = False
-
-        was_paused = True
-        retry_s = self._timings.retry_s
-        channels = [DONE + channel] if channel == CUSTOM_CHANNEL else [DONE + channel, DONE + self._pushes.channel]
-        while True:
-            with anyio.CancelScope() as scope:
-                await self._store.subscribe(channels, ResultsReady, receive, retry_s=retry_s, on_subscribed=catch_up)
-            was_paused = True
-            await self._has_waited.wait()
-
-    async def _poll(self) -> None:
-        """Poll for awaited results, in case a notification was lost or went to another submitter.
-
-        Each poll covers a limited number of waiters. The next one follows immediately only if this one found results,
-        so the cost depends on the number of results rather than on the number of waiters.
-        """
-        known = None
-        measured = -math.inf
-        is_productive = False
-        while True:
-            await anyio.sleep(0 if is_productive else self._timings.result_poll_s)
-            waiters = self._waiters.next_to_poll(POLL_SIZE)
-            is_productive = False
-            try:
-                found = await self._wake_finished(waiters)
-                if loop_time() >= measured + MEMORY_S:
-                    self._is_store_full = self._has_flow_backpressure = False
-                    if waiters:
-                        measured, memory = loop_time(), await self._store.budget.usage()
-                        self._is_store_full = memory.has_backpressure or memory.used >= memory.limit
-                        self._has_flow_backpressure = memory.has_flow_backpressure
-                has_flows = any(each.task_id.endswith(FLOW) for each in waiters)
-                if has_flows and (loss := await self._store.loss.check()) != known:
-                    known = loss
-                    self._waiters.wake(each for each in self._waiters if each.task_id.endswith(FLOW))
-                self._store_error = ""
-                # A waiter that is found repeatedly has an unreadable result, and must not cause a busy loop.
-                is_productive = len(waiters) == POLL_SIZE and any(each.finds == 1 for each in found)
-            except StoreUnavailable as error:
-                self._store_error = _explain(error)
-            except StoreError:  # Let each waiter read its own result, so that it receives any error.
-                self._waiters.wake(waiters)
-
-    async def _wake_finished(self, waiters: list[Waiter]) -> list[Waiter]:
-        """Wake the waiters whose tasks have finished, and return those that have a result.
-
-        Expired results are also detected here, so that a short wait needs no additional request.
-        """
-        finished = set(await self._store.finished([each.task_id for each in waiters]))
-        self._waiters.wake(found := [each for each in waiters if each.task_id in finished])
-        unchecked = [each for each in waiters if not each.is_checked and each.task_id not in finished]
-        expired = set(await self._store.expired([each.task_id for each in unchecked]))
-        self._waiters.wake(each for each in unchecked if each.task_id in expired)
-        for waiter in waiters:
-            waiter.is_checked = True
-            waiter.finds += waiter.task_id in finished
-        return found
-
-
-def _explain(error: StoreError) -> str:
-    return f"the store {'is unavailable' if isinstance(error, StoreUnavailable) else 'rejected the lookup'}: {error}"
 
 
 def _correlate(task: TaskMessage) -> TaskMessage:
@@ -828,14 +578,7 @@ def _correlate(task: TaskMessage) -> TaskMessage:
 
 def _until(not_before: datetime, now: datetime) -> float:
     """Return the number of seconds until a task may start. Raises `TaskDefinitionError` if the delay exceeds a year."""
-    rest_s = (not_before - now).total_seconds()
-    if (problem := delay_error(rest_s)) is not None:
+    delay_s = (not_before - now).total_seconds()
+    if (problem := delay_error(delay_s)) is not None:
         raise TaskDefinitionError(f"not_before={not_before.isoformat()}: {problem}")
-    return max(0.0, rest_s)
-
-
-def _expired(task_id: str) -> ResultExpired:
-    return ResultExpired(
-        f"{task_id} has finished, but its result has expired or was evicted; read it sooner, increase the task's "
-        "result_ttl, or check `fogactors status` for low memory or damage"
-    )
+    return max(0.0, delay_s)

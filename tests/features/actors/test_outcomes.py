@@ -12,7 +12,7 @@ from fogactors.errors import RemoteError, StoreRejected
 from fogactors.features.actors import timers
 from fogactors.features.actors.events import ActorBlocked
 from fogactors.ops.actors import plan_removal, remove
-from fogactors.tasks.client.submitter import Submitter
+from fogactors.tasks.client.reader import ResultReader
 from fogactors.tasks.events import TaskStarted
 from fogactors.wire.ids import FLOW
 from tests.support.polling import eventually
@@ -200,7 +200,7 @@ async def test_outcome_that_cannot_be_read_blocks_its_actor_visibly(shop, app, m
 
     async with shop.testing() as fog:
         with monkeypatch.context() as patched:
-            patched.setattr(Submitter, "peek", deny)
+            patched.setattr(ResultReader, "peek", deny)
             await app.start(app.double.call(1))
             assert "no permission" in (await fog.recorder.wait_for(ActorBlocked)).error.message
         assert await app.outcomes() == [[0, 2]]

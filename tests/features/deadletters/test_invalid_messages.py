@@ -105,7 +105,7 @@ async def test_invalid_messages_are_dead_lettered_and_consumer_continues(fog):
             slack = timedelta(seconds=1)  # timestamps use the store's clock, estimated over the network
             assert began - slack < found.last < datetime.now(UTC) + slack
             if poison.is_task:
-                result = await submitter.handle(id_).outcome(10)  # recorded after the dead letter is published
+                result = await submitter.results.handle(id_).outcome(10)  # recorded after the dead letter is published
                 assert (result.state, result.error.type, result.attempts) == ("failed", poison.error, found.attempts)
                 assert (found.task_id, found.attempts) == (id_, 0), name
             else:
@@ -156,7 +156,7 @@ async def test_fields_from_newer_version_survive_retry(fog, content_type):
         spy = await bus.open_exclusive(f"spy-{id_}", (("retry.1", ""),))
         await bus.consume(spy, lambda each: seen.append(codec.decode(each.body)), prefetch=10)
         await bus.publish("tasks.direct", "normal", Message(codec.encode(fields), "task", "", content_type))
-        assert await submitter.handle(id_).result(20) == "at last"
+        assert await submitter.results.handle(id_).result(20) == "at last"
         await eventually(lambda: bool(seen), "the retry")
     (again,) = seen
     assert (again["schema"], again["tenant"], again["attempt"]) == ("task/2", fields["tenant"], 2)

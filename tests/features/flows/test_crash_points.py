@@ -114,7 +114,7 @@ async def submit_mortally(world: World, flow) -> tuple[str, bool]:
     flow_id = ""
     with suppress(FogError):
         submission = await FlowSubmitter(submitter).submission(flow)
-        flow_id = submission.handle(submitter).id
+        flow_id = submission.handle(submitter.results).id
         await submission.run(batch_size=2)
     has_crashed = process.dead
     if world.schedule.scenes == ("resumed",):

@@ -55,7 +55,7 @@ async def lost_task(system):
     """Publish a task with the maximum crash count, and make the broker dead-letter it."""
     await publish(system, message(tasks.add, crashes=CRASHES_ALLOWED))
     await exhaust_delivery_limit(system)
-    return system.submitter.handle("foreign-1")
+    return system.submitter.results.handle("foreign-1")
 
 
 async def all_done(system):
@@ -458,7 +458,7 @@ async def test_store_outage_defers_results_but_not_dead_letters(how):
         system.store.unavailable = hanging[0].hangs = False
         assert (await handle.outcome(5)).state == "worker_lost"
         for n in range(count):
-            assert (await system.submitter.handle(f"lost-{n}").outcome(5)).state == "failed"
+            assert (await system.submitter.results.handle(f"lost-{n}").outcome(5)).state == "failed"
         await all_done(system)
         assert system.ready("results.failed") == count + 1
         assert not system.recorder.of(ActorExited)
@@ -479,7 +479,7 @@ async def test_result_rejected_by_store_and_broker_is_retried():
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert system.broker.depths()[RESULTS_PENDING].unsettled == 1
         system.store.unavailable = False
-        assert (await system.submitter.handle("lost-1").outcome(5)).state == "failed"
+        assert (await system.submitter.results.handle("lost-1").outcome(5)).state == "failed"
 
 
 async def test_result_is_queued_once_even_if_dead_letter_publish_is_retried():

@@ -10,7 +10,7 @@ from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ResultExpired, TaskFailed
 from fogactors.store import Store, done_channel
 from fogactors.store.results import SMALL_BYTES, ResultsReady
-from fogactors.tasks.client import push, submitter
+from fogactors.tasks.client import push, reader
 from fogactors.util.clock import utc_now
 from fogactors.wire.messages import TaskResult
 from tests.support.notifications import token
@@ -102,7 +102,7 @@ async def test_only_one_result_is_pushed_for_each_wait(reads):
 
 
 def test_blocking_caller_receives_values_and_errors(reads, monkeypatch):
-    for module in (push, submitter):  # A busy machine must not cause a lookup.
+    for module in (push, reader):  # A busy machine must not cause a lookup.
         monkeypatch.setattr(module, "FIRST_READ_S", 30.0)
     service = Service("pushes")
 

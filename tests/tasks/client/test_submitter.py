@@ -193,7 +193,7 @@ async def test_unsent_task_can_be_resubmitted_with_same_id():
 async def test_existing_result_is_returned_immediately():
     async with alone() as it:
         await it.record("a-1", state="succeeded", value=msgspec.Raw(b"7"))
-        assert await it.submitter.handle("a-1").result(1) == 7
+        assert await it.submitter.results.handle("a-1").result(1) == 7
 
 
 async def test_multiple_callers_can_wait_for_one_result():
@@ -205,12 +205,12 @@ async def test_multiple_callers_can_wait_for_one_result():
             got.append(await each.result(5))
 
         async with anyio.create_task_group() as group:
-            for each in (handle, handle, system.submitter.handle(handle.id)):
+            for each in (handle, handle, system.submitter.results.handle(handle.id)):
                 group.start_soon(wait, each)
             await anyio.sleep(0.02)
             tasks.gate("a").set()
         assert got == ["a"] * 3
-        assert not system.submitter._waiters
+        assert not system.submitter.results._waiters
 
 
 async def test_notification_wakes_waiting_callers_immediately():
@@ -250,13 +250,13 @@ async def test_task_defined_in_repl_is_rejected():
 
 async def test_timeout_error_includes_task_id_timeout_and_reason():
     async with alone() as it:
-        handle = it.submitter.handle("a-1")
+        handle = it.submitter.results.handle("a-1")
         with raises(ResultTimeout, "a-1", 0.05):
             await handle.result(0.05)
         it.store.unavailable = True
         with raises(ResultTimeout, "store"):
             await handle.result(0.05)
-        assert not it.submitter._waiters
+        assert not it.submitter.results._waiters
 
 
 @pytest.mark.parametrize("names", [(), ("result",)], ids=["no result", "a store that hangs"])
@@ -265,18 +265,18 @@ async def test_closing_submitter_interrupts_all_waits(names):
 
     async def wait(submitter, task_id):
         with raises(SubmitterClosed, task_id):
-            await submitter.wait(task_id, 60)
+            await submitter.results.wait(task_id, 60)
         ended.append(task_id)
 
     async with anyio.create_task_group() as waiting:
         async with alone(lambda store: Hanging(store, *names)) as it:
             waiting.start_soon(wait, it.submitter, "a")
             waiting.start_soon(wait, it.submitter, "b")
-            await eventually(lambda: len(list(it.submitter._waiters)) == 2, "both wait")
+            await eventually(lambda: len(list(it.submitter.results._waiters)) == 2, "both wait")
         waiting.start_soon(wait, it.submitter, "later")
     assert sorted(ended) == ["a", "b", "later"]
     assert anyio.current_time() - began < 5
-    assert not it.submitter._waiters
+    assert not it.submitter.results._waiters
 
 
 async def test_timeout_error_mentions_a_full_store():
@@ -285,7 +285,7 @@ async def test_timeout_error_mentions_a_full_store():
         with anyio.fail_after(30):  # The submitter checks the memory only while a caller is waiting.
             while True:
                 with pytest.raises(ResultTimeout) as timeout:
-                    await system.submitter.wait("a-1", 0.05)
+                    await system.submitter.results.wait("a-1", 0.05)
                 if "memory" in str(timeout.value):
                     break
 
@@ -293,7 +293,7 @@ async def test_timeout_error_mentions_a_full_store():
 async def test_hanging_store_does_not_extend_timeout():
     async with alone(lambda store: Hanging(store, "result")) as it:
         with pytest.raises(ResultTimeout):
-            await it.submitter.handle("a-1").result(0.1)
+            await it.submitter.results.handle("a-1").result(0.1)
 
 
 class Ended:

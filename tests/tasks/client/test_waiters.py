@@ -6,7 +6,7 @@ import pytest
 
 from fogactors.embedded.store.registry import local_store
 from fogactors.store import Store
-from fogactors.tasks.client import submitter
+from fogactors.tasks.client import reader
 from fogactors.util.timings import Timings
 from fogactors.wire.ids import TaskIds
 from fogactors.wire.messages import TaskResult
@@ -19,8 +19,8 @@ WAITERS = 300
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
-    monkeypatch.setattr(submitter, "POLL_SIZE", 10)
-    monkeypatch.setattr(submitter, "MAX_READS", 5)
+    monkeypatch.setattr(reader, "POLL_SIZE", 10)
+    monkeypatch.setattr(reader, "MAX_READS", 5)
 
 
 def foreign_ids() -> list[str]:
@@ -48,7 +48,7 @@ async def test_stored_results_are_read_with_limited_concurrency(monkeypatch):
     monkeypatch.setattr(Store, "result", slow_read)
     async with fog(roles=()) as system:
         await record(system, ids := foreign_ids())
-        await asyncio.gather(*(system.submitter.wait(each, 5) for each in ids))
+        await asyncio.gather(*(system.submitter.results.wait(each, 5) for each in ids))
     assert peak == 5
 
 
@@ -62,7 +62,7 @@ async def test_polls_stay_small_until_results_arrive_and_then_find_all_of_them(m
     monkeypatch.setattr(Store, "finished", counting)
     async with fog(Timings(), roles=()) as system:
         ids = foreign_ids()
-        waits = asyncio.gather(*(system.submitter.wait(each, 8) for each in ids))
+        waits = asyncio.gather(*(system.submitter.results.wait(each, 8) for each in ids))
         await asyncio.sleep(5)
         assert 0 < len(polled) < WAITERS
         await record(system, ids)

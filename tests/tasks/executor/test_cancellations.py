@@ -242,7 +242,7 @@ async def restart_without_store(system):
 async def test_new_executor_reads_cancellations_from_the_broker():
     async with fog() as system:
         cancelled, other = await paused(system, (tasks.note, "cancelled"), (tasks.note, "other"))
-        await system.submitter.cancel(cancelled.id)
+        await system.submitter.results.cancel(cancelled.id)
         await restart_without_store(system)
         await system.recorder.wait_for(TaskFinished, task_id=other.id, state="succeeded")
         await system.recorder.wait_for(TaskFinished, task_id=cancelled.id, state="cancelled")
@@ -276,7 +276,7 @@ async def test_executor_waits_while_neither_server_can_list_cancellations():
 async def test_unconfirmed_marker_does_not_stop_tasks():
     async with fog() as system:
         cancelled, _ = await paused(system, (tasks.note, "cancelled"), (tasks.note, "other"))
-        await system.submitter.cancel(cancelled.id)
+        await system.submitter.results.cancel(cancelled.id)
         system.broker.faults.lose_confirms(times=1000)
         await restart_without_store(system)
         await eventually(lambda: tasks.runs["other"], "the task runs")

@@ -42,7 +42,7 @@ async def test_delivery_with_excessive_time_limit_is_rejected():
         refused = await system.recorder.wait_for(TaskRejected)
         assert refused.reason == "rejected"
         assert refused.error == Mentions("time_limit", 40.5, 40)
-        assert (await system.submitter.handle("foreign-1").outcome(5)).state == "failed"
+        assert (await system.submitter.results.handle("foreign-1").outcome(5)).state == "failed"
         assert not tasks.runs["a"]
 
 

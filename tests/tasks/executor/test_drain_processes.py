@@ -89,7 +89,7 @@ async def test_drain_finishes_short_tasks_and_moves_others_to_another_executor(f
         gave_back = {line["message_id"]: line for line in leaving.logged("TaskRequeued")}
         assert {handle.id for handle in held} == gave_back.keys()
         for id_, line in gave_back.items():
-            handle = submitter.handle(id_)
+            handle = submitter.results.handle(id_)
             await eventually(
                 lambda handle=handle: bool(runs(staying, handle)), f"{id_} starts on {staying}", ELSEWHERE_S
             )

@@ -111,7 +111,7 @@ async def test_task_delayed_by_thousand_years_is_dead_lettered():
     async with fog() as system:
         await publish(system, message(tasks.note, not_before=datetime(9999, 1, 1, tzinfo=UTC)))
         with raises(TaskFailed, 365):
-            await system.submitter.handle("foreign-1").result(5)
+            await system.submitter.results.handle("foreign-1").result(5)
 
 
 async def test_self_cancelling_task_does_not_affect_executor():
@@ -195,7 +195,7 @@ async def test_task_delivered_early_is_delayed_again_without_using_an_attempt():
         await publish(system, early)
         await eventually(lambda: system.ready(retry_exchange(16)) == 1, "it waits in the delay queue")
         system.advance(19)
-        result = await system.submitter.handle("foreign-1").outcome(5)
+        result = await system.submitter.results.handle("foreign-1").outcome(5)
         assert (result.state, result.attempts) == ("succeeded", 1)
         assert system.recorder.of(TaskStarted)[0].at > not_before - timedelta(seconds=1)
         await settled(system)
@@ -238,7 +238,7 @@ async def test_invalid_task_is_dead_lettered_on_first_delivery(body, reason, err
         if error is not None:
             assert event.task_id == "foreign-1"
             with pytest.raises(TaskFailed, match=error):
-                await system.submitter.handle("foreign-1").result(1)
+                await system.submitter.results.handle("foreign-1").result(1)
         # The consumer keeps running.
         assert await (await system.submit(tasks.add, 1, 1)).result(5) == 2
         assert (await system.load()).cpu_used == 0
@@ -274,6 +274,6 @@ async def test_external_client_gets_reply_for_every_outcome(kind):
         )
         await publish(system, body)
         await eventually(lambda: len(replies) == 1, "a reply", timeout=15)
-        result = await system.submitter.handle("foreign-1").outcome(1)
+        result = await system.submitter.results.handle("foreign-1").outcome(1)
         assert result.state.encode() in replies[0].body
         assert system.ready("results.success") + system.ready("results.failed") == 1

@@ -254,7 +254,7 @@ async def test_delay_does_not_count_as_attempt():
         handle = await system.submit(tasks.note.options(delay_s=1.0), "a")
         assert (await handle.outcome(5)).attempts == 1
         await publish(system, message(tasks.note, b'{"name": "b"}', wait_s=0.5))  # This client sets no start time.
-        assert (await system.submitter.handle("foreign-1").outcome(5)).attempts == 1
+        assert (await system.submitter.results.handle("foreign-1").outcome(5)).attempts == 1
         assert not system.recorder.of(TaskIsolated)
 
 
@@ -293,7 +293,7 @@ async def test_suspect_task_runs_alone():
         tasks.gate("suspect").set()
         assert await later.result(5) == "later"
         assert not (await system.load()).isolated
-        assert (await system.submitter.handle("foreign-1").outcome(5)).state == "succeeded"
+        assert (await system.submitter.results.handle("foreign-1").outcome(5)).state == "succeeded"
         await nothing_in_hand(system)
 
 
@@ -349,7 +349,7 @@ async def test_task_over_crash_limit_fails_without_running():
     async with fog() as system:
         await publish(system, message(tasks.note, b'{"name": "a"}', crashes=CRASHES_ALLOWED + 1, hops=1))
         with pytest.raises(WorkerLost):
-            await system.submitter.handle("foreign-1").result(5)
+            await system.submitter.results.handle("foreign-1").result(5)
         assert not tasks.runs["a"]
         (letter,) = await letters(system)
         assert (letter.reason, letter.attempts) == ("worker_lost", CRASHES_ALLOWED + 1)
@@ -361,6 +361,6 @@ async def test_task_in_worker_process_is_never_isolated():
     async with fog() as system:
         await publish(system, message(tasks.die, crashes=2, hops=1))
         with pytest.raises(WorkerLost):
-            await system.submitter.handle("foreign-1").result(20)
+            await system.submitter.results.handle("foreign-1").result(20)
         assert len(system.recorder.of(TaskStarted)) == 2
         assert not system.recorder.of(TaskIsolated)

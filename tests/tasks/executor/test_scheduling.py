@@ -232,5 +232,5 @@ async def test_oversized_task_waits_for_larger_worker():
         await system.executor().ask(Pause())
         await system.executor("heavy").ask(Resume())
         system.advance(1)
-        result = await system.submitter.handle("foreign-1").outcome(5)
+        result = await system.submitter.results.handle("foreign-1").outcome(5)
         assert (result.state, result.worker, result.attempts) == ("succeeded", "node/heavy", 1)

@@ -236,7 +236,7 @@ async def test_oversized_dead_letter_is_published_without_body():
         assert letter.body == b""
         assert letter.error.message == Mentions(len(body))
         with pytest.raises(TaskFailed):
-            await system.submitter.handle("foreign-1").result(5)
+            await system.submitter.results.handle("foreign-1").result(5)
         await settled(system)
 
 
@@ -275,7 +275,7 @@ async def test_task_with_overlong_name_is_rejected():
     async with fog() as system:
         await publish(system, message(Long, reply_to="reply." + "y" * 300))
         with raises(TaskFailed, type="UnknownTask"):
-            await system.submitter.handle("foreign-1").result(5)
+            await system.submitter.results.handle("foreign-1").result(5)
         await settled(system)
 
 

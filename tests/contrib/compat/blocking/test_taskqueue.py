@@ -298,7 +298,7 @@ def test_disconnect_immediately_interrupts_result_wait(backend: BlockingBackend)
 def _waiting(queue: TaskQueue) -> int:
     held = queue._held
     assert held is not None
-    return len(list(held.inner.submitter._waiters))
+    return len(list(held.inner.submitter.results._waiters))
 
 
 def test_handler_can_submit_and_publish(backend: BlockingBackend):
