@@ -1,16 +1,9 @@
 """The telemetry events that workers emit, and utilities for the standard `logging` module."""
 
-from fogactors.features.actors.events import (
-    ActorBlocked,
-    ActorMessagesMissing,
-    ActorTimersDelayed,
-    AskFailed,
-    TurnDeadLettered,
-    TurnRetried,
-    TurnsCommitted,
-)
+from fogactors.features.actors.events import ActorBlocked, ActorMessagesMissing, ActorTimersDelayed, TurnsCommitted
 from fogactors.features.flows.events import FlowDelayed, FlowLost
 from fogactors.features.limits.limiter import PermitLost
+from fogactors.features.messaging.log_events import EventGroupFull, RequestDropped
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
     CancellationsUnknown,
@@ -19,21 +12,23 @@ from fogactors.tasks.events import (
     DeadLetterStored,
     DeliveryLimitReached,
     DuplicateResult,
+    MessageDeadLettered,
+    MessageEvent,
+    MessageRetried,
+    MessageUnknown,
     QuarantineEnded,
     QueueUnavailable,
+    RequestFailed,
     ResultsDelayed,
     ResultsNotHeld,
     StoreDataLost,
-    TaskDeadLettered,
     TaskEvent,
     TaskFinished,
     TaskIsolated,
     TaskRedelivered,
     TaskRejected,
     TaskRequeued,
-    TaskRetried,
     TaskStarted,
-    TaskUnknown,
     ThreadAbandoned,
     WorkerCrashed,
     WorkerEvent,
@@ -49,6 +44,13 @@ __all__ = [
     "Log",
     "TextFormatter",
     "add_ids",
+    # outcomes of tasks, events, calls and actor messages
+    "MessageDeadLettered",
+    "MessageEvent",
+    "MessageRetried",
+    "MessageUnknown",
+    "RequestDropped",
+    "RequestFailed",
     # worker events
     "CancellationsUnknown",
     "ConsumerStalled",
@@ -56,6 +58,7 @@ __all__ = [
     "DeadLetterStored",
     "DeliveryLimitReached",
     "DuplicateResult",
+    "EventGroupFull",
     "FlowDelayed",
     "FlowLost",
     "StoreDataLost",
@@ -65,16 +68,13 @@ __all__ = [
     "QueueUnavailable",
     "ResultsDelayed",
     "ResultsNotHeld",
-    "TaskDeadLettered",
     "TaskEvent",
     "TaskFinished",
     "TaskIsolated",
     "TaskRedelivered",
     "TaskRejected",
     "TaskRequeued",
-    "TaskRetried",
     "TaskStarted",
-    "TaskUnknown",
     "ThreadAbandoned",
     "WorkerCrashed",
     "WorkerEvent",
@@ -85,8 +85,5 @@ __all__ = [
     "ActorBlocked",
     "ActorMessagesMissing",
     "ActorTimersDelayed",
-    "AskFailed",
-    "TurnDeadLettered",
-    "TurnRetried",
     "TurnsCommitted",
 ]

@@ -32,19 +32,7 @@ if TYPE_CHECKING:
 __all__ = ["FogactorsIntegration"]
 
 _ORIGIN: Final = "auto.queue.fogactors"
-_FAILURE_LOGS: Final = frozenset(
-    (
-        "AskFailed",
-        "EventDeadLettered",
-        "EventRetried",
-        "RequestFailed",
-        "TaskDeadLettered",
-        "TaskRetried",
-        "TurnDeadLettered",
-        "TurnRetried",
-        "WorkerCrashed",
-    )
-)
+_FAILURE_LOGS: Final = frozenset(("MessageDeadLettered", "MessageRetried", "RequestFailed", "WorkerCrashed"))
 """The log events for failures that `on_failure` also receives."""
 _SECRET: Final = re.compile(r"passw|secret|token|credential|authorization|(api|private)[-_]?key", re.IGNORECASE)
 """A pattern for the names whose values are never sent. Version 3 of the SDK does not filter these values itself."""

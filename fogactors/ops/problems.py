@@ -486,7 +486,7 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
             f"tasks are waiting for a matching worker: {names}",
             f"Workers on {nodes} do not know their name or signature, which is normal during a deploy. "
             "The tasks are dead-lettered after [tasks] unknown_for_s.",
-            "finish the deploy, or search the workers' logs for TaskUnknown",
+            "finish the deploy, or search the workers' logs for MessageUnknown",
         )
 
     for beat in snapshot.processes or ():
@@ -496,7 +496,7 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
                 f"{beat.role} on {beat.node} is quarantined from {', '.join(beat.quarantined)}",
                 "It keeps failing tasks that work on other workers. It tries one task at a time, with pauses in "
                 "between, and resumes when one succeeds.",
-                f"search the log on {beat.node} for TaskRetried and TaskDeadLettered, and fix the cause",
+                f"search the log on {beat.node} for MessageRetried and MessageDeadLettered, and fix the cause",
             )
         if beat.isolated:
             yield Problem(

@@ -1,15 +1,124 @@
-"""Log events emitted for tasks. In every event, `at` is the time in UTC.
+"""The telemetry events of tasks and workers, and those that all kinds of messages share.
 
-See `fogactors.tasks.logs.events` for the meaning of the `level` and `logger` attributes.
+In every event, `at` is the time in UTC. See `fogactors.tasks.logs.events` for the meaning of the `level` and `logger`
+attributes.
 """
 
 from __future__ import annotations
 
 from datetime import datetime
+from typing import Final, Literal
 
 from msgspec import Struct
 
 from fogactors.wire.messages import Priority, Reason, TaskState
+
+_LOGGERS: Final = {
+    "task": "fogactors.tasks",
+    "event": "fogactors.events",
+    "call": "fogactors.calls",
+    "actor": "fogactors.actors",
+}
+
+
+class MessageEvent(Struct, frozen=True, kw_only=True):
+    """The base class for the outcomes that tasks, events, calls and messages to durable actors have in common.
+
+    Attributes:
+        at: The time in UTC.
+        kind: `task`, `event`, `call` or `actor`, as in middleware. It also selects the logger.
+        message_id: The ID of the message. It may be empty if the message could not be decoded.
+        name: The task name, event type, name of the remote function, or `<class>.<method>` of an actor.
+        worker: The name of the worker, such as `node-1/light`, for a task. The path of the server's actor for a call.
+        queue: The queue of an event or of a dead-lettered task, or the address of an actor.
+        queue_tier: The tier of the queue that a task came from. It is not set for a dead letter.
+        priority: The priority of that queue.
+        correlation_id: The ID that an event shares with related messages, if any.
+        traceparent: The W3C trace context of a task, event or call, if any.
+    """
+
+    at: datetime
+    kind: Literal["task", "event", "call", "actor"]
+    message_id: str
+    name: str
+    worker: str | None = None
+    queue: str | None = None
+    queue_tier: str | None = None
+    priority: Priority | None = None
+    correlation_id: str | None = None
+    traceparent: str | None = None
+
+    @property
+    def logger(self) -> str:
+        """The name of the logger."""
+        return _LOGGERS[self.kind]
+
+
+class MessageRetried(MessageEvent, frozen=True, kw_only=True):
+    """An attempt to run a task, an event handler or an actor's turn failed, and will be retried.
+
+    Attributes:
+        attempt: The number of the attempt that failed, starting at 1.
+        error: A summary of the error.
+        delay_s: The delay before the retry, in seconds.
+        traceback: The traceback. It is included only for the first attempt, because later ones usually repeat it.
+    """
+
+    attempt: int
+    error: str
+    delay_s: float
+    traceback: str | None = None
+
+    level = "warning"
+
+
+class MessageDeadLettered(MessageEvent, frozen=True, kw_only=True):
+    """A task, an event or a message to an actor failed permanently. For an actor, `message_id` is the dead letter's ID.
+
+    Attributes:
+        reason: The reason for the failure, such as `failed` or `time_limit`.
+        error: A summary of the error.
+        kept: Whether the message was stored as a dead letter. A subscription without a group drops its event instead,
+            because it has no durable queue to which the event could be replayed.
+        traceback: The traceback, if there is one.
+    """
+
+    reason: Reason
+    error: str
+    kept: bool = True
+    traceback: str | None = None
+
+    level = "error"
+
+
+class MessageUnknown(MessageEvent, frozen=True, kw_only=True):
+    """This worker has no function that matches a task or an event, so it leaves the message for another worker.
+
+    This is emitted once per task name, and at most once a minute for each subscription.
+
+    Attributes:
+        timeout_s: The maximum time in seconds that the message waits for a compatible worker.
+        mismatch: A description of the arguments or data that do not match. It is empty if a task's name is unknown.
+    """
+
+    timeout_s: float
+    mismatch: str
+
+    level = "warning"
+
+
+class RequestFailed(MessageEvent, frozen=True, kw_only=True):
+    """A call or an ask failed, or the reply to a call could not be sent. The caller receives the error if possible.
+
+    Attributes:
+        error: A summary of the error.
+        traceback: The traceback, if the function raised an exception.
+    """
+
+    error: str
+    traceback: str | None = None
+
+    level = "warning"
 
 
 class WorkerEvent(Struct, frozen=True, kw_only=True):
@@ -65,19 +174,6 @@ class TaskFinished(TaskEvent, frozen=True, kw_only=True):
     run_s: float
 
     level = "debug"
-
-
-class TaskRetried(TaskEvent, frozen=True, kw_only=True):
-    """An attempt failed, and the task will be retried in `delay_s` seconds.
-
-    `traceback` is set only for the first attempt, because later attempts usually have the same traceback.
-    """
-
-    error: str
-    delay_s: float
-    traceback: str | None = None
-
-    level = "warning"
 
 
 class TaskRequeued(TaskEvent, frozen=True, kw_only=True):
@@ -179,19 +275,6 @@ class TaskIsolated(TaskEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
-class TaskUnknown(TaskEvent, frozen=True, kw_only=True):
-    """The executor does not recognize the task's name or signature, so it leaves the task for another executor.
-
-    The task waits up to `timeout_s` seconds for a matching executor. This event is emitted once per task name.
-    `mismatch` describes the arguments that do not match, and is empty if the name is unknown.
-    """
-
-    timeout_s: float
-    mismatch: str = ""
-
-    level = "warning"
-
-
 class TaskRejected(TaskEvent, frozen=True, kw_only=True):
     """The task can never run: its name is unknown, its arguments are wrong, or it is too large."""
 
@@ -247,20 +330,6 @@ class ResultsDelayed(WorkerEvent, frozen=True, kw_only=True):
     """The store is low on memory, so some of this worker's results must wait. This is logged once a minute."""
 
     level = "warning"
-
-
-class TaskDeadLettered(WorkerEvent, frozen=True, kw_only=True):
-    """A message was dead-lettered. `task_id` and `name` are empty if the message could not be decoded."""
-
-    reason: Reason
-    task_id: str = ""
-    name: str = ""
-    origin: str = ""
-    traceparent: str | None = None
-    error: str = ""
-    traceback: str | None = None
-
-    level = "error"
 
 
 class DeadLetterStored(WorkerEvent, frozen=True, kw_only=True):

@@ -71,6 +71,7 @@ class EventRecorder:
     async def wait_for(
         self,
         kind: type[E],
+        /,
         *,
         path: str | None = None,
         count: int = 1,

@@ -20,7 +20,7 @@ from fogactors.errors import (
 )
 from fogactors.features.messaging import correlated
 from fogactors.tasks.client.tracker import THREAD
-from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried
+from fogactors.tasks.events import MessageRetried, TaskFinished, TaskRequeued
 from fogactors.tasks.executor import sources
 from fogactors.util.clock import utc_now
 from tests.behavior.apis import COMBINATIONS, NODE
@@ -185,7 +185,7 @@ async def test_task_is_retried_until_success_or_its_last_attempt(open_api):
         failing, recovering = await api.submit(fail, retries=1), await api.submit(fail_once, retries=5)
         assert await recovering.result(TIMEOUT_S) == 2
         assert (await error_of(failing)).detail == "attempt 2 of 2"
-        assert [(event.attempt, event.delay_s) for event in api.recorder.of(TaskRetried)] == [(1, 0.25)] * 2
+        assert [(event.attempt, event.delay_s) for event in api.recorder.of(MessageRetried)] == [(1, 0.25)] * 2
         dead = await api.dead_letter(failing)
         assert (dead.reason, dead.name, dead.attempts) == ("failed", api.names[fail], 2)
 
@@ -199,7 +199,7 @@ async def test_retryable_error_overrides_the_retry_policy(open_api):
         assert (await error_of(await api.submit(fail, retries=1))).detail == "attempt 1 of 2"
         assert (await error_of(await api.submit(busy, retries=0))).type == "RetryableError"
         handle = await api.submit(busy, retries=1)
-        assert (await api.recorder.wait_for(TaskRetried, task_id=handle, timeout=TIMEOUT_S)).delay_s == 900
+        assert (await api.recorder.wait_for(MessageRetried, message_id=handle, timeout=TIMEOUT_S)).delay_s == 900
 
 
 async def test_permanent_error_is_dead_lettered_without_a_retry(open_api):

@@ -64,7 +64,7 @@ async def test_program_worker_and_worker_subprocess_share_one_trace(fog: Fog):
     with anyio.fail_after(60):
         environment = {**os.environ, **fog.services.environment()}
         await anyio.run_process([sys.executable, "-c", PROGRAM], cwd=fog.folder, env=environment, stderr=None)
-    for text in ("ordering", "drawing", "TaskDeadLettered"):
+    for text in ("ordering", "drawing", "MessageDeadLettered"):
         assert json.loads(await worker.line(text))["trace_id"] == TRACE
     assert (await worker.stop()).code == 0  # each process exports its remaining spans on exit
 

@@ -22,7 +22,7 @@ from fogactors import Context, Durable, Event, Service, Skip, chain
 from fogactors.bus.base import Message
 from fogactors.contrib.sentry import FogactorsIntegration
 from fogactors.errors import RemoteError
-from fogactors.tasks.events import TaskDeadLettered
+from fogactors.tasks.events import MessageDeadLettered
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.process import is_child_process
 from fogactors.testing import eventually
@@ -352,7 +352,7 @@ async def test_tasks_that_never_start_send_one_event_each(sent):
 async def test_message_that_only_the_reaper_sees_is_reported_through_the_log(sent):
     async with shop.testing() as fog:
         await fog.bus.publish(DLX, "", Message(b"not a task"), timeout=30)
-        await fog.recorder.wait_for(TaskDeadLettered)
+        await fog.recorder.wait_for(MessageDeadLettered)
     assert [exception(event)["mechanism"]["type"] for event in sent()] == ["logging"]
 
 

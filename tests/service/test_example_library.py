@@ -239,11 +239,15 @@ async def restart_database(site: Site, worker: Command) -> None:
     await site.check_failures("old")
 
 
+def unknown_tasks(worker: Command) -> set[str]:
+    return {line["name"] for line in worker.logged("MessageUnknown") if line["kind"] == "task"}
+
+
 async def deploy(site: Site, old_worker: Command) -> Command:
     async with site.in_progress():
         await site.switch_web("new")  # The web server goes first, which is the harder order.
         await site.upload()
-        await old_worker.line("TaskUnknown")
+        await eventually(lambda: unknown_tasks(old_worker), "a new task to reach the old worker", DEADLINE_S)
         new_worker = await site.start_worker("new")
         await site.upload()
         await site.interrupt(old_worker, "old")
@@ -257,10 +261,7 @@ async def roll_back(site: Site, new_worker: Command) -> Command:
         await site.switch_web("old")
         old_worker = await site.start_worker("old")
         await site.interrupt(new_worker, "new")
-    await eventually(
-        lambda: len({each["name"] for each in old_worker.logged("TaskUnknown")}) == 2,
-        "both tasks to reach the old worker",
-    )
+    await eventually(lambda: len(unknown_tasks(old_worker)) == 2, "both tasks to reach the old worker")
     assert (await site.finished(await site.upload()))["status"] == "ready"
     await site.check_failures("old")
     # The interrupted tasks have the new argument, so they wait until a new worker is available again.

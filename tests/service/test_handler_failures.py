@@ -20,8 +20,7 @@ from fogactors.core import Events
 from fogactors.core.scopes import background
 from fogactors.errors import CallLost, CallTimeout, ConfigError, RemoteError
 from fogactors.features.messaging import EventBus, RPCClient, RPCServer, Session, embedded_broker
-from fogactors.features.messaging.log_events import EventDeadLettered, RequestDropped, RequestFailed
-from fogactors.tasks.events import TaskDeadLettered
+from fogactors.telemetry import MessageDeadLettered, RequestDropped, RequestFailed
 from fogactors.testing import EventRecorder, eventually
 from fogactors.util.timings import Timings
 from tests.support.errors import raises
@@ -60,7 +59,7 @@ async def as_task(handler, time_limit=DEADLINE_S):
     task = service.task(name="work", time_limit=time_limit)(handler)
     async with service.testing() as fog:
         await task.submit(1)
-        yield await fog.recorder.wait_for(TaskDeadLettered, timeout=DEADLINE_S)
+        yield await fog.recorder.wait_for(MessageDeadLettered, timeout=DEADLINE_S)
 
 
 def as_step(handler, time_limit=DEADLINE_S):
@@ -77,7 +76,7 @@ async def as_queue_task(handler, time_limit=DEADLINE_S):
         queue.register_handler("work", handler, time_limit=time_limit)
         await queue.start(drain_s=0)
         await queue.submit("work", max_retries=0)
-        yield await recorder.wait_for(TaskDeadLettered, timeout=DEADLINE_S)
+        yield await recorder.wait_for(MessageDeadLettered, timeout=DEADLINE_S)
 
 
 @asynccontextmanager
@@ -86,7 +85,7 @@ async def as_event(handler, time_limit=DEADLINE_S):
         recorder = EventRecorder(bus.session.events)
         await bus.subscribe("work", handler, group="shop", retry=ONCE, time_limit=time_limit)
         await bus.publish("work")
-        yield await recorder.wait_for(EventDeadLettered, timeout=DEADLINE_S)
+        yield await recorder.wait_for(MessageDeadLettered, timeout=DEADLINE_S)
 
 
 @asynccontextmanager

@@ -167,7 +167,7 @@ async def test_new_tasks_wait_for_updated_worker_during_rolling_deploy(fog: Fog)
     code = app.load()
     async with code.service:
         handles = await submit_many(code.triple, 200)
-        await old.line("TaskUnknown")
+        await old.line("MessageUnknown")
         await app.worker()
         assert (await old.stop()).code == 0
         assert await total(handles) == 3 * sum(range(200))

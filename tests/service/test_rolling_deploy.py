@@ -11,8 +11,7 @@ from msgspec import Raw
 from fogactors import Context, Event, EventBus, RPCServer, Service, TaskQueue, chain
 from fogactors.core import Events
 from fogactors.errors import RemoteError, TaskFailed
-from fogactors.features.messaging.log_events import EventDeadLettered, EventUnknown
-from fogactors.tasks.events import TaskDeadLettered, TaskFinished, TaskStarted, TaskUnknown
+from fogactors.tasks.events import MessageDeadLettered, MessageUnknown, TaskFinished, TaskStarted
 from fogactors.testing.kit import eventually, fog
 from fogactors.testing.recorder import EventRecorder
 from fogactors.util.tracing import causation_id
@@ -75,7 +74,7 @@ async def test_log_and_status_report_argument_mismatch():
         handle = await mail.submit(1, "de")
         await eventually(lambda: system.ready("retry.1") == 1, "delayed")
         assert (await handle.status()).note == Mentions("unknown", "`language`")
-        assert str(*system.recorder.of(TaskUnknown)) == Mentions("unknown", "`language`")
+        assert str(*system.recorder.of(MessageUnknown)) == Mentions("unknown", "`language`")
 
 
 async def test_waiting_task_expires_at_its_deadline():
@@ -83,7 +82,7 @@ async def test_waiting_task_expires_at_its_deadline():
     mail, _ = deploy(shop, added), deploy(shop, original)
     async with shop.testing(unknown_for_s=HOUR) as system:
         await (await mail.options(deadline_s=60).submit(1, "de")).outcome(30)
-        assert [each.reason for each in system.recorder.of(TaskDeadLettered)] == ["expired"]
+        assert [each.reason for each in system.recorder.of(MessageDeadLettered)] == ["expired"]
 
 
 async def test_dead_letter_reports_argument_mismatch():
@@ -92,7 +91,7 @@ async def test_dead_letter_reports_argument_mismatch():
     async with shop.testing(unknown_for_s=HOUR) as system:
         with raises(TaskFailed, 60, "mail", "`language`"):
             await (await mail.submit(1, "de")).result(30)
-        assert [each.reason for each in system.recorder.of(TaskDeadLettered)] == ["bad_arguments"]
+        assert [each.reason for each in system.recorder.of(MessageDeadLettered)] == ["bad_arguments"]
 
 
 @pytest.mark.parametrize("options", [{}, {"at_once": 1, "per": "user"}], ids=["unlimited", "limited"])
@@ -204,7 +203,7 @@ async def test_event_waits_for_a_matching_handler():
         async with bus:
             old = await bus.subscribe("user.joined", handled.put, group="mail", data_type=int)
             await bus.publish("user.joined", "ann")
-            await recorder.wait_for(EventUnknown)
+            await recorder.wait_for(MessageUnknown)
             await old.unsubscribe()
             await bus.subscribe("user.joined", handled.put, group="mail", data_type=str)
             system.advance(1)
@@ -219,8 +218,8 @@ async def test_incompatible_event_waits_only_if_subscriber_has_group(group, wait
         async with bus:
             await bus.subscribe("user.joined", lambda _: None, group=group, data_type=int)
             await bus.publish("user.joined", "ann")
-            await recorder.wait_for(EventDeadLettered, timeout=30)
-    (letter,) = recorder.of(EventDeadLettered)
+            await recorder.wait_for(MessageDeadLettered, timeout=30)
+    (letter,) = recorder.of(MessageDeadLettered)
     assert letter.error == Mentions("WireError", "user.joined")
     assert (letter.error == Mentions("60 min")) is waits
     assert letter.error.endswith("Expected `int`, got `str`")
@@ -234,7 +233,7 @@ async def test_backlog_of_incompatible_events_logs_one_warning():
             for user in ("ann", "bob", "eve"):
                 await bus.publish("user.joined", user)
             await eventually(lambda: system.ready("retry.1") == 3, "delayed")
-    assert len(recorder.of(EventUnknown)) == 1
+    assert len(recorder.of(MessageUnknown)) == 1
 
 
 async def greet(user: int, language: str = "en") -> str:

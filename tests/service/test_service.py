@@ -71,7 +71,7 @@ async def test_task_exception_is_logged_with_traceback(caplog):
         handle = await attempts.submit()
         await handle.result(timeout=10)
     (record,) = (each for each in caplog.records if each.name == "fogactors.tasks")
-    assert (record.event, record.fields["error"]) == ("TaskRetried", "ConnectionError: not yet")
+    assert (record.event, record.fields["error"]) == ("MessageRetried", "ConnectionError: not yet")
     assert 'raise ConnectionError("not yet")' in record.exc_text
 
 

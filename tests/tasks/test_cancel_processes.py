@@ -180,7 +180,7 @@ async def test_task_awaiting_retry_can_be_cancelled(fog):
             return await ready() == 0
 
         await eventually(waits, "it waits for its second attempt")
-        await executor.line("TaskRetried")  # The executor holds the task until the broker confirms the retry.
+        await executor.line("MessageRetried")  # The executor holds the task until the broker confirms the retry.
         await cancelled(handle, "not held")
         await eventually(has_come_back, "it is due")
         assert await (await it.submit("once")).result(10) == 1

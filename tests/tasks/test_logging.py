@@ -159,10 +159,10 @@ async def test_failure_traceback_is_logged_once(shops: Shops):
             (line["event"], line["level"], line["traceback"].count("raise ")) for line in lines if "traceback" in line
         ]
 
-    assert told(await shop.run("fails", 2)) == [("TaskRetried", "warning", 1)]
-    given_up = ("TaskDeadLettered", "error", 1)
+    assert told(await shop.run("fails", 2)) == [("MessageRetried", "warning", 1)]
+    given_up = ("MessageDeadLettered", "error", 1)
     assert told(await shop.run("fails_in_process")) == [given_up]
     task_id = await shop.run("fails", 9)
     await eventually(lambda: len(told(task_id)) == 2, "it is given up")
-    assert told(task_id) == [("TaskRetried", "warning", 1), given_up]
+    assert told(task_id) == [("MessageRetried", "warning", 1), given_up]
     assert shop.worker.err.count("Traceback (most recent") == 4

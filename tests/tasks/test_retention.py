@@ -10,7 +10,7 @@ from fogactors.embedded.store.registry import local_store
 from fogactors.errors import ResultExpired, ResultTimeout, StoreFull, TaskDefinitionError, TaskFailed, TaskResultError
 from fogactors.roles.dlq.budget_keeper import HeldResultsAtLimit
 from fogactors.store.budget import LIVE_SHARE
-from fogactors.tasks.events import ResultsDelayed, ResultsNotHeld, TaskFinished, TaskRetried, TaskStarted
+from fogactors.tasks.events import MessageRetried, ResultsDelayed, ResultsNotHeld, TaskFinished, TaskStarted
 from fogactors.testing import eventually
 from fogactors.util.timings import Timings
 from fogactors.wire.codec import encode
@@ -118,7 +118,7 @@ async def test_cancelling_between_attempts_releases_steps_and_holds():
 
     async with service.testing(skip_delays=False) as fog:
         handle = await parent.submit()
-        await eventually(lambda: fog.recorder.of(TaskRetried), "the retry", 30)
+        await eventually(lambda: fog.recorder.of(MessageRetried), "the retry", 30)
         await handle.cancel()
         fog.advance(60)
         await eventually(lambda: not fog.store.keys("fog:hold:*"), "the release", 30)

@@ -7,7 +7,7 @@ from msgspec import Raw
 
 from fogactors import task
 from fogactors.errors import TaskFailed
-from fogactors.tasks.events import TaskDeadLettered, TaskUnknown
+from fogactors.tasks.events import MessageDeadLettered, MessageUnknown
 from fogactors.tasks.task import Registry
 from fogactors.testing.kit import eventually, fog
 from tests.support.errors import Mentions, raises
@@ -21,7 +21,7 @@ async def test_unknown_task_waits_for_executor_that_defines_it():
     registry = Registry()
     async with fog(registry=registry, unknown_for_s=3600.0, skip_delays=False) as system:
         handle = await system.submitter.submit_raw("deployed.later", ARGS)
-        await system.recorder.wait_for(TaskUnknown, name="deployed.later")
+        await system.recorder.wait_for(MessageUnknown, name="deployed.later")
 
         @task(name="deployed.later", registry=registry)
         async def later() -> str:
@@ -40,8 +40,8 @@ async def test_unknown_task_is_dead_lettered_after_one_hour():
             with raises(TaskFailed, 60, "mistyped"):
                 await handle.result(30)
         assert 3600 <= (system.now() - began).total_seconds() < 3700
-        assert {each.reason for each in system.recorder.of(TaskDeadLettered)} == {"unknown_task"}
-        assert len(system.recorder.of(TaskUnknown)) == 1
+        assert {each.reason for each in system.recorder.of(MessageDeadLettered)} == {"unknown_task"}
+        assert len(system.recorder.of(MessageUnknown)) == 1
 
 
 async def test_status_of_unknown_task_says_it_is_waiting_for_redelivery():

@@ -11,7 +11,7 @@ from fogactors import task
 from fogactors.errors import ChildCrashed, TaskExpired, TaskFailed, UnknownTask, WorkerLost
 from fogactors.features.deadletters.stream import publish_update
 from fogactors.tasks.deadletter import publish_dead_letter
-from fogactors.tasks.events import TaskFinished, TaskRequeued, TaskRetried, TaskStarted
+from fogactors.tasks.events import MessageRetried, TaskFinished, TaskRequeued, TaskStarted
 from fogactors.tasks.retry import Retry, RetryPolicy
 from fogactors.tasks.task import Registry
 from fogactors.testing import eventually, fog
@@ -85,7 +85,7 @@ async def test_failure_injection_works_in_every_execution_mode(kind):
         handle = await system.submit(kind, 7)
         assert await handle.result(timeout=20) == "ok"
         assert (await handle.outcome(1)).attempts == 2
-        assert [event.error for event in system.recorder.of(TaskRetried)] == ["ConnectionError: reset"]
+        assert [event.error for event in system.recorder.of(MessageRetried)] == ["ConnectionError: reset"]
         assert [event.attempt for event in system.recorder.of(TaskStarted)] == [1, 2]
 
 
@@ -103,7 +103,7 @@ async def test_retry_policy_applies_to_injected_error():
             await (await system.submit(choosy)).result(timeout=5)
         system.fail_next(choosy, Retry(delay_s=5, reason="later"))
         await (await system.submit(choosy)).result(timeout=5)
-        assert [event.delay_s for event in system.recorder.of(TaskRetried)] == [5]
+        assert [event.delay_s for event in system.recorder.of(MessageRetried)] == [5]
 
 
 async def test_worker_process_crash_can_be_simulated():
@@ -120,7 +120,7 @@ async def test_only_requested_number_of_attempts_fail():
         system.fail_next(charge, ConnectionError("reset"), times=2)
         handles = [await system.submit(charge, amount) for amount in range(5)]
         assert [await handle.result(timeout=5) for handle in handles] == ["ok"] * 5
-        assert len(system.recorder.of(TaskRetried)) == 2
+        assert len(system.recorder.of(MessageRetried)) == 2
 
 
 async def test_delivery_that_never_runs_consumes_no_injected_failure():
@@ -136,7 +136,7 @@ async def test_delivery_that_never_runs_consumes_no_injected_failure():
         for gate in gates:
             gate.set()
         system.advance(60)
-        await system.recorder.wait_for(TaskRetried, task_id=handle.id)
+        await system.recorder.wait_for(MessageRetried, message_id=handle.id)
         system.advance(60)
         assert await handle.result(timeout=5) == "ok"
 
@@ -154,7 +154,7 @@ async def test_delivery_to_crashed_worker_consumes_no_injected_failure():
         for gate in gates:
             gate.set()
         assert await handle.result(timeout=5) == "ok"
-        assert [event.task_id for event in system.recorder.of(TaskRetried)] == [handle.id]
+        assert [event.message_id for event in system.recorder.of(MessageRetried)] == [handle.id]
 
 
 async def test_failure_can_be_injected_into_prefetched_task():

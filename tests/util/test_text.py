@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fogactors.features.messaging.log_events import RequestFailed
 from fogactors.tasks.logs.events import log_event
+from fogactors.telemetry import RequestFailed
 from fogactors.util.text import printable, printable_json
 
 HOSTILE = ["\x1b[2J", "a\nb", "\x9b31m", "\u202eevil", "\x7f", "\u2028"]
@@ -28,7 +28,7 @@ def test_escaped_json_decodes_to_same_value(text):
 def test_remote_error_cannot_forge_log_line(caplog):
     error, traceback = "no\nERROR forged", "a\n  b\x1b[2J"
     fact = RequestFailed(
-        at=datetime.now(UTC), path="a", service="shop", request_id="1", error=error, traceback=traceback
+        at=datetime.now(UTC), kind="call", message_id="1", name="shop", error=error, traceback=traceback
     )
     log_event(fact)
     assert caplog.records[0].levelno == logging.WARNING

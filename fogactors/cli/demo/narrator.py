@@ -26,6 +26,7 @@ class LogLine(Struct, frozen=True, kw_only=True):
     actor: str = ""
     incarnation: int = 0
     exit: str = ""
+    kind: str = ""
     message_id: str = ""
     name: str = ""
     error: str = ""
@@ -78,8 +79,8 @@ class Narrator:
             case "TaskRedelivered" if line.failed_deliveries > self._failed_deliveries[line.message_id]:
                 self._failed_deliveries[line.message_id] = line.failed_deliveries
                 self._new_redeliveries[line.node] += 1
-            case "TaskDeadLettered" if not self._has_dead_letter:  # A user's directory could cause thousands.
-                self._has_dead_letter = True
+            case "MessageDeadLettered" if line.kind == "task" and not self._has_dead_letter:
+                self._has_dead_letter = True  # A user's directory could cause thousands.
                 self.report("warning", line.node, f"{line.name} failed with {line.error.partition(':')[0]}")
             case "ActorExited" if actor == "link" and line.exit == "failed":
                 self.disconnected.add(line.node)

@@ -184,8 +184,8 @@ class TaskQueue(Connected, TaskQueueOptions):
     Attributes:
         url: The broker URL, such as `amqp://user:password@host1,host2/%2Ffog`, or `memory://` for an in-process broker.
         name: The queue name. The broker's queues are named `work.<name>`, `work.<name>.high` and `work.<name>.low`.
-        events: The destination for all telemetry events, such as `TaskStarted`, `TaskRetried` and `TaskDeadLettered`
-            from `fogactors.tasks.events`. If it is omitted, failures are logged.
+        events: The destination for all telemetry events, such as `TaskStarted` and `MessageRetried` from
+            `fogactors.telemetry`. If it is omitted, failures are logged.
 
     Raises:
         ConfigError: An option is invalid.

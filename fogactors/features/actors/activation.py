@@ -26,7 +26,6 @@ from fogactors.errors import (
     WireError,
     WorkerLost,
 )
-from fogactors.features.actors.events import AskFailed, TurnDeadLettered, TurnRetried
 from fogactors.features.actors.handoff import Offer
 from fogactors.features.actors.outcomes import TaskFailure, with_outcome
 from fogactors.features.actors.queries import check_read_only
@@ -52,12 +51,13 @@ from fogactors.features.actors.turn import (
     reply_id,
     running,
 )
+from fogactors.tasks.events import MessageDeadLettered, MessageRetried, RequestFailed
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
 from fogactors.tasks.invoke import invoke, user_failure
 from fogactors.tasks.middleware import installed
 from fogactors.tasks.retry import Skip, delay_after, retry_traceback
 from fogactors.tasks.unknown import next_delay_s, unmatched
-from fogactors.util.clock import monotonic
+from fogactors.util.clock import monotonic, utc_now
 from fogactors.util.entropy import random_hex
 from fogactors.util.tracing import join
 from fogactors.wire.binary import keep_unset
@@ -480,9 +480,11 @@ class Activation:
             delay_s = min(delay_s, timer.period_ms / 1000)
         if interceptor is not None:
             await interceptor.report(info, cause, is_final=False)
-        info = replace(info, traceback=retry_traceback(info, attempt))
-        retried = TurnRetried(address=self.address, method=message.method, attempt=attempt, delay_s=delay_s, error=info)
-        self._host.ctx.emit(retried)
+        fields = self._event_fields(message.id, message.method)
+        trace = retry_traceback(info, attempt)
+        self._host.ctx.emit(
+            MessageRetried(**fields, attempt=attempt, error=brief(info), delay_s=delay_s, traceback=trace)
+        )
         delay_s = 0.0 if self._host.config.skips_retry_delays else delay_s
         if timer is None or not timer.period_ms:
             raise self._pause(ActorProblem(brief(info), attempt), delay_s)
@@ -532,7 +534,8 @@ class Activation:
         if not self.is_outbox and (interceptor := interceptor or self._intercept(message, is_started=False)):
             await interceptor.report(info, cause, is_final=True)
         if message.reply_to:
-            host.ctx.emit(AskFailed(address=self.address, method=message.method, error=info))
+            fields = self._event_fields(message.id, message.method)
+            host.ctx.emit(RequestFailed(**fields, error=brief(info), traceback=info.traceback))
         else:
             # A replay is a new message, so it must not be discarded as a duplicate or as a cancelled timer.
             id_ = random_hex(12)
@@ -554,11 +557,8 @@ class Activation:
                 traceparent=message.traceparent,
             )
             turn.publish(config.service, dead_letter.id, dead_letter)
-            host.ctx.emit(
-                TurnDeadLettered(
-                    address=self.address, method=message.method, message_id=dead_letter.id, reason=cause, error=info
-                )
-            )
+            fields = self._event_fields(dead_letter.id, message.method)
+            host.ctx.emit(MessageDeadLettered(**fields, reason=cause, error=brief(info), traceback=info.traceback))
         self._discard(body, message, turn, ActorReply(id=reply_id(message), error=info), was_skipped=not attempts)
 
     def _discard(
@@ -587,6 +587,15 @@ class Activation:
     def _pause(self, problem: ActorProblem, delay_s: float) -> _Pause:
         self._host.report_for(self.address).problem = json.encode(problem).decode()
         return _Pause(delay_s)
+
+    def _event_fields(self, message_id: str, method: str) -> dict[str, Any]:
+        return {
+            "at": utc_now(),
+            "kind": "actor",
+            "message_id": message_id,
+            "name": f"{self._kind.name}.{method}",
+            "queue": self.address,
+        }
 
     @property
     def _attempts(self) -> int:

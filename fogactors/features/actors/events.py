@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from fogactors.wire.messages import ErrorInfo, Reason
+from fogactors.wire.messages import ErrorInfo
 
 
 class TurnsCommitted(Struct, frozen=True, kw_only=True):
@@ -13,40 +13,6 @@ class TurnsCommitted(Struct, frozen=True, kw_only=True):
     turns: dict[str, int]
 
     level = "debug"
-
-
-class TurnRetried(Struct, frozen=True, kw_only=True):
-    """A turn has failed, and its message will be retried after `delay_s` seconds."""
-
-    address: str
-    method: str
-    attempt: int
-    delay_s: float
-    error: ErrorInfo
-
-    level = "warning"
-
-
-class AskFailed(Struct, frozen=True, kw_only=True):
-    """A turn has failed, and the error is sent to the caller."""
-
-    address: str
-    method: str
-    error: ErrorInfo
-
-    level = "warning"
-
-
-class TurnDeadLettered(Struct, frozen=True, kw_only=True):
-    """A message has failed permanently, and the actor continues with the next one."""
-
-    address: str
-    method: str
-    message_id: str
-    reason: Reason
-    error: ErrorInfo
-
-    level = "error"
 
 
 class ActorBlocked(Struct, frozen=True, kw_only=True):

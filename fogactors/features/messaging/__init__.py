@@ -7,13 +7,6 @@ if TYPE_CHECKING:
     from fogactors.embedded.broker.registry import embedded_broker
     from fogactors.features.messaging.event import Event
     from fogactors.features.messaging.events import EVENT_RETRY, EventBus
-    from fogactors.features.messaging.log_events import (
-        EventDeadLettered,
-        EventGroupFull,
-        EventRetried,
-        RequestDropped,
-        RequestFailed,
-    )
     from fogactors.features.messaging.rpc_client import RPCClient
     from fogactors.features.messaging.rpc_server import RPCServer
     from fogactors.features.messaging.session import Session
@@ -25,15 +18,10 @@ __all__ = [
     "EVENT_RETRY",
     "Event",
     "EventBus",
-    "EventDeadLettered",
-    "EventGroupFull",
-    "EventRetried",
     "EventStats",
     "PermanentError",
     "RPCClient",
     "RPCServer",
-    "RequestDropped",
-    "RequestFailed",
     "RetryableError",
     "Session",
     "Subscription",
@@ -53,7 +41,7 @@ _EXPORTS = {
     "tasks.retry": ("PermanentError", "RetryableError"),
     "util.tracing": ("correlated", "correlation_id"),
 }
-"""The exported names that each module defines, other than the log events."""
+"""The exported names that each module defines."""
 _HOME = {name: module for module, names in _EXPORTS.items() for name in names}
 
 
@@ -61,7 +49,7 @@ def __getattr__(name: str) -> Any:
     """Import a name on first use, because a client that only submits tasks needs only `session`."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = import_module(f"fogactors.{_HOME.get(name, 'features.messaging.log_events')}")
+    module = import_module(f"fogactors.{_HOME[name]}")
     return globals().setdefault(name, getattr(module, name))
 
 

@@ -130,7 +130,7 @@ class EventBus(Connected, EventBusOptions):
         broker: A broker URL, such as `amqp://user:password@host1,host2/%2Ffog`, or an open session to share. Defaults
             to `memory://`, an in-process broker.
         source: The publisher's name, which is included in each event and used as the connection name.
-        events: The destination for all telemetry events, including `EventRetried`, `EventDeadLettered`,
+        events: The destination for all telemetry events, including `MessageRetried`, `MessageDeadLettered`,
             `EventGroupFull` and actor events. If it is omitted, failures are logged.
         handled: A dictionary in which the bus remembers each group's handled events. Pass the same dictionary to a bus
             that replaces this one, so that it drops the same duplicates.

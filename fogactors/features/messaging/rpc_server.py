@@ -47,8 +47,9 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.features.messaging.consumer import ConcurrentConsumer
-from fogactors.features.messaging.log_events import RequestDropped, RequestFailed
+from fogactors.features.messaging.log_events import RequestDropped
 from fogactors.features.messaging.session import Connected, Session
+from fogactors.tasks.events import RequestFailed
 from fogactors.tasks.interception import intercept
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.local import private_directory
@@ -542,8 +543,9 @@ class _ServerActor(ConcurrentConsumer):
     def _event_fields(self, request: RpcRequest) -> dict[str, Any]:
         return {
             "at": utc_now(),
-            "path": self.ctx.path,
-            "service": self._server.service,
-            "request_id": request.id,
+            "kind": "call",
+            "message_id": request.id,
+            "name": self._server.service,
+            "worker": self.ctx.path,
             "traceparent": request.traceparent,
         }

@@ -36,10 +36,11 @@ from fogactors.core import ChildSpec
 from fogactors.errors import BusError, StoreError, TimeLimitExceeded, WireError
 from fogactors.features.messaging.consumer import ConcurrentConsumer
 from fogactors.features.messaging.event import Event, event_of
-from fogactors.features.messaging.log_events import EventDeadLettered, EventGroupFull, EventRetried, EventUnknown
+from fogactors.features.messaging.log_events import EventGroupFull
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
+from fogactors.tasks.events import MessageDeadLettered, MessageRetried, MessageUnknown
 from fogactors.tasks.interception import Interceptor, intercept, reason_of, report_unreadable
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.local import private_directory
@@ -93,7 +94,7 @@ MAX_SURVIVED: Final = 100
 MAX_REDELIVERED: Final = 10_000
 """The maximum number of redelivered events that a subscription remembers."""
 MISMATCH_REPORT_S: Final = 60.0
-"""The minimum interval between two `EventUnknown` warnings, so that a backlog does not flood the log."""
+"""The minimum interval between two `MessageUnknown` warnings, so that a backlog does not flood the log."""
 DOWNLOAD_RETRY_S: Final = step_for(4, RETRY_STEPS_S)
 """The delay in seconds for an event whose payload cannot be downloaded."""
 MAX_SEEN: Final = 100_000
@@ -495,7 +496,7 @@ class Subscriber(ConcurrentConsumer):
         if (now := self.ctx.now()) >= self._next_mismatch_report:
             self._next_mismatch_report = now + MISMATCH_REPORT_S
             about = self._event_fields(wire.event_id, wire.event_type, wire)
-            self.ctx.emit(EventUnknown(**about, mismatch=mismatch, timeout_s=timeout_s))
+            self.ctx.emit(MessageUnknown(**about, mismatch=mismatch, timeout_s=timeout_s))
         step = step_for(min(timeout_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
@@ -512,7 +513,7 @@ class Subscriber(ConcurrentConsumer):
         self._spec.stats.retried += 1
         info = error_info(error)
         self.ctx.emit(
-            EventRetried(
+            MessageRetried(
                 **self._event_fields(wire.event_id, wire.event_type, wire),
                 attempt=wire.attempt,
                 error=brief(info),
@@ -589,7 +590,7 @@ class Subscriber(ConcurrentConsumer):
         else:
             self._spec.stats.abandoned += 1
         self.ctx.emit(
-            EventDeadLettered(
+            MessageDeadLettered(
                 **self._event_fields(event_id, event_type, dead_letter),
                 reason=dead_letter.reason,
                 error=brief(dead_letter.error),
@@ -605,9 +606,10 @@ class Subscriber(ConcurrentConsumer):
     def _event_fields(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
         return {
             "at": utc_now(),
+            "kind": "event",
+            "message_id": event_id,
+            "name": event_type,
             "queue": self._queue,
-            "event_id": event_id,
-            "event_type": event_type,
             "correlation_id": message.correlation_id,
             "traceparent": message.traceparent,
         }

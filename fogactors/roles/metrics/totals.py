@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from fogactors.core import ActorExited, ActorStarted
-from fogactors.features.actors.events import TurnDeadLettered, TurnRetried, TurnsCommitted
+from fogactors.features.actors.events import TurnsCommitted
 from fogactors.features.schedules.rules import RunsMissed, RunsSkipped
 from fogactors.roles.dlq.budget_keeper import ActorsMeasured, LimitsMeasured, NodesMeasured, StoreMemoryMeasured
 from fogactors.roles.heartbeat import LoopBlocked
@@ -24,11 +24,11 @@ from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
-    TaskEvent,
+    MessageDeadLettered,
+    MessageRetried,
     TaskFinished,
     TaskRejected,
     TaskRequeued,
-    TaskRetried,
     TaskStarted,
     WorkerCrashed,
 )
@@ -82,27 +82,27 @@ class Totals:
         counts = self._counts
         match event:
             case TaskStarted():
-                queue = self._totals_for(event)
+                queue = self._totals_for(event.queue_tier, event.priority)
                 queue.started += 1
                 _add(queue.wait, event.wait_s)
             case TaskFinished():
-                queue = self._totals_for(event)
+                queue = self._totals_for(event.queue_tier, event.priority)
                 queue.finished[event.state] = queue.finished.get(event.state, 0) + 1
                 _add(queue.run, event.run_s)
             case TaskRejected():
-                queue = self._totals_for(event)
+                queue = self._totals_for(event.queue_tier, event.priority)
                 queue.finished["failed"] = queue.finished.get("failed", 0) + 1
-            case TaskRetried():
-                self._totals_for(event).retried += 1
+            case MessageRetried(kind="task", queue_tier=str(tier), priority=str(priority)):
+                self._totals_for(tier, priority).retried += 1
             case TaskRequeued():
-                self._totals_for(event).requeued += 1
+                self._totals_for(event.queue_tier, event.priority).requeued += 1
             case WorkerCrashed():
-                self._totals_for(event).crashed += 1
+                self._totals_for(event.queue_tier, event.priority).crashed += 1
             case TurnsCommitted():
                 counts.turns += sum(event.turns.values())
-            case TurnRetried():
+            case MessageRetried(kind="actor"):
                 counts.turns_retried += 1
-            case TurnDeadLettered():
+            case MessageDeadLettered(kind="actor"):
                 counts.turns_dead_lettered += 1
             case ActorsMeasured():
                 counts.actors = event.types
@@ -146,8 +146,8 @@ class Totals:
             case _:
                 pass
 
-    def _totals_for(self, event: TaskEvent) -> QueueTotals:
-        key = event.queue_tier, event.priority
+    def _totals_for(self, tier: str, priority: Priority) -> QueueTotals:
+        key = tier, priority
         return self.queue_totals.get(key) or self.queue_totals.setdefault(key, _no_tasks(*key))
 
 

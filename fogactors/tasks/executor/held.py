@@ -120,3 +120,17 @@ class HeldTask(Entry, kw_only=True):
             "attempt": task.attempt,
             "traceparent": task.traceparent,
         }
+
+    def message_event_fields(self, worker: str, at: datetime) -> dict[str, Any]:
+        """Return the fields of a `MessageEvent` about this task."""
+        source = self.subscription.source
+        return {
+            "at": at,
+            "kind": "task",
+            "message_id": self.task.id,
+            "name": self.task.name,
+            "worker": worker,
+            "queue_tier": source.tier,
+            "priority": source.priority,
+            "traceparent": self.task.traceparent,
+        }

@@ -31,11 +31,11 @@ from fogactors.store import Recorded as RecordReply
 from fogactors.tasks.deadletter import from_task, publish_dead_letter, result_of, unhandled
 from fogactors.tasks.events import (
     DuplicateResult,
-    TaskDeadLettered,
+    MessageDeadLettered,
+    MessageRetried,
+    MessageUnknown,
     TaskFinished,
     TaskRequeued,
-    TaskRetried,
-    TaskUnknown,
     WorkerCrashed,
 )
 from fogactors.tasks.executor.admission import now_of
@@ -245,8 +245,11 @@ class Settler:
         if not outcome.is_published:
             await self._publish_delayed(held, changes, outcome.delay_s)
         trace = retry_traceback(outcome.error, held.task.attempt)
-        fields = self._event_fields(held)
-        self._emit(TaskRetried(**fields, error=brief(outcome.error), delay_s=outcome.delay_s, traceback=trace))
+        fields = held.message_event_fields(self._worker, self._config.now())
+        error = brief(outcome.error)
+        self._emit(
+            MessageRetried(**fields, attempt=held.task.attempt, error=error, delay_s=outcome.delay_s, traceback=trace)
+        )
         self._add_history(held, "retrying", outcome.error)
 
     async def _fail_permanently(self, held: HeldTask, outcome: FailedPermanently) -> None:
@@ -323,8 +326,8 @@ class Settler:
             return FailedPermanently("bad_arguments", error_info(error))
         else:
             if self.passed_on.is_new_name(task.name):
-                fields = self._event_fields(held)
-                self._emit(TaskUnknown(**fields, timeout_s=self._config.unknown_for_s, mismatch=outcome.reason))
+                fields = held.message_event_fields(self._worker, self._config.now())
+                self._emit(MessageUnknown(**fields, timeout_s=self._config.unknown_for_s, mismatch=outcome.reason))
             detail = f" with these arguments ({outcome.reason})" if outcome.reason else ""
             reason = f"it does not recognize this task{detail}"
             delay_s = next_delay_s(task.unknown_s)
@@ -479,16 +482,17 @@ def _copy(held: HeldTask, changes: dict[str, Any], level: int | None = None) -> 
     )
 
 
-def dead_lettered(dead_letter: DeadLetter, worker: str) -> TaskDeadLettered:
+def dead_lettered(dead_letter: DeadLetter, worker: str) -> MessageDeadLettered:
     """Return the log event for a new dead letter."""
-    return TaskDeadLettered(
+    return MessageDeadLettered(
         at=dead_letter.last,
-        worker=worker,
-        reason=dead_letter.reason,
-        task_id=dead_letter.task_id or "",
+        kind="task",
+        message_id=dead_letter.task_id or "",
         name=dead_letter.name or "",
-        origin=dead_letter.origin or "",
+        worker=worker,
+        queue=dead_letter.origin or "",
         traceparent=dead_letter.traceparent,
+        reason=dead_letter.reason,
         error=brief(dead_letter.error),
         traceback=dead_letter.error and dead_letter.error.traceback,
     )

@@ -24,6 +24,7 @@ from msgspec import Struct
 from fogactors.core import ActorEvent, ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import RemoteError
 from fogactors.store.outage import OutageMonitor
+from fogactors.tasks.events import MessageDeadLettered
 from fogactors.tasks.logs.records import format_fields
 from fogactors.util.text import printable
 from fogactors.util.tracing import trace_id, traced
@@ -36,10 +37,8 @@ REPEAT_S: Final = 60.0
 _LINKS: Final = "*/link"
 """The key under which broker outages are tracked. All connections share this key, so an outage is logged only once."""
 _ACTORS: Final = "fogactors.actors"
-_PERMANENT: Final = ("TaskDeadLettered", "EventDeadLettered", "TurnDeadLettered")
-"""The events that have `exc_info` even if there is no traceback, so that error trackers treat them as exceptions."""
 _LEVELS: Final = {name.lower(): number for name, number in logging.getLevelNamesMapping().items()}
-_FIELD_NAMES: Final = {"worker": "actor", "task_id": "message_id", "event_id": "message_id", "request_id": "message_id"}
+_FIELD_NAMES: Final = {"worker": "actor", "task_id": "message_id"}
 
 # Create loggers on first use, because by default `dictConfig` disables all existing loggers.
 _get_logger: Final = cache(logging.getLogger)
@@ -166,7 +165,7 @@ def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> N
         record = logger.makeRecord(logger.name, level, __file__, 0, f"{name} %s", (format_fields(fields),), None)
         record.event = name
         record.fields = fields
-        if error is not None and (trace or name in _PERMANENT):
+        if error is not None and (trace or isinstance(event, MessageDeadLettered)):
             record.exc_info = (type(error), error, error.__traceback__)
         if error is not None and trace:
             record.exc_text = printable(trace.rstrip(), keep="\n\t")  # Formatters use this instead of `exc_info`.
@@ -210,7 +209,8 @@ def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
             name = "actor"
         if value is not None and name != "at":
             fields[_FIELD_NAMES.get(name, name)] = value
-    if error is None and ("traceback" in fields or type(event).__name__ in _PERMANENT):
+    # A dead letter has an exception even if there is no traceback, so that error trackers treat it as one.
+    if error is None and ("traceback" in fields or isinstance(event, MessageDeadLettered)):
         kind, _, detail = fields.get("error", "").partition(": ")
         error = RemoteError(kind, detail, traceback=fields.get("traceback"))
     return fields, error

@@ -28,7 +28,7 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.features.messaging import EventBus, correlated, correlation_id
-from fogactors.tasks.events import TaskRetried
+from fogactors.tasks.events import MessageRetried
 from fogactors.testing import EventRecorder
 from fogactors.wire import Exchange, Topology
 from fogactors.wire.topology import TASK_QUEUES
@@ -352,8 +352,8 @@ async def test_handler_policy_sets_increasing_retry_delays():
 
         await queue.start()
         await queue.submit("policy", max_retries=2)
-        await recorder.wait_for(TaskRetried, count=2, timeout=DEADLINE_S)
-        assert [each.delay_s for each in recorder.of(TaskRetried)] == [1, 2]
+        await recorder.wait_for(MessageRetried, count=2, timeout=DEADLINE_S)
+        assert [each.delay_s for each in recorder.of(MessageRetried)] == [1, 2]
 
 
 async def test_task_without_handler_is_dead_lettered_with_reason(open_backend: OpenBackend):

@@ -369,8 +369,8 @@ async def test_task_retries_and_failures_are_logged_by_default(
         told = [each for each in caplog.records if each.name == "fogactors.tasks"]
         assert all(each.exc_text.endswith("\nValueError: no luck") for each in told)
         assert [(each.levelname, each.event, each.fields["message_id"]) for each in told] == [
-            ("WARNING", "TaskRetried", str(handle)),
-            ("ERROR", "TaskDeadLettered", str(handle)),
+            ("WARNING", "MessageRetried", str(handle)),
+            ("ERROR", "MessageDeadLettered", str(handle)),
         ]
 
 

@@ -62,6 +62,6 @@ async def test_thread_left_by_a_turn_does_not_fail_the_shutdown(fog, run_in_thre
     name = f"app_{uuid4().hex[:8]}"
     (fog.folder / f"{name}.py").write_text((APP + HUNG_THREAD).format(name=name, run_in_thread=run_in_thread))
     process = fog.start("worker", f"{name}:service")
-    await process.line("TurnDeadLettered")
+    await process.line("MessageDeadLettered")
     done = await process.stop(90)
     assert (done.code, done.err) == (0, Mentions("abandoned threads"))

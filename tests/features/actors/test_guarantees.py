@@ -10,11 +10,12 @@ import pytest
 
 from fogactors import Durable, Event, RetryPolicy, Service
 from fogactors.errors import ActorError, AskTimeout, MailboxFull, RemoteError, StoreUnavailable
-from fogactors.features.actors.events import ActorBlocked, TurnRetried, TurnsCommitted
+from fogactors.features.actors.events import ActorBlocked, TurnsCommitted
 from fogactors.features.actors.store import MAILBOX_LIMIT, ActorStore
 from fogactors.ops.actors import skip
 from fogactors.service.connection import hosting
 from fogactors.store.outage import StoreOutageStarted
+from fogactors.telemetry import MessageRetried
 from fogactors.wire.topology import TASK_DELIVERY_LIMIT
 from fogactors.wire.work import actor_queue
 from tests.support.polling import eventually
@@ -175,7 +176,7 @@ async def test_failed_tell_blocks_its_key_until_it_is_dead_lettered(open_system,
         await system.run(shop)
         await Log.ref("a").tell(Log.fail, 1)
         assert await Log.ref("a").ask(Log.add, 2) == 1
-        assert [each.attempt for each in system.recorder.of(TurnRetried)] == [1, 2]
+        assert [each.attempt for each in system.recorder.of(MessageRetried)] == [1, 2]
         [dead] = await system.dead_letters(shop)
         assert (dead.name, dead.reason, dead.attempts) == ("Log.fail", "failed", 3)
         assert 'raise ValueError("no luck")' in dead.error.traceback

@@ -104,11 +104,11 @@ async def test_message_that_kills_its_worker_becomes_a_dead_letter(app: Deployme
         await log.ref("poisoned").tell(log.add, "after")
         since = anyio.current_time()
         survivor = app.start_worker(EXECUTOR__PROCESSES="1")  # The parent replaces each process that is killed.
-        await survivor.line("TurnDeadLettered", timeout=90)
+        await survivor.line("MessageDeadLettered", timeout=90)
         assert await log.ref("poisoned").ask(log.read) == ["before", "after"]
         elapsed_s("dead letter", since)
         assert [await log.ref(key).ask(log.read) for key in keys] == [[key] for key in keys]
-        [logged] = survivor.logged("TurnDeadLettered")
+        [logged] = survivor.logged("MessageDeadLettered")
         dead_letter = await find_dead_letter(logged["message_id"])
     assert (dead_letter.name, dead_letter.reason) == ("Log.kill_worker", "worker_lost")
     assert len(app.recorded("deaths")) == MAX_CRASHES

@@ -8,9 +8,9 @@ import pytest
 from fogactors import Durable, RetryPolicy, Service
 from fogactors.errors import ConfigError, MessageTooLarge, RemoteError
 from fogactors.features.actors import host
-from fogactors.features.actors.events import TurnRetried
 from fogactors.features.actors.store import ActorStore
 from fogactors.store.outage import StoreOutageStarted
+from fogactors.telemetry import MessageRetried
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -172,7 +172,7 @@ async def test_failed_tick_does_not_hold_up_the_mailbox(shop):
     async with shop.testing(skip_delays=False) as fog:
         await Log.ref("k").ask(Log.run)
         await fog.run_actors(seconds=3601)
-        assert len(fog.recorder.of(TurnRetried)) == 1
+        assert len(fog.recorder.of(MessageRetried)) == 1
         await Log.ref("k").options(timeout=5).ask(Log.add, "fixed")
         await fog.run_actors(seconds=600)
         assert await Log.ref("k").ask(Log.read) == ["fixed", "polled"]
@@ -215,7 +215,7 @@ async def test_injected_failure_uses_up_an_attempt(shop):
         fog.fail_next(Log.add, ConnectionError, times=2)
         await Log.ref("k").tell(Log.add, "a")
         assert await Log.ref("k").ask(Log.read) == ["a"]
-        assert [each.error.type for each in fog.recorder.of(TurnRetried)] == ["ConnectionError"] * 2
+        assert [each.error.partition(":")[0] for each in fog.recorder.of(MessageRetried)] == ["ConnectionError"] * 2
 
 
 async def test_idempotency_key_expires_with_its_setting(shop, monkeypatch):

@@ -114,7 +114,7 @@ async def test_invalid_messages_are_dead_lettered_and_consumer_continues(fog):
         for queue in ("tasks.normal", "dlq", "retry.1"):
             assert (await raw.inspect(queue)).ready == 0
     assert (await executor.stop()).code == 0
-    assert len(executor.logged("TaskDeadLettered")) == len(POISONS)  # one ERROR each
+    assert len(executor.logged("MessageDeadLettered")) == len(POISONS)  # one ERROR each
     assert not executor.logged("ActorExited")
 
 

@@ -10,7 +10,7 @@ from fogactors.errors import FlowNotResumable
 from fogactors.features.deadletters.replay import replay_of
 from fogactors.features.deadletters.store import DeadLetterIndex
 from fogactors.ops.dlq import Operator, Selection, edited
-from fogactors.tasks.events import TaskRetried
+from fogactors.tasks.events import MessageRetried
 from fogactors.testing import eventually
 from fogactors.util.timings import Timings
 from tests.features.flows.shop import alert, failures, guarded, hold, note, seen, shop, text, times, total
@@ -202,7 +202,7 @@ async def test_durable_steps_are_not_repeated():
 async def test_sibling_cancelled_between_retries_keeps_saved_steps():
     async with shop.testing(timings=Timings(flow_cache_s=0.0), skip_delays=False) as fog:
         handle = await gather([durable.options(retry=9), held_then_guarded.call(2, "label")]).submit()
-        await fog.recorder.wait_for(TaskRetried, timeout=30)
+        await fog.recorder.wait_for(MessageRetried, timeout=30)
         await reach("start")
         seen.append("open start")
         await handle.outcome(30)

@@ -14,7 +14,7 @@ from fogactors.features.limits.unique import QUEUED_S
 from fogactors.store import AttemptStart
 from fogactors.store.outage import StoreOutageStarted
 from fogactors.store.results import attempt_key
-from fogactors.tasks.events import TaskRetried
+from fogactors.tasks.events import MessageRetried
 from fogactors.testing import eventually
 from fogactors.util.timings import Timings
 from fogactors.wire.calls import fingerprint
@@ -145,7 +145,7 @@ async def test_task_holds_key_during_long_retry_delay():
     async with shop.testing(skip_delays=False) as fog:
         fog.fail_next(index, Retry(30 * QUEUED_S))
         first = await index.options(retry=1).submit(7)
-        await fog.recorder.wait_for(TaskRetried)
+        await fog.recorder.wait_for(MessageRetried)
         await fog.wait_idle()
         fog.advance(29 * QUEUED_S)
         assert await index.submit(7) == first
@@ -186,7 +186,7 @@ async def test_task_that_met_its_deadline_keeps_key():
     async with shop.testing(skip_delays=False) as fog:
         fog.fail_next(index, Retry(3600))
         first = await index.options(deadline_s=60, retry=1).submit(7)
-        await fog.recorder.wait_for(TaskRetried)
+        await fog.recorder.wait_for(MessageRetried)
         await fog.wait_idle()
         fog.store.execute("DEL", attempt_key(0, first.id))  # The record expires during a long retry delay.
         fog.advance(61)
@@ -322,7 +322,7 @@ async def test_retry_does_not_take_back_key_released_at_start():
         task = index.options(unique_until="started", retry=1)
         fog.fail_next(index, Retry(3600))
         first = await task.submit(7)
-        await fog.recorder.wait_for(TaskRetried)
+        await fog.recorder.wait_for(MessageRetried)
         await fog.wait_idle()
         assert await task.submit(7) != first
 

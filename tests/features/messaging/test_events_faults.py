@@ -15,14 +15,8 @@ from fogactors.bus import Delivery, Message
 from fogactors.core import ActorExited, ActorStarted, ActorSystem, Events
 from fogactors.errors import BusUnavailable
 from fogactors.features.deadletters.replay import replay_of
-from fogactors.features.messaging import (
-    Event,
-    EventBus,
-    EventDeadLettered,
-    EventGroupFull,
-    EventRetried,
-    embedded_broker,
-)
+from fogactors.features.messaging import Event, EventBus, embedded_broker
+from fogactors.telemetry import EventGroupFull, MessageDeadLettered, MessageRetried
 from fogactors.testing import EventRecorder
 from fogactors.wire import Binding, Policy, Queue, Topology, decode
 from fogactors.wire.messages import DeadLetter
@@ -81,9 +75,9 @@ async def test_failing_event_is_retried_then_dead_lettered_without_blocking_othe
         bad = await bus.publish(f"{s}.one", "bad")
         for number in range(5):
             await bus.publish(f"{s}.one", number)
-        await recorder.wait_for(EventDeadLettered, event_id=bad.event_id, timeout=15)
+        await recorder.wait_for(MessageDeadLettered, kind="event", message_id=bad.event_id, timeout=15)
         assert got.all == [("bad", 1), *((number, 1) for number in range(5)), ("bad", 2)]
-        retried = recorder.of(EventRetried)[0]
+        retried = recorder.of(MessageRetried)[0]
         assert (retried.attempt, retried.delay_s, retried.error) == (1, 1, "ValueError: no luck")
         (letter,) = await letters(bus, 1, subscription.queue)
         assert (letter.reason, letter.attempts, letter.origin, letter.name) == (
@@ -146,7 +140,7 @@ async def test_handler_controls_whether_and_when_event_is_retried(open_backend: 
             await bus.publish(f"{s}.one", data)
         await got.wait(4)
         assert got.all == [("skip", 1), ("later", 1), ("hopeless", 1), ("later", 2)]
-        assert [each.error for each in recorder.of(EventDeadLettered)] == ["PermissionError: never"]
+        assert [each.error for each in recorder.of(MessageDeadLettered)] == ["PermissionError: never"]
         await eventually(lambda: subscription.stats.handled == 2, "two are done")
 
 
@@ -163,7 +157,7 @@ async def test_handler_timeout_counts_as_failure(open_backend: OpenBackend):
 
         await bus.subscribe(f"{s}.#", hangs, group="a", time_limit=0.1, retry=RetryPolicy(attempts=1))
         await bus.publish(f"{s}.one")
-        dead = await recorder.wait_for(EventDeadLettered, timeout=15)
+        dead = await recorder.wait_for(MessageDeadLettered, timeout=15)
         assert dead.reason == "time_limit"
         assert dead.error == Mentions("hangs", 0.1)
         assert ended.is_set()
@@ -189,7 +183,7 @@ async def test_handler_cancellation_exit_or_panic_counts_as_failure(open_backend
         await bus.publish(f"{s}.one", "panic")
         await bus.publish(f"{s}.one", "good")
         await got.wait(1)
-        stray, left, panicked = recorder.of(EventDeadLettered)
+        stray, left, panicked = recorder.of(MessageDeadLettered)
         assert "StrayCancellation" in stray.error
         assert left.error == "SystemExit: bye"
         assert panicked.error == "PanicException: unwrap"
@@ -205,7 +199,7 @@ async def test_unreadable_event_is_dead_lettered_immediately(open_backend: OpenB
         await bus.publish(f"{s}.one", "text", event_id=f"{s}-e")
         await bus.publish(f"{s}.one", 7, event_id=f"{s}-n")
         await got.wait(2)
-        await recorder.wait_for(EventDeadLettered, count=4, timeout=15)
+        await recorder.wait_for(MessageDeadLettered, count=4, timeout=15)
         found = await letters(bus, 4, s)
         assert {(each.id, each.reason) for each in found} == {
             (f"{s}-m@{numbers.queue}", "malformed"),
@@ -233,7 +227,7 @@ async def test_event_without_group_is_retried_locally_then_dropped(open_backend:
         subscription = await bus.subscribe(f"{s}.#", handle, retry=policy)
         await bus.publish(f"{s}.one", "bad")
         await bus.publish(f"{s}.one", "good")
-        dead = await recorder.wait_for(EventDeadLettered, timeout=15)
+        dead = await recorder.wait_for(MessageDeadLettered, timeout=15)
         assert (dead.kept, dead.reason) == (False, "failed")
         assert got.all == [("bad", 1), ("good", 1), ("bad", 2)]
         assert (subscription.stats.abandoned, subscription.stats.dead_lettered) == (1, 0)
@@ -251,7 +245,7 @@ async def test_unsubscribe_with_forget_waits_for_retries(open_backend: OpenBacke
 
         subscription = await bus.subscribe(f"{s}.#", fails, group="a", retry=TWICE)
         await bus.publish(f"{s}.one")
-        await recorder.wait_for(EventRetried, timeout=15)
+        await recorder.wait_for(MessageRetried, timeout=15)
         await subscription.unsubscribe(forget=True)
         got = Got()
         await bus.subscribe(f"{s}.#", got.hear, group="a")
@@ -347,12 +341,12 @@ async def test_event_that_crashes_process_is_dead_lettered_and_others_are_handle
             async with bus_at(backend) as (bus, recorder):
                 with anyio.CancelScope() as process:
                     await bus.subscribe(f"{s}.#", handle, group="a", time_limit=30)
-                    dead.append(await recorder.wait_for(EventDeadLettered, timeout=60))
+                    dead.append(await recorder.wait_for(MessageDeadLettered, timeout=60))
                     await eventually(lambda: set(got.all) == {1, 2, 3}, "the others are handled")
                     await letters(bus, 1, queue)
-                    assert recorder.of(EventDeadLettered) == dead
+                    assert recorder.of(MessageDeadLettered) == dead
                     break
-        assert [(each.event_id, each.reason) for each in dead] == [(f"{s}-poison", "worker_lost")]
+        assert [(each.message_id, each.reason) for each in dead] == [(f"{s}-poison", "worker_lost")]
         assert "10 times" in dead[0].error
 
 
@@ -371,7 +365,7 @@ async def test_lost_connections_do_not_dead_letter_an_event(open_backend: OpenBa
         await bus.subscribe(f"{s}.#", handle, group="a", time_limit=30)
         await bus.publish(f"{s}.one", 1)
         published.set()
-        await eventually(lambda: got.all or recorder.of(EventDeadLettered), "the event is settled", timeout=60)
+        await eventually(lambda: got.all or recorder.of(MessageDeadLettered), "the event is settled", timeout=60)
         assert got.all == [1]
 
 
@@ -390,7 +384,7 @@ async def test_event_that_always_causes_a_disconnect_is_dead_lettered():
 
         await bus.subscribe("a.#", handle, group="a")
         await bus.publish("a.one")
-        await recorder.wait_for(EventDeadLettered, reason="worker_lost", timeout=3600)
+        await recorder.wait_for(MessageDeadLettered, reason="worker_lost", timeout=3600)
 
 
 @pytest.mark.asyncio

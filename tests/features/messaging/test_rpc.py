@@ -32,8 +32,6 @@ from fogactors.errors import (
     WireError,
 )
 from fogactors.features.messaging import (
-    RequestDropped,
-    RequestFailed,
     RPCClient,
     RPCServer,
     Session,
@@ -42,6 +40,7 @@ from fogactors.features.messaging import (
     embedded_broker,
 )
 from fogactors.features.messaging.rpc_server import service_queue
+from fogactors.telemetry import RequestDropped, RequestFailed
 from fogactors.testing import EventRecorder, run_virtual
 from fogactors.util.timings import Timings
 from fogactors.wire import Binding, Queue, Topology
@@ -245,7 +244,7 @@ async def test_server_exception_arrives_with_type_and_message(open_backend: Open
         with raises(RemoteError, type="LookupError", detail="nothing at 7") as caught:
             await client.call(server.service, 7)
         assert (caught.value.type, caught.value.detail) == ("LookupError", "nothing at 7")
-        await recorder.wait_for(RequestFailed, service=server.service)
+        await recorder.wait_for(RequestFailed, kind="call", name=server.service)
 
 
 class Unsayable(Exception):

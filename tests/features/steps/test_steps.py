@@ -10,7 +10,7 @@ import anyio.to_thread
 import pytest
 
 from fogactors import Context, Handle, Service, gather
-from fogactors.tasks.events import TaskDeadLettered, TaskFinished, TaskRetried
+from fogactors.tasks.events import MessageDeadLettered, MessageRetried, TaskFinished
 from fogactors.testing import eventually
 from tests.support.errors import Mentions
 from tests.support.timings import fast
@@ -79,7 +79,7 @@ async def test_retry_resumes_after_completed_steps(task):
 async def test_replay_resumes_after_completed_steps():
     async with shop.testing() as fog:
         await publish(fog, message(pay, b'{"good_attempt": 9}'))
-        await fog.recorder.wait_for(TaskDeadLettered)
+        await fog.recorder.wait_for(MessageDeadLettered)
         await publish(fog, message(pay, b'{"good_attempt": 1}', generation=1, hops=1))
         await fog.recorder.wait_for(TaskFinished, state="succeeded")
     assert charged == [7, 0]
@@ -184,7 +184,7 @@ async def test_synchronous_step_of_an_async_task_runs_once_although_it_exceeds_t
 
     async with service.testing(skip_delays=False) as fog:
         handle = await fulfil.submit()
-        await fog.recorder.wait_for(TaskRetried)
+        await fog.recorder.wait_for(MessageRetried)
         go.set()
         assert (await handle.result(20), charged) == (1, [1])
 

@@ -20,7 +20,7 @@ from fogactors.roles.dlq import reaper as dlq_reaper
 from fogactors.roles.dlq.reaper import DLQReaper
 from fogactors.store import AttemptStart, Store
 from fogactors.tasks.deadletter import publish_dead_letter
-from fogactors.tasks.events import DeadLetterReplayed, DeliveryLimitReached, DuplicateResult, TaskDeadLettered
+from fogactors.tasks.events import DeadLetterReplayed, DeliveryLimitReached, DuplicateResult, MessageDeadLettered
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED
 from fogactors.tasks.requests import Pause, Resume
 from fogactors.testing.kit import eventually
@@ -68,8 +68,8 @@ async def test_task_whose_workers_crashed_is_stored_as_worker_lost():
         handle = await lost_task(system)
         with pytest.raises(WorkerLost):
             await handle.result(5)
-        event = await system.recorder.wait_for(TaskDeadLettered, task_id=handle.id)
-        assert (event.reason, event.worker, event.origin) == ("worker_lost", "node/dlq-reaper", "tasks.normal")
+        event = await system.recorder.wait_for(MessageDeadLettered, message_id=handle.id)
+        assert (event.reason, event.worker, event.queue) == ("worker_lost", "node/dlq-reaper", "tasks.normal")
         [letter] = system.dead_letters
         assert (letter.reason, letter.task_id, letter.origin) == ("worker_lost", handle.id, "tasks.normal")
         assert system.ready("results.failed") == 1
@@ -112,7 +112,7 @@ async def test_existing_result_is_kept():
         done = TaskResult(task_id="foreign-1", name="t", state="succeeded", finished=NOW)
         await local_store(system.store).record(done)
         handle = await lost_task(system)
-        await system.recorder.wait_for(TaskDeadLettered)
+        await system.recorder.wait_for(MessageDeadLettered)
         assert (await handle.outcome(1)).state == "succeeded"
         assert system.ready("results.failed") == 0
 
@@ -124,7 +124,7 @@ async def test_dead_letter_from_an_executor_is_stored_without_recording_a_result
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert list(system.dead_letters) == [letter]
         assert len(system.store.keys("fog:result:*")) == 0
-        assert not system.recorder.of(TaskDeadLettered)
+        assert not system.recorder.of(MessageDeadLettered)
         await all_done(system)
 
 

@@ -226,8 +226,8 @@ async def test_malformed_message_is_fully_indexed_on_first_delivery(fog):
             error = timedelta(seconds=1)  # executors use the store's clock, estimated over the network
             assert began - error <= entry.first <= entry.last <= datetime.now(UTC) + error
             assert (entry.correlation_id, entry.size) == ("order-7", 9)
-        await executor.line("TaskDeadLettered")  # The executor logs this only after the broker confirms the publish.
-        assert len(executor.logged("TaskDeadLettered")) == 1
+        await executor.line("MessageDeadLettered")  # The executor logs this only after the broker confirms the publish.
+        assert len(executor.logged("MessageDeadLettered")) == 1
         letters = [each for each in await in_stream(bus) if isinstance(each, DeadLetter) and each.id in places]
         assert [each.body for each in letters] == [b"\xff\x00garbage"] * 2
 

@@ -13,16 +13,19 @@ from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
     DeadLetterStored,
     DuplicateResult,
+    MessageDeadLettered,
+    MessageRetried,
     TaskFinished,
     TaskRejected,
     TaskRequeued,
-    TaskRetried,
     TaskStarted,
     WorkerCrashed,
 )
 from fogactors.wire.messages import PRIORITIES, TaskResult
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
+MESSAGE = {"at": AT, "message_id": "a-1", "name": "t", "error": "x"}
+RETRY = MESSAGE | {"attempt": 1, "delay_s": 1.0}
 
 
 def fact(kind, queue_tier="light", priority="normal", **more):
@@ -38,13 +41,19 @@ def counted(*events):
     return totals.next()
 
 
+@pytest.mark.parametrize(("kind", "turns"), [("event", 0), ("actor", 1)])
+def test_failures_of_other_kinds_are_not_counted_as_tasks(kind, turns):
+    totals = counted(MessageRetried(kind=kind, **RETRY), MessageDeadLettered(kind=kind, reason="failed", **MESSAGE))
+    assert (totals.queue_totals, totals.turns_retried, totals.turns_dead_lettered) == ([], turns, turns)
+
+
 def test_tasks_are_counted_by_tier_and_priority():
     made = counted(
         fact(TaskStarted, wait_s=0.2),
         fact(TaskStarted, wait_s=7000.0),
         fact(TaskFinished, state="succeeded", run_s=0.25),
         fact(TaskFinished, state="succeeded", run_s=0.3),
-        fact(TaskRetried, error="x", delay_s=1.0),
+        MessageRetried(kind="task", **RETRY, queue_tier="light", priority="normal"),
         fact(TaskRequeued, reason="paused"),
         fact(WorkerCrashed, error="x"),
         fact(TaskRejected, reason="bad_arguments", error="x"),

@@ -13,12 +13,12 @@ import pytest
 from fogactors import EventBus, RPCClient, RPCServer, Service
 from fogactors.core import ActorExited, ActorStarted, Events, Exit, RestartFailed, SupervisorPaused
 from fogactors.errors import AccessRefused, BusUnavailable
-from fogactors.features.messaging.log_events import EventDeadLettered
 from fogactors.roles.heartbeat import LoopBlocked
 from fogactors.runtime.observe.log import Log, log_to_stderr
 from fogactors.tasks.events import TaskFinished
 from fogactors.tasks.logs.events import log_event
 from fogactors.tasks.logs.records import add_ids
+from fogactors.telemetry import MessageDeadLettered
 from fogactors.testing import eventually
 from fogactors.util.tracing import correlated
 
@@ -128,7 +128,7 @@ def test_task_failure_is_logged_once_when_application_uses_dict_config(tmp_path)
     done = subprocess.run([sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert done.stderr == ""
     line = json.loads(done.stdout)
-    assert (line["event"], line["error"]) == ("TaskDeadLettered", "ValueError: declined")
+    assert (line["event"], line["error"]) == ("MessageDeadLettered", "ValueError: declined")
 
 
 @pytest.mark.asyncio
@@ -143,7 +143,7 @@ async def test_task_failure_in_the_test_kit_is_logged_once(caplog, ids):
         handle = await charge.submit()
         await fog.dead_letters.wait_for(task=charge)
     [record] = caplog.records
-    assert (record.name, record.event, record.message_id) == ("fogactors.tasks", "TaskDeadLettered", handle.id)
+    assert (record.name, record.event, record.message_id) == ("fogactors.tasks", "MessageDeadLettered", handle.id)
     assert (record.exc_info[1].type, record.exc_info[1].detail) == ("ValueError", "declined")
 
 
@@ -210,9 +210,9 @@ def test_user_log_lines_include_task_ids(stream):
 
 def test_event_handler_traceback_is_printed_on_separate_lines(stream):
     with cli_logging(stream, "text"):
-        fields = {"at": datetime.now(UTC), "queue": "q", "event_id": "e-1", "event_type": "a.b"}
+        fields = {"at": datetime.now(UTC), "kind": "event", "message_id": "e-1", "name": "a.b", "queue": "q"}
         trace = "Traceback (most recent call last):\nKeyError: 'x'\n"
-        log_event(EventDeadLettered(**fields, reason="failed", error="KeyError: 'x'", kept=True, traceback=trace))
+        log_event(MessageDeadLettered(**fields, reason="failed", error="KeyError: 'x'", kept=True, traceback=trace))
     first, *rest = stream.getvalue().splitlines()
     assert "KeyError" in first
     assert rest == ["Traceback (most recent call last):", "KeyError: 'x'"]

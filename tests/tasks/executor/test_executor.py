@@ -9,7 +9,7 @@ import pytest
 
 from fogactors.errors import TaskFailed, WorkerLost
 from fogactors.tasks.events import (
-    TaskDeadLettered,
+    MessageDeadLettered,
     TaskFinished,
     TaskRejected,
     TaskStarted,
@@ -84,7 +84,7 @@ async def test_failing_task_does_not_affect_others(task, how, kind, text):
         assert await neighbour.result(5) == "neighbour"
         await settled(system)
         assert tasks.runs["neighbour"] == 1
-        await system.recorder.wait_for(TaskDeadLettered, task_id=handle.id, reason="failed")
+        await system.recorder.wait_for(MessageDeadLettered, message_id=handle.id, reason="failed")
         assert [event.state for event in system.recorder.of(TaskFinished) if event.task_id == handle.id] == ["failed"]
 
 
@@ -104,7 +104,7 @@ async def test_task_fails_if_its_return_value_cannot_be_encoded(task, how, why):
             await handle.result(10)
         assert (await handle.outcome(1)).attempts == 1
         await settled(system)
-        assert len(system.recorder.of(TaskDeadLettered)) == 1
+        assert len(system.recorder.of(MessageDeadLettered)) == 1
 
 
 async def test_task_delayed_by_thousand_years_is_dead_lettered():
@@ -166,7 +166,7 @@ async def test_task_that_kills_its_process_fails_after_four_deliveries():
             await handle.result(20)
         assert len(system.recorder.of(WorkerCrashed)) == 4
         assert (await handle.outcome(1)).attempts == 4
-        letter = await system.recorder.wait_for(TaskDeadLettered, task_id=handle.id)
+        letter = await system.recorder.wait_for(MessageDeadLettered, message_id=handle.id)
         assert letter.reason == "worker_lost"
         await settled(system)
 
@@ -228,7 +228,7 @@ async def test_invalid_task_is_dead_lettered_on_first_delivery(body, reason, err
     async with fog() as system:
         body = body()
         await publish(system, body, message_id="m-1")
-        event = await system.recorder.wait_for(TaskDeadLettered, reason=reason)
+        event = await system.recorder.wait_for(MessageDeadLettered, reason=reason)
         await settled(system)
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         letter = system.dead_letters[0]
@@ -236,7 +236,7 @@ async def test_invalid_task_is_dead_lettered_on_first_delivery(body, reason, err
         assert letter.error is not None
         assert letter.error.message
         if error is not None:
-            assert event.task_id == "foreign-1"
+            assert event.message_id == "foreign-1"
             with pytest.raises(TaskFailed, match=error):
                 await system.submitter.results.handle("foreign-1").result(1)
         # The consumer keeps running.

@@ -10,7 +10,7 @@ import pytest
 
 from fogactors import Context, Service
 from fogactors.errors import StartFailed
-from fogactors.tasks.events import QuarantineEnded, TaskDeadLettered, TaskRequeued, TaskStarted, WorkerQuarantined
+from fogactors.tasks.events import MessageDeadLettered, QuarantineEnded, TaskRequeued, TaskStarted, WorkerQuarantined
 from fogactors.tasks.executor.track_record import TrackRecord
 from fogactors.tasks.requests import Pause
 from fogactors.testing import eventually
@@ -120,6 +120,6 @@ async def test_bad_input_causes_no_quarantine(serve):
     async with fleet(*serve, serve=serve) as scene:
         await scene.submit(100)
         recorder = scene.fog.recorder
-        await eventually(lambda: len(recorder.of(TaskDeadLettered)) == 100, "the failures")
+        await eventually(lambda: len(recorder.of(MessageDeadLettered)) == 100, "the failures")
         assert not recorder.of(WorkerQuarantined)
         assert len(serve) > 1 or not recorder.of(TaskRequeued)

@@ -11,7 +11,7 @@ from fogactors.embedded.store.registry import local_store
 from fogactors.errors import TaskFailed
 from fogactors.store import AttemptStart
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
-from fogactors.tasks.events import DuplicateResult, TaskDeadLettered, TaskFinished
+from fogactors.tasks.events import DuplicateResult, MessageDeadLettered, TaskFinished
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.settle import announce
 from fogactors.tasks.executor.store import GuardedStore
@@ -221,7 +221,7 @@ async def test_maximum_size_task_can_be_retried_and_dead_lettered():
         body = message(tasks.bad, args=b'{"how": "raise", "pad": "%s"}' % (b"x" * 1_048_000))[:-1] + b"}"
         assert 1_048_000 < len(body) <= 1_048_576
         await publish(system, body)
-        await system.recorder.wait_for(TaskDeadLettered)
+        await system.recorder.wait_for(MessageDeadLettered)
         await eventually(lambda: system.ready("dlq.parked") == 1, "parked")
         assert system.dead_letters[0].body == body
         await settled(system)

@@ -12,7 +12,7 @@ from msgspec import Raw
 from fogactors.errors import StoreUnreachable
 from fogactors.store.clock import Clock
 from fogactors.store.outage import StoreOutageEnded
-from fogactors.tasks.events import TaskDeadLettered, TaskRequeued, TaskStarted
+from fogactors.tasks.events import MessageDeadLettered, TaskRequeued, TaskStarted
 from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.util.clock import unix_time
 from fogactors.util.timeline import Epoch, Epochs
@@ -86,7 +86,7 @@ async def test_worker_expires_overdue_task_after_rereading_clock():
     async with stale_worker() as (system, store):
         store.is_readable = True
         await submit(system, deadline=store_time(-1))
-        await system.recorder.wait_for(TaskDeadLettered, reason="expired")
+        await system.recorder.wait_for(MessageDeadLettered, reason="expired")
 
 
 @virtual

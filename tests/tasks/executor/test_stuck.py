@@ -7,7 +7,7 @@ import pytest
 
 from fogactors import Context, Service
 from fogactors.features.schedules.rules import RunSubmitted
-from fogactors.tasks.events import TaskDeadLettered, ThreadAbandoned, WorkerStuck
+from fogactors.tasks.events import MessageDeadLettered, ThreadAbandoned, WorkerStuck
 from fogactors.testing import eventually
 from tests.support.timings import fast
 
@@ -44,7 +44,7 @@ async def test_schedule_skips_runs_until_stuck_thread_exits(in_step, release):
             return len(fog.recorder.of(RunSubmitted))
 
         assert await runs_after_next_due_time() == 1
-        await fog.recorder.wait_for(TaskDeadLettered)
+        await fog.recorder.wait_for(MessageDeadLettered)
         await eventually(lambda: fog.store.keys(RECORDS), "the record of the thread")
         fog.store.delete(RECORDS)  # The record would expire unless it were renewed.
         await eventually(lambda: fog.store.keys(RECORDS), "the renewal of the record")

@@ -12,7 +12,7 @@ import pytest
 
 from fogactors.errors import MemoryLimitExceeded, StartFailed, TaskFailed
 from fogactors.tasks.capacity import Budget
-from fogactors.tasks.events import TaskDeadLettered, TaskRetried
+from fogactors.tasks.events import MessageDeadLettered, MessageRetried
 from fogactors.tasks.process import memory
 from fogactors.tasks.process.frames import Done
 from fogactors.tasks.process.pool import IdleLimit, ProcessPool
@@ -202,8 +202,8 @@ async def test_task_over_limit_is_retried_then_fails_permanently() -> None:
         handle = await system.submitter.submit(tasks.eat.options(memory_mb=128), 256, hold_s=60)
         with raises(TaskFailed, "MemoryLimitExceeded", 128):
             await handle.result(60)
-        assert [each.error for each in system.recorder.of(TaskRetried)] == [Mentions("MemoryLimitExceeded")]
-        assert [each.reason for each in system.recorder.of(TaskDeadLettered)] == ["memory_limit"]
+        assert [each.error for each in system.recorder.of(MessageRetried)] == [Mentions("MemoryLimitExceeded")]
+        assert [each.reason for each in system.recorder.of(MessageDeadLettered)] == ["memory_limit"]
 
 
 async def test_exited_process_uses_no_memory() -> None:
