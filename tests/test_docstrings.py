@@ -146,7 +146,7 @@ class Example:
                     await (await in_task.submit()).result(timeout=5)
                 else:
                     await self._execute_async(statements)
-                if shop.actor_types:  # `tell` returns before the method has run.
+                if shop.internals.actor_types:  # `tell` returns before the method has run.
                     await self.globals["system"].run_actors()
                 for function in reversed(self.functions):  # A later function may call an earlier one.
                     if function.body[-1].lineno in self.pending:

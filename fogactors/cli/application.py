@@ -19,7 +19,7 @@ def find_service(target: str) -> Service:
     if _uses_django():
         from fogactors.contrib.django.startup import import_task
 
-        service.registry.import_missing = import_task
+        service.internals.registry.import_missing = import_task
     return service
 
 

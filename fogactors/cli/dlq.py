@@ -213,7 +213,9 @@ def edit(
     settings = remote_settings(imports, urls, found.name if found else "")
     default_registry.import_modules(settings.tasks.modules)
     entry, dead_letter = run_loop(lambda: _read(settings, id))
-    registries = {each.name: each.registry for each in ([found] if found else services_in(settings.tasks.modules))}
+    registries = {
+        each.name: each.internals.registry for each in ([found] if found else services_in(settings.tasks.modules))
+    }
     definition = definition_of(dead_letter, registries)
     values |= file_arguments(files or (), definition)
     # Run the editor outside the event loop, which it would otherwise block. A thread is not suitable either, because

@@ -100,7 +100,7 @@ def submit(
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     definition = None
     if found is not None:
-        definition = found.registry.get(_full_name(found.registry, name)).options(**options)
+        definition = found.internals.registry.get(_full_name(found.internals.registry, name)).options(**options)
     elif name in default_registry.names() or settings.bus.is_embedded or (tier is None and settings.tasks.modules):
         definition = default_registry.get(_full_name(default_registry, name)).options(**options)
     elif tier is None:
@@ -140,7 +140,7 @@ def _imported_service(name: str, imports: list[str] | None, *, is_raw: bool) -> 
     if name in default_registry.names():
         return None
     services = list(services_in(modules))
-    owners = [each for each in services if _full_name(each.registry, name) in each.registry.names()]
+    owners = [each for each in services if _full_name(each.internals.registry, name) in each.internals.registry.names()]
     return next(iter(owners or ([] if is_raw or default_registry.names() else services)), None)
 
 
@@ -157,7 +157,7 @@ def _full_name(registry: Registry, name: str) -> str:
 async def _submit_to(settings: Settings, service: Service, call: TaskCall[Any], output: _Output) -> int:
     host = nullcontext() if settings.bus.is_embedded else hosting(settings, [service], state.config)
     async with host, service:
-        return await _report(service.submit(call), service, output)
+        return await _report(service.submit(call), service.internals, output)
 
 
 async def _submit(settings: Settings, submit: Callable[[Submitter], Awaitable[Handle[Any]]], output: _Output) -> int:

@@ -278,7 +278,7 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
         services=tuple(each.name for each in services),
         urls=urls,
         environment={name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")},
-        has_tasks=has_bare or any(each.registry.names() for each in services),
+        has_tasks=has_bare or any(each.internals.registry.names() for each in services),
         exclusive="Celery tasks" if TARGET in targets else " and ".join(exclusive),
         stop_s=_stop_s(settings, services),
         memory_mb=psutil.Process().memory_info().rss >> 20,
@@ -321,9 +321,9 @@ def _version_of(module: str) -> str:
 
 def _stop_s(settings: Settings, services: Sequence[Service]) -> float:
     """Return the shutdown timeout in seconds, including time to stop background jobs and drain handlers and actors."""
-    jobs_s = max((job.shutdown_s for each in services for job in each.background_jobs.values()), default=0.0)
-    messages_s = DEFAULT_TIMINGS.event_drain_s if any(each.has_messaging for each in services) else 0.0
-    actors_s = DEFAULT_TIMINGS.event_drain_s if any(each.actor_types for each in services) else 0.0
+    jobs_s = max((job.shutdown_s for each in services for job in each.internals.background_jobs.values()), default=0.0)
+    messages_s = DEFAULT_TIMINGS.event_drain_s if any(each.internals.has_messaging for each in services) else 0.0
+    actors_s = DEFAULT_TIMINGS.event_drain_s if any(each.internals.actor_types for each in services) else 0.0
     return jobs_s + settings.shutdown.timeout_s + messages_s + actors_s
 
 
@@ -335,7 +335,7 @@ async def _serve(
     health = Health()
     # Several services are added after startup, so that a resource that does not open delays only its own service.
     service, others = (services[0], []) if len(services) == 1 and not has_bare else (None, services)
-    has_executor = bool(service.registry.names()) if service else has_bare
+    has_executor = bool(service.internals.registry.names()) if service else has_bare
     roles = ("heartbeat", "tier-executor") if has_executor else ("heartbeat",)
     name = f"worker-{service.name}" if service and command.name == "worker" else command.name
     process = tier_executor.name_of(tier, service.name if service else "") if has_executor else name
@@ -354,10 +354,10 @@ async def _serve(
                 request_stop=link.stop_all,
                 stop=stopping.event,
                 health=health,
-                registry=service.registry if service else default_registry,
+                registry=service.internals.registry if service else default_registry,
                 needs=_needs(service),
                 service=service.name if service else "",
-                has_actors=any(each.actor_types for each in services),
+                has_actors=any(each.internals.actor_types for each in services),
                 added_later=tuple(each.name for each in others),
                 part=replace(link.part, records_node=not (is_up and settings.uses_up)),
             ) as program,
@@ -369,7 +369,7 @@ async def _serve(
         stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings))
         await stack.enter_async_context(hosting(settings, services, state.config))
         if service is not None:
-            await stack.enter_async_context(opened(service.resources, retry_open=True, stop=stopping.event))
+            await stack.enter_async_context(opened(service.internals.resources, retry_open=True, stop=stopping.event))
         program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
         checks = partial(check_store, program, roles, link.stop_all), partial(link.watch, program, stopping)
         await stack.enter_async_context(background(*checks))
@@ -378,7 +378,9 @@ async def _serve(
             with suppress(StoppedAtBoot):
                 async with AsyncExitStack() as own:
                     if each is not service:
-                        await own.enter_async_context(opened(each.resources, retry_open=True, stop=stopping.event))
+                        await own.enter_async_context(
+                            opened(each.internals.resources, retry_open=True, stop=stopping.event)
+                        )
                         await own.enter_async_context(serve(each, program, settings.store.url))
                     if (is_up or link.assignment.is_reload) and link.part.number == 1 and not stopping.event.is_set():
                         print_stderr(f"worker-{each.name} is up")
@@ -404,4 +406,8 @@ def _needs(service: Service | None) -> tuple[str, ...]:
     """Return the `[users]` roles that a service's worker needs. These roles determine which queues must exist."""
     if service is None:
         return ()
-    return ("heartbeat", "task-worker") if service.registry.names() or service.actor_types else ("heartbeat",)
+    return (
+        ("heartbeat", "task-worker")
+        if service.internals.registry.names() or service.internals.actor_types
+        else ("heartbeat",)
+    )

@@ -12,7 +12,7 @@ from fogactors.tasks.task import SubmitsTasks, TaskDecorator, default_registry
 def _default_service() -> SubmitsTasks:
     from fogactors.service.default import default_service  # Imported lazily so that child processes start faster.
 
-    return default_service
+    return default_service.internals
 
 
 task: Final = TaskDecorator(default_registry, _default_service)

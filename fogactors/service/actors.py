@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from fogactors.features.flows.define import Flow
     from fogactors.features.messaging import Session
     from fogactors.features.messaging.event import Event
+    from fogactors.service.internals import ServiceInternals
     from fogactors.service.link import Link
     from fogactors.service.service import Service
     from fogactors.store import Store
@@ -60,7 +61,7 @@ _BACKOFF: Final = Backoff(max_s=2.0)
 class ServiceActors:
     """The `ActorClient` of a service."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: ServiceInternals) -> None:
         self._service = service
 
     async def send(self, message: ActorMessage) -> ActorReply | None:
@@ -91,7 +92,7 @@ class ServiceActors:
         turn = required_turn("ctx")
         if task is None:
             return self._service.name, (await cast("Flow[Any]", work).submit()).id
-        service = cast("Service", task.service)
+        service = cast("ServiceInternals", task.service)
 
         async def submit(link: Link) -> str:
             staged = TurnLink(service.name, link, turn, holder)
@@ -103,7 +104,7 @@ class ServiceActors:
         return service.name, await service.connection.run(submit)
 
 
-async def _check_same_store(own: Service, other: Service) -> None:
+async def _check_same_store(own: ServiceInternals, other: ServiceInternals) -> None:
     async def locate(link: Link) -> object:
         return link.actors and link.actors.location
 
@@ -114,10 +115,10 @@ async def _check_same_store(own: Service, other: Service) -> None:
         )
 
 
-def _find(name: str) -> Service:
+def _find(name: str) -> ServiceInternals:
     if (service := services.get(name)) is None:
         raise ConfigError(f"the worker has not imported service {name}; import it at the top of the actor's module")
-    return cast("Service", service)
+    return cast("ServiceInternals", service)
 
 
 class TurnLink:
@@ -165,7 +166,7 @@ class TurnLink:
         return event_of(event, data)
 
 
-async def _publish(own: Service, session: Session, message: ActorMessage) -> None:
+async def _publish(own: ServiceInternals, session: Session, message: ActorMessage) -> None:
     """Publish a message from an outbox. Its submit hooks have already run in the turn."""
     (kind, _, name), body = message.method.partition(" "), bytes(message.args)
     if not session.bus.is_open and kind != RELEASE_KIND:
@@ -188,7 +189,9 @@ async def _publish(own: Service, session: Session, message: ActorMessage) -> Non
     return await (own if name == own.name else _find(name)).connection.run(publish)
 
 
-async def _read_outcome(own: Service, name: str, task_id: str, holder: str) -> tuple[str, Raw | TaskFailure | None]:
+async def _read_outcome(
+    own: ServiceInternals, name: str, task_id: str, holder: str
+) -> tuple[str, Raw | TaskFailure | None]:
     from fogactors.service.outcomes import read_outcome
 
     try:
@@ -221,7 +224,7 @@ async def serve_actors(
         budget: The capacity that the process's executors share, if they share one.
         **test_options: The `HostConfig` fields that only the test kit sets.
     """
-    types = [each for each in service.actor_types.values() if labels is None or each.on in (None, *labels)]
+    types = [each for each in service.internals.actor_types.values() if labels is None or each.on in (None, *labels)]
     if not types:
         yield
         return
@@ -233,8 +236,8 @@ async def serve_actors(
         node=node,
         types=types,
         store=store,
-        publish=partial(_publish, service, session),
-        read_outcome=partial(_read_outcome, service),
+        publish=partial(_publish, service.internals, session),
+        read_outcome=partial(_read_outcome, service.internals),
         has_backlog=fallback.has_backlog,
         budget=budget or Budget(Amount(1, 1)),
         now=now,
@@ -247,7 +250,7 @@ async def serve_actors(
     async def connect() -> None:
         """Connect the service now, because turns need the connection to validate tasks during a broker outage."""
         with suppress(FogError):
-            await service.connection.run(lambda _: anyio.lowlevel.checkpoint())
+            await service.internals.connection.run(lambda _: anyio.lowlevel.checkpoint())
 
     # The host does not depend on the broker link, so turns continue while the broker is unavailable.
     children = (
@@ -257,7 +260,7 @@ async def serve_actors(
     consumer = partial(FallbackConsumer, fallback, ActorStore(store, idempotency_ttl_s))
     await session.start(ChildSpec(id="actors", factory=consumer))
     tree = SupervisorSpec(id=f"actors-{service.name}", children=children, exceeded="pause", backoff=_BACKOFF)
-    root = await system.start(tree, context=service.connection.lend())
+    root = await system.start(tree, context=service.internals.connection.lend())
     try:
         yield
     finally:

@@ -16,9 +16,9 @@ class _DefaultService(Service):
 
     def __init__(self) -> None:
         super().__init__("")
-        self.registry = default_registry
-        self.origin = Path()
-        self.task = TaskDecorator(default_registry, lambda: self)
+        self.internals.registry = default_registry
+        self.internals.origin = Path()
+        self.task = TaskDecorator(default_registry, lambda: self.internals)
 
     def _unsupported(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise TaskDefinitionError("the default service can only run tasks; create a `Service` for this feature")

@@ -182,12 +182,12 @@ async def discover(service: Service, settings: Settings) -> Settings:
         ConfigError: The instance belongs to another user, or a test would use the servers in `actors.toml`.
     """
     if is_isolated():
-        check_isolation(service.title, settings)
+        check_isolation(service.internals.title, settings)
     elif not settings.is_unconfigured:
         remember(service.name, settings.bus.url)
-    elif path := find(service.name, service.origin):
-        check_instance(service.title, path)
-        instance = await attach(path, service.name, settings.bus.boot_wait_s, service.origin)
+    elif path := find(service.name, service.internals.origin):
+        check_instance(service.internals.title, path)
+        instance = await attach(path, service.name, settings.bus.boot_wait_s, service.internals.origin)
         if (host := current_host.get()) is not None and host.settings.bus.url == instance.url:
             return host.settings
         return with_instance(settings, instance.url)
@@ -201,10 +201,10 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
     host = current_host.get()
     is_hosted = host is not None and settings is host.settings
     opener = _open_in_process if settings.bus.is_embedded and not is_hosted else _open_clients
-    if opener is _open_in_process and service.missing_broker:
-        raise BusUnavailable(service.missing_broker)
+    if opener is _open_in_process and service.internals.missing_broker:
+        raise BusUnavailable(service.internals.missing_broker)
     async with opener(service, settings) as link:
-        if settings.uses_up and not is_hosted and service.registry.names() and link.central is None:
+        if settings.uses_up and not is_hosted and service.internals.registry.names() and link.central is None:
             await _warn_without_worker(link, routes_of(settings, service.name))
         yield link
 
@@ -250,7 +250,7 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
         session.payloads = fog.submitter.components.payloads
         link = Link(fog.submitter, session, store, stack, _only(Node(NODE)), drain, actors=sender)
         link.schedules = fog.scheduler.client
-        with service.connection.pinned():
+        with service.internals.connection.pinned():
             yield link
 
 
@@ -261,7 +261,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
         if settings.uses_up:  # Fail early if the URL points to RabbitMQ, which does not provide a store.
             with suppress(StoreUnavailable):
                 await clients.store.check_writable()
-        if service.registry.names():
+        if service.internals.registry.names():
             await _ensure_queues(session, clients.store, routes_of(settings, name))
         store = clients.store
         is_central = await is_forwarded(clients.store, routes_of(settings, name))
@@ -271,7 +271,7 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
         session.payloads = submitter.components.payloads
         nodes = partial(_reject_nodes, name) if is_central else partial(live_nodes, store, name)
         link = Link(submitter, session, store, stack, nodes, central=name if is_central else None)
-        if service.actor_types:
+        if service.internals.actor_types:
             from fogactors.features.actors.sender import Sender
 
             if is_central:
@@ -310,22 +310,26 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
 
     Log().attach(events := Events())
     async with (
-        opened(service.resources),
-        Program.start(settings, WORK, registry=service.registry, service=service.name, events=events) as program,
+        opened(service.internals.resources),
+        Program.start(
+            settings, WORK, registry=service.internals.registry, service=service.name, events=events
+        ) as program,
         _open_clients(service, program.settings) as link,
         AsyncExitStack() as worker,
     ):
 
         async def drain() -> None:
             await worker.aclose()
-            subscriptions = [(each.group, each.pattern) for each in service.event_handlers]
+            subscriptions = [(each.group, each.pattern) for each in service.internals.event_handlers]
             await report_unfinished(program.clients, service.name, subscriptions)
 
         link.drain, link.nodes = drain, _only(Node(settings.node.name, settings.node.labels))
         if settings.is_unconfigured and not is_isolated():
-            link.check = Fallback(service.name, service.origin).check
-        _log.warning("%s runs in memory and is not durable; use `fogactors up` to keep its work", service.title)
-        with service.connection.pinned():
+            link.check = Fallback(service.name, service.internals.origin).check
+        _log.warning(
+            "%s runs in memory and is not durable; use `fogactors up` to keep its work", service.internals.title
+        )
+        with service.internals.connection.pinned():
             await worker.enter_async_context(serve(service, program, store=None))
             yield link
 

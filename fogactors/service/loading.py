@@ -45,7 +45,12 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
         raise ConfigError(f"{target} is not a Service{hint}")
     if not found.name:
         raise ConfigError(f"{target} is the default service; {BARE}")
-    if not (found.registry.names() or found.has_messaging or found.background_jobs or found.actor_types):
+    if not (
+        found.internals.registry.names()
+        or found.internals.has_messaging
+        or found.internals.background_jobs
+        or found.internals.actor_types
+    ):
         raise ConfigError(f"{target} has no tasks; define one with @{name}.task, in a module that {module} imports")
     return found
 
@@ -88,9 +93,13 @@ def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = (
     yield from _unrunnable_tasks("tasks.modules", default_registry, tiers)
     for service in dict.fromkeys([*services, *services_in(settings.tasks.modules)]):
         key = f"service {service.name}"
-        yield from _unrunnable_tasks(key, service.registry, tiers)
-        yield from overlong(settings, service.registry)
-        for handler in (*service.event_handlers, *service.functions.values(), *service.actor_types.values()):
+        yield from _unrunnable_tasks(key, service.internals.registry, tiers)
+        yield from overlong(settings, service.internals.registry)
+        for handler in (
+            *service.internals.event_handlers,
+            *service.internals.functions.values(),
+            *service.internals.actor_types.values(),
+        ):
             yield from _failure(key, handler.ready)
         yield from _failure(key, partial(service.schedules.declared, settings.schedules))
 
@@ -100,7 +109,7 @@ def services_in(modules: Iterable[str]) -> Iterator[Service]:
     for module in filter(None, map(sys.modules.get, modules)):
         for value in list(vars(module).values()):
             # Avoid `isinstance`, because it would evaluate lazy proxies such as Django's settings.
-            owner: Any = value.service if TaskDef in type(value).__mro__ else value
+            owner: Any = value.service.service if TaskDef in type(value).__mro__ else value
             if Service in type(owner).__mro__ and owner.name:
                 yield owner
 

@@ -44,8 +44,8 @@ from fogactors.wire.messages import ActorMessage, TaskMessage, TaskResult
 
 if TYPE_CHECKING:
     from fogactors.features.actors.define import Method
+    from fogactors.service.internals import ServiceInternals
     from fogactors.service.link import Link
-    from fogactors.service.service import Service
 
 HOLD_S: Final = 30 * 86_400
 """The time in seconds for which the store keeps a result for an actor. Each poll renews the hold."""
@@ -139,7 +139,7 @@ async def release(link: Link, holder: str) -> None:
         await link.store.holds.release(holder, link.submitter.components.result_ttl_s)
 
 
-async def read_outcome(service: Service, task_id: str, holder: str) -> tuple[str, Raw | TaskFailure | None]:
+async def read_outcome(service: ServiceInternals, task_id: str, holder: str) -> tuple[str, Raw | TaskFailure | None]:
     """Return the ID of the task or flow that provides the outcome, and its value or its failure if it has finished.
 
     The ID differs from `task_id` if the task was a duplicate or has returned a flow.
@@ -162,7 +162,7 @@ async def read_outcome(service: Service, task_id: str, holder: str) -> tuple[str
     return task_id, None
 
 
-async def _outcome_of(service: Service, result: TaskResult) -> Raw | TaskFailure:
+async def _outcome_of(service: ServiceInternals, result: TaskResult) -> Raw | TaskFailure:
     task_id = result.task_id
     subject = f"the result of {result.name or result.task_id}"
     if result.state == "cancelled":
@@ -174,7 +174,8 @@ async def _outcome_of(service: Service, result: TaskResult) -> Raw | TaskFailure
     if result.skipped:
         return TaskFailure(task_id=task_id, state="skipped", error=error_info(Skip(f"{task_id} was skipped")))
     try:
-        value = await encoded_value((service.flow if task_id.endswith(FLOW) else service.handle)(task_id), result)
+        handle = service.flow(task_id) if task_id.endswith(FLOW) else service.service.handle(task_id)
+        value = await encoded_value(handle, result)
         check_size(subject, len(value) + sum(each.size for each in find_references(value)), MAX_MESSAGE_BYTES)
         _pins = has_references(value) and await service.fetch(value)
         return Raw(inflate(value))

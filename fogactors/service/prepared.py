@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Generic, TypeVar, cast
 from fogactors.errors import PartiallySubmitted, TaskDefinitionError, UsageError
 from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.handle import BlockingFlowHandle, BlockingHandle
-from fogactors.service.service import Service
 from fogactors.tasks.task import TaskCall, Work
 
 if TYPE_CHECKING:
     from fogactors.features.flows.define import Flow
+    from fogactors.service.internals import ServiceInternals
 
 R = TypeVar("R")
 
@@ -63,13 +63,14 @@ def prepare(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
 
 
 def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
-    service = cast("Service", call.task.service)
+    service = cast("ServiceInternals", call.task.service)
+    blocking = service.service.blocking
     has_key = call.task.key_for(call.args) is not None
-    task_id = service.blocking.ask(lambda _: service.connection.run(lambda link: link.submitter.reserve(call)))
+    task_id = blocking.run_in_loop(lambda _: service.connection.run(lambda link: link.submitter.reserve(call)))
 
     def send() -> BlockingHandle[R]:
         try:
-            return service.blocking.submit_many([TaskCall(call.task, call.args, task_id)])[0]
+            return blocking.submit_many([TaskCall(call.task, call.args, task_id)])[0]
         except PartiallySubmitted as error:
             cause = error.__cause__ or error
         raise cause
@@ -82,15 +83,16 @@ def _prepare_flow(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
 
     flow = chain(work) if isinstance(work, TaskCall) else work
     if flow.first is None:
-        handle = BlockingFlowHandle(_NoService(), empty_handle(flow))
+        handle = BlockingFlowHandle(_NoService().run_in_loop, empty_handle(flow))
         return Prepared(handle.id, lambda: handle)
-    service = cast("Service", flow.first.service)
-    submission = service.blocking.ask(lambda _: service.submission(flow))
+    service = cast("ServiceInternals", flow.first.service)
+    blocking = service.service.blocking
+    submission = blocking.run_in_loop(lambda _: service.submission(flow))
     submission.load()  # Read the generators here, because they may depend on the calling thread and its transaction.
 
     def send() -> BlockingHandle[R]:
-        service.blocking.ask(lambda _: service.connection.run(lambda _: submission.run()))
-        return BlockingFlowHandle(service.blocking, submission.handle(service))
+        blocking.run_in_loop(lambda _: service.connection.run(lambda _: submission.run()))
+        return BlockingFlowHandle(blocking.run_in_loop, submission.handle(service))
 
     return Prepared(submission.handle(service).id, send)
 

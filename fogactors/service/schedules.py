@@ -177,18 +177,18 @@ class Schedules:
 
     def _find(self, name: str) -> TaskDef[..., Any]:
         """Look up a task by name. The module prefix is optional."""
-        names = self._service.registry.names()
+        names = self._service.internals.registry.names()
         found = [name] if name in names else [each for each in names if each.endswith(f".{name}")]
         if len(found) != 1:
             raise ScheduleError(f"task must be one of {', '.join(found or names)}, not {name!r}")
-        return self._service.registry.get(found[0])
+        return self._service.internals.registry.get(found[0])
 
     def _define(self, call: TaskCall[Any], timing: Timing) -> Definition:
         if not isinstance(call, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ScheduleError(f"expected a task call, such as report.call(), not {call!r:.80}")
         task = call.task
         settings = call.task.settings
-        if task.service is not self._service:
+        if task.service is not self._service.internals:
             raise ScheduleError(
                 f"task {task.name} does not belong to service {self._service.name}; "
                 "add the schedule to the service that defines the task"

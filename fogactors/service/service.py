@@ -20,61 +20,50 @@ Clients and workers import the same service object::
 `fogactors worker shop.jobs:shop` runs the tasks. If a service has no broker configured and has never used
 `fogactors up`, it runs its tasks in memory, in the submitting process.
 
-The `connection` module decides when a service connects, `link` opens its clients, and `worker` runs its handlers. Every
-task module imports this module, so slow imports are deferred until a service connects.
+The `internals` module holds a service's state, `connection` decides when it connects, `link` opens its clients, and
+`worker` runs its handlers. Every task module imports this module, so slow imports are deferred until they are needed.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
-from functools import cached_property, partial
+from contextlib import aclosing, asynccontextmanager
+from functools import cached_property
 from inspect import currentframe
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
-from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from fogactors.errors import ConfigError, ScheduleError, TaskDefinitionError, UsageError
-from fogactors.features.actors.turn import current_turn
-from fogactors.service.connection import AsyncOnly, ServiceConnection
+from fogactors.errors import ConfigError, ScheduleError, UsageError
+from fogactors.service.connection import AsyncOnly
+from fogactors.service.internals import ServiceInternals, ServiceSubscription
 from fogactors.tasks.client import collect
 from fogactors.tasks.client.handle import Handle
 from fogactors.tasks.context import step_decoder
-from fogactors.tasks.process import is_child_process
 from fogactors.tasks.process.target import services
 from fogactors.tasks.resources import Resource, Use, opened
-from fogactors.tasks.slot import waiting
-from fogactors.tasks.task import AsyncTaskDef, Registry, SyncTaskDef, TaskCall, TaskDecorator, TaskDef, Work, call_of
+from fogactors.tasks.task import AsyncTaskDef, SyncTaskDef, TaskCall, TaskDecorator, TaskDef
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Function, from_json
 
 if TYPE_CHECKING:
     from fogactors.core import ChildSpec, SupervisorSpec
     from fogactors.edge.client import UplinkStatus
-    from fogactors.features.actors.define import ActorClient, ActorType, Durable
+    from fogactors.features.actors.define import Durable
     from fogactors.features.actors.store import KeyPage
     from fogactors.features.flows.define import Flow
     from fogactors.features.flows.handle import FlowHandle
-    from fogactors.features.flows.store import FlowStore
-    from fogactors.features.flows.submit import Submission
     from fogactors.features.messaging.event import Event
     from fogactors.features.schedules.timing import TimingOptions
     from fogactors.runtime.config.settings import Settings
-    from fogactors.service.actors import TurnLink
-    from fogactors.service.background import BackgroundJob
     from fogactors.service.blocking.service import BlockingService
-    from fogactors.service.link import Link
     from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.schedules import Schedules
-    from fogactors.tasks.client.tracker import Cancellation, TaskStatus
-    from fogactors.tasks.process.frames import ServiceOperation
     from fogactors.tasks.retry import RetryPolicy
     from fogactors.testing import Fog
-    from fogactors.wire.messages import TaskResult
 
 
 P = ParamSpec("P")
@@ -84,27 +73,6 @@ A = TypeVar("A", bound="Durable")
 D = TypeVar("D", bound=TaskDef[..., Any])
 F = TypeVar("F", bound=Callable[..., Any])
 J = TypeVar("J", bound="Callable[..., Awaitable[object]] | ChildSpec | SupervisorSpec")
-
-
-class ServiceSubscription(Struct, frozen=True):
-    """A function registered with `Service.on`."""
-
-    pattern: str
-    handler: Callable[..., Any]
-    uses: dict[str, Use]
-    group: str
-    options: dict[str, Any]
-
-    def ready(self) -> None:
-        """Check the handler's options and annotations without opening its resources. Raises `ConfigError`."""
-        from fogactors.features.messaging.event import Event
-        from fogactors.features.messaging.events import checked_prefetch
-
-        checked_prefetch(self.options["concurrency"], None, to_seconds(self.options["time_limit"]))
-        function = Function(self.handler)
-        function.subject = f"handler {function.name} of {self.pattern}"
-        function.pop_injected(Use)
-        function.data_decoder(Event).ready()
 
 
 class _EveryDecorator(Protocol):
@@ -184,24 +152,15 @@ class Service:
                 code="invalid_name",
             )
         self.name = name
-        self.title = f"service {name}" if name else "default_service"
-        """The name of the service in error messages."""
         self.url = url
         self.store = store
-        self.registry = Registry()
-        self.task = TaskDecorator(self.registry, lambda: self)
-        self.event_handlers: list[ServiceSubscription] = []
-        self.functions: dict[str, RemoteFunction[..., Any, Any]] = {}
-        self.background_jobs: dict[str, BackgroundJob] = {}
-        self.actor_types: dict[str, ActorType] = {}
-        self._resources: list[Resource[Any]] = []
-        self.connection = ServiceConnection(self.title, self._open_link)
-        self.origin = _caller_directory()
-        self.connects_in_child = False
-        """If true, a child process opens its own connections instead of using its worker's connections."""
-        self.missing_broker = ""
-        """If set, connecting without a broker raises `BusUnavailable` with this text instead of running in memory."""
-        services[name] = self
+        self.internals = ServiceInternals(self, _caller_directory())
+        """The state that the rest of fogactors uses. It is not part of the public API.
+
+        :meta private:
+        """
+        self.task = TaskDecorator(self.internals.registry, lambda: self.internals)
+        services[name] = self.internals
 
     def __repr__(self) -> str:
         return f"<Service {self.name}>"
@@ -240,19 +199,8 @@ class Service:
             ConfigError: The function is not a generator function, or it has parameters.
         """
         resource = Resource[Any](function)
-        self._resources.append(resource)
+        self.internals.all_resources.append(resource)
         return resource
-
-    @property
-    def resources(self) -> list[Resource[Any]]:
-        """The resources that a worker opens, excluding those used only by tasks with `process=True`."""
-        methods = (method for each in self.actor_types.values() for method in each.methods.values())
-        handlers = (*self.event_handlers, *self.functions.values(), *self.background_jobs.values(), *methods)
-        in_worker = {each.resource for handler in handlers for each in handler.uses.values()}
-        in_processes: set[Resource[Any]] = set()
-        for task in self.registry.definitions():
-            (in_processes if task.mode == "process" else in_worker).update(task.resources.values())
-        return [each for each in self._resources if each in in_worker or each not in in_processes]
 
     def every(
         self,
@@ -323,7 +271,7 @@ class Service:
         """
         from fogactors.service.schedules import Schedules
 
-        return Schedules(self, self._send)
+        return Schedules(self, self.internals.send)
 
     def on(
         self,
@@ -362,8 +310,10 @@ class Service:
         from fogactors.features.messaging.event import check_group, check_pattern
 
         check_pattern(pattern)
-        check_group(group := group or self.name)
-        if any((each.pattern, each.group) == (pattern, group) for each in self.event_handlers):
+        group = group or self.name
+        check_group(group)
+        subscriptions = self.internals.event_handlers
+        if any(existing.pattern == pattern and existing.group == group for existing in subscriptions):
             raise ConfigError(
                 f"group {group} already has a handler for {pattern}; use group='...' to put this one in another group",
                 code="duplicate",
@@ -372,7 +322,7 @@ class Service:
 
         def define(handler: F) -> F:
             uses = Function(handler).pop_injected(Use)
-            self.event_handlers.append(ServiceSubscription(pattern, handler, uses, group, options))
+            subscriptions.append(ServiceSubscription(pattern, handler, uses, group, options))
             return handler
 
         return define
@@ -412,12 +362,12 @@ class Service:
         from fogactors.service.rpc import RemoteFunction
 
         def define(fn: Callable[..., Any]) -> RemoteFunction[..., Any, Any]:
-            function = RemoteFunction[..., Any, Any](fn, self.name, name, self._call, concurrency)
-            if function.name in self.functions:
+            function = RemoteFunction[..., Any, Any](fn, self.name, name, self.internals.call, concurrency)
+            if function.name in self.internals.functions:
                 raise ConfigError(
                     f"remote function {function.name} already exists; rename this one with name='...'", code="duplicate"
                 )
-            self.functions[function.name] = function
+            self.internals.functions[function.name] = function
             return function
 
         return define if fn is None else define(fn)
@@ -455,9 +405,9 @@ class Service:
 
         def define(target: J) -> J:
             defined = define_job(target, on)
-            if defined.name in self.background_jobs:
+            if defined.name in self.internals.background_jobs:
                 raise ConfigError(f"background job {defined.name} already exists; rename this one", code="duplicate")
-            self.background_jobs[defined.name] = defined
+            self.internals.background_jobs[defined.name] = defined
             return target
 
         return define if job is None else define(job)
@@ -523,32 +473,29 @@ class Service:
         """
         from fogactors.features.actors.define import ActorType, Durable
 
-        def define(given: Any) -> Any:
-            if not (isinstance(given, type) and issubclass(given, Durable)):
-                raise ConfigError(f"@actor requires a subclass of fogactors.Durable, not {given!r:.80}")
-            if (chosen := name or given.__name__) in self.actor_types:
-                raise ConfigError(f"actor {chosen} already exists; rename this one with name='...'", code="duplicate")
-            self.actor_types[chosen] = ActorType(
-                cls=given,
+        def define(target: Any) -> Any:
+            if not (isinstance(target, type) and issubclass(target, Durable)):
+                raise ConfigError(f"@actor requires a subclass of fogactors.Durable, not {target!r:.80}")
+            actor_name = name or target.__name__
+            if actor_name in self.internals.actor_types:
+                raise ConfigError(
+                    f"actor {actor_name} already exists; rename this one with name='...'", code="duplicate"
+                )
+            self.internals.actor_types[actor_name] = ActorType(
+                cls=target,
                 service=self.name,
-                name=chosen,
+                name=actor_name,
                 version=version,
                 retry=_retry_policy(retry),
                 time_limit=to_seconds(time_limit),
                 on=on,
                 concurrency=concurrency,
-                client=lambda: self._actor_client,
-                run_blocking=lambda function: self.blocking.ask(lambda _: function()),
+                client=lambda: self.internals.actor_client,
+                run_blocking=lambda function: self.blocking.run_in_loop(lambda _: function()),
             )
-            return given
+            return target
 
         return define if cls is None else define(cls)
-
-    @cached_property
-    def _actor_client(self) -> ActorClient:
-        from fogactors.service.actors import ServiceActors
-
-        return ServiceActors(self)
 
     async def actor_keys(self, cls: type[Durable], cursor: str = "") -> KeyPage:
         """List one page of actor keys for a class. Only actors that have a stored state are included.
@@ -570,16 +517,12 @@ class Service:
         from fogactors.features.actors.define import type_of
         from fogactors.features.actors.store import ActorStore
 
-        if (kind := type_of(cls)).service != self.name:
+        kind = type_of(cls)
+        if kind.service != self.name:
             raise ConfigError(f"actor {kind.name} belongs to service {kind.service}; use that service instead")
         if cursor and not (cursor.isascii() and cursor.isdigit()):
             raise ConfigError(f"invalid cursor {cursor!r:.40}; pass the cursor of the previous page")
-        return await self.connection.run(lambda link: ActorStore(link.store).keys(kind.path, cursor))
-
-    @property
-    def has_messaging(self) -> bool:
-        """Whether the service has any event handlers or remote functions."""
-        return bool(self.event_handlers or self.functions)
+        return await self.internals.connection.run(lambda link: ActorStore(link.store).keys(kind.path, cursor))
 
     # -- the connection
 
@@ -595,19 +538,21 @@ class Service:
             TopologyMismatch: The queues are missing, and the broker user lacks permission to declare them.
             ConfigError: The settings are invalid.
         """
-        if not self.connection.is_borrowed:
-            await self.connection.acquire()
+        if not self.internals.connection.is_borrowed:
+            await self.internals.connection.acquire()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
         """Release the connection. When the last `async with` block exits, drain any in-process tasks and disconnect."""
-        if not self.connection.is_borrowed:
-            await self.connection.release()
+        if not self.internals.connection.is_borrowed:
+            await self.internals.connection.release()
 
     if not TYPE_CHECKING:  # Hide these methods so that type checkers still reject a synchronous `with`.
 
         def __enter__(self):
-            raise TypeError(f"{self.title} requires `async with`; in synchronous code, use `with service.blocking`")
+            raise TypeError(
+                f"{self.internals.title} requires `async with`; in synchronous code, use `with service.blocking`"
+            )
 
         def __exit__(self, *exc_info): ...
 
@@ -674,18 +619,20 @@ class Service:
         from fogactors.service.worker import start_background
         from fogactors.testing.kit import BACKOFF, fog
 
-        if self.connection.is_open:
-            raise UsageError(f"{self.title} is already connected; use testing() outside its `async with` block")
+        if self.internals.connection.is_open:
+            raise UsageError(
+                f"{self.internals.title} is already connected; use testing() outside its `async with` block"
+            )
         schedules = self.schedules.declared()
-        options = {"registry": self.registry, **options}
-        async with opened(self.resources), fog(service=self.name, schedules=schedules, **options) as system:
-            await self.connection.acquire(open_test_link(self, system, options.get("unknown_for_s", 0.0)))
+        options = {"registry": self.internals.registry, **options}
+        async with opened(self.internals.resources), fog(service=self.name, schedules=schedules, **options) as system:
+            await self.internals.connection.acquire(open_test_link(self, system, options.get("unknown_for_s", 0.0)))
             try:
                 if background:
                     await start_background(self, system.actors, BACKOFF)
                 yield system
             finally:
-                await self.connection.release()
+                await self.internals.connection.release()
 
     async def settings(self) -> Settings:
         """Return the settings that the service connects with.
@@ -698,35 +645,6 @@ class Service:
 
         return await settings_of(self)
 
-    def _open_link(self) -> AbstractAsyncContextManager[Link]:
-        if is_child_process() and not self.connects_in_child:
-            from fogactors.service.process import ProcessLink
-
-            return nullcontext(cast("Link", ProcessLink(self.name)))
-        from fogactors.service.link import open_link
-
-        return open_link(self)
-
-    async def perform(self, operation: ServiceOperation) -> object:
-        """Perform an operation for a task in a child process. Workers use this method internally.
-
-        Args:
-            operation: The operation that the task requested.
-
-        Returns:
-            The result to send to the task.
-        """
-        from fogactors.service.process import perform
-
-        return await self._send(partial(perform, operation))
-
-    def _send(self, function: Callable[[Link], Awaitable[T]]) -> Awaitable[T]:
-        if (turn := current_turn()) is None:
-            return self.connection.run(function, creates_work=True)
-        from fogactors.service.actors import TurnLink
-
-        return self.connection.run(lambda link: function(cast("Link", TurnLink(self.name, link, turn))))
-
     # -- tasks
 
     @overload
@@ -735,7 +653,7 @@ class Service:
     async def submit(self, task: TaskCall[R], /) -> Handle[R]: ...
     @overload
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
-    @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self))
+    @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self.internals))
     async def submit(
         self, task: TaskDef[P, R] | TaskCall[R] | Flow[R], /, *args: P.args, **kwargs: P.kwargs
     ) -> Handle[R]:
@@ -760,26 +678,9 @@ class Service:
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
             UsageError: The service is not connected.
         """
-        if isinstance(task, Work) and not isinstance(task, TaskCall):
-            if task.first is None:
-                return await task.submit()
-            if current_turn() is not None and not (args or kwargs) and self._check(task.first):
-                return task.restore_handle(
-                    await self._send(lambda link: cast("TurnLink", link).submit_flow(task)), self
-                )
-            submission = await self.submission(task, *args, **kwargs)
-            await self.connection.run(lambda _: submission.run())
-            return submission.handle(self)
-        call = call_of(task, args, kwargs)
-        if call.task.returns_flow:  # Only a step can be replaced by a flow.
-            from fogactors.features.flows.define import chain
+        return await self.internals.submit(task, *args, **kwargs)
 
-            return await self.submit(chain(call))
-        self._check(call.task)
-        handle = await self._send(lambda link: link.submitter.submit(call))
-        return handle.of(self)
-
-    @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
+    @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Submit several tasks, and wait for the broker to confirm all of them.
 
@@ -797,10 +698,9 @@ class Service:
             PartiallySubmitted: Some tasks were not submitted. The error's `handles` attribute lists those that were.
             UsageError: The service is not connected.
         """
-        checked = (call for call in calls if self._check(call.task))
-        return [handle.of(self) for handle in await self._send(lambda link: link.submitter.submit_many(checked))]
+        return await self.internals.submit_many(calls)
 
-    @step_decoder(lambda self, stored, call: call.args[0].restore_handles(stored, self))
+    @step_decoder(lambda self, stored, call: call.args[0].restore_handles(stored, self.internals))
     async def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, Handle[R]]:
         """Submit a task once for each node. See `TaskDef.submit_each` for details and exceptions.
 
@@ -812,11 +712,7 @@ class Service:
         Returns:
             One handle for each node, by node name.
         """
-        self._check(task)
-        encoded = task.call(*args, **kwargs).args
-        names = [node.name for node in await self.nodes(task.settings.on)]
-        copies = map(task.for_node, names)
-        return dict(zip(names, await self.submit_many(TaskCall(copy, encoded) for copy in copies), strict=True))
+        return await self.internals.submit_each(task, *args, **kwargs)
 
     async def nodes(self, label: str | None = None) -> list[Node]:
         """List the nodes that are running a worker for this service's tasks.
@@ -834,7 +730,7 @@ class Service:
             StoreUnavailable: The store is unavailable or rejects writes, so nodes cannot send heartbeats.
             UsageError: The service is not connected.
         """
-        return await self.connection.run(lambda link: link.nodes(label))
+        return await self.internals.connection.run(lambda link: link.nodes(label))
 
     async def uplink(self) -> UplinkStatus | None:
         """Read the state of the uplink, if the service is connected to an edge site.
@@ -846,14 +742,7 @@ class Service:
             StoreUnavailable: The site is not running.
             UsageError: The service is not connected.
         """
-        return await self.connection.run(lambda link: link.uplink())
-
-    def _check(self, task: TaskDef[..., Any]) -> bool:
-        """Raise an error if the task belongs to another service, because it would be sent to the wrong workers."""
-        owner = getattr(task, "service", None)
-        if isinstance(owner, Service) and owner is not self:
-            raise TaskDefinitionError(f"task {task.name} belongs to {owner.title}; use that service instead")
-        return True
+        return await self.internals.connection.run(lambda link: link.uplink())
 
     def handle(self, task_id: str) -> Handle[Any]:
         """Return a handle for an existing task, even one that was submitted by another process.
@@ -864,30 +753,7 @@ class Service:
         Returns:
             A handle for retrieving the task's result, checking its status or cancelling it.
         """
-        return Handle(task_id, None, self)
-
-    async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
-        """Wait for a task to finish, and return its outcome. See `Handle.outcome`.
-
-        Args:
-            task_id: The task ID.
-            timeout: The maximum time to wait, in seconds.
-
-        Returns:
-            The task's final state, with its value or error. A failed task does not raise an exception.
-
-        Raises:
-            ResultTimeout: The task did not finish in time, or the store was unavailable.
-            SubmitterClosed: The connection was closed during the wait.
-            UsageError: The service is not connected, or the caller is an actor's turn.
-        """
-        if (turn := current_turn()) is not None:
-            raise UsageError(
-                f"actor {turn.address} cannot wait for a task, because tasks are submitted only when the turn commits; "
-                "use self.ctx.submit to receive the result as a message",
-                code="deadlock",
-            )
-        return await self.connection.run(lambda link: link.submitter.results.wait(task_id, timeout))
+        return Handle(task_id, None, self.internals)
 
     async def results(self, handles: Iterable[Handle[R]], timeout: Duration) -> list[R]:
         """Wait for many tasks, and return their values in order. This is faster than a loop over `Handle.result`.
@@ -903,7 +769,7 @@ class Service:
             TaskFailed: A task failed. The first such task in `handles` is reported, and the others keep running.
             ResultTimeout: A task did not finish in time. See `Handle.result` for other errors.
         """
-        return await collect.results(self.read_many, collect.to_handles(handles, self.handle), timeout)
+        return await collect.results(self.internals.read_many, collect.to_handles(handles, self.handle), timeout)
 
     async def as_completed(self, handles: Iterable[Handle[R]], timeout: Duration) -> AsyncGenerator[Handle[R]]:
         """Yield each handle as soon as its task has finished, like `concurrent.futures.as_completed`.
@@ -918,60 +784,11 @@ class Service:
         Raises:
             ResultTimeout: A task did not finish in time. See `Handle.outcome` for other errors.
         """
-        given = collect.to_handles(handles, self.handle)
-        async with aclosing(collect.completed(self.read_many, given, timeout)) as batches:
+        pending = collect.to_handles(handles, self.handle)
+        async with aclosing(collect.completed(self.internals.read_many, pending, timeout)) as batches:
             async for batch in batches:
-                for at in batch:
-                    yield given[at]
-
-    async def fetch(self, value: Raw) -> object:
-        """Download the payloads of a result, and return an object that keeps them in the cache.
-
-        :meta private:
-        """
-        return await self.connection.run(lambda link: link.submitter.results.fetch(value))
-
-    async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
-        """Return the stored results of several tasks, without waiting. See `prefetch.ReadMany`.
-
-        :meta private:
-        """
-        return (
-            [] if current_turn() else await self.connection.run(lambda link: link.submitter.results.read_many(task_ids))
-        )
-
-    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
-        """Cancel a queued or running task. See `Handle.cancel`.
-
-        Args:
-            task_id: The task ID.
-            name: The task name to record in the result. Empty by default.
-
-        Returns:
-            The task's state after the request, and whether a worker was holding the task.
-
-        Raises:
-            StoreUnavailable: The cancellation could not be recorded.
-            BusUnavailable: The cancellation was recorded, but the workers could not be notified. Call `cancel` again.
-            UsageError: The service is not connected.
-        """
-        return await self.connection.run(lambda link: link.submitter.results.cancel(task_id, name=name))
-
-    async def where(self, task_id: str) -> TaskStatus:
-        """Return the status of a task. See `Handle.status`.
-
-        Args:
-            task_id: The task ID.
-
-        Returns:
-            The task's state, worker and progress.
-
-        Raises:
-            StoreUnavailable: No worker is holding the task, and the store is unavailable.
-            BusUnavailable: Neither the store nor the workers can be reached.
-            UsageError: The service is not connected.
-        """
-        return await self.connection.run(lambda link: link.submitter.results.where(task_id))
+                for index in batch:
+                    yield pending[index]
 
     # -- flows
 
@@ -984,74 +801,7 @@ class Service:
         Returns:
             A handle for retrieving the flow's result, inspecting its steps or cancelling it.
         """
-        from fogactors.features.flows.handle import FlowHandle
-
-        return FlowHandle(flow_id, self)
-
-    def restore_flow(self, task: TaskDef[..., R], flow_id: str) -> FlowHandle[R]:
-        """Rebuild the handle of a submitted task that returns a flow. `TaskDef` uses this method internally."""
-        from fogactors.features.flows.handle import FlowHandle
-
-        return FlowHandle(flow_id, self, name=task.name, returns=task.returns)
-
-    def outline(self, task: TaskDef[..., Any], returned: Work[Any]) -> object:
-        """Convert the flow or call that a task has returned. `TaskDef` uses this method internally."""
-        from fogactors.features.flows.returned import outline
-
-        return outline(task, returned)
-
-    async def submission(self, flow: Flow[R], /, *args: object, **kwargs: object) -> Submission[R]:
-        """Prepare the submission of a flow without starting it. `submit` and `blocking.submit` use this method.
-
-        Args:
-            flow: The flow to submit.
-            *args: Must be empty, because a flow does not accept arguments.
-            **kwargs: Must also be empty.
-
-        Returns:
-            The prepared submission.
-
-        Raises:
-            TaskDefinitionError: Arguments were passed, or the flow's first task belongs to another service.
-            StoreUnavailable: The store is unavailable.
-            UsageError: The service is not connected.
-        """
-        if args or kwargs:
-            raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
-        if flow.first is not None:
-            self._check(flow.first)
-        return await self._send(lambda link: link.flows.submission(flow))
-
-    async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
-        """Run a query against the flow store. `FlowHandle` uses this method.
-
-        Args:
-            question: An asynchronous function that receives the flow store.
-
-        Returns:
-            The function's return value.
-
-        Raises:
-            StoreUnavailable: The store is unavailable.
-            UsageError: The service is not connected.
-        """
-        return await self.connection.run(lambda link: question(link.flows.advancer.flows))
-
-    async def resume_flow(self, flow_id: str) -> bool:
-        """Resume a failed flow by ID. See `FlowHandle.resume` for details.
-
-        Args:
-            flow_id: The ID of the flow.
-
-        Returns:
-            Whether this call resumed the flow.
-
-        Raises:
-            FlowNotResumable: The flow has expired or was evicted, or it was not submitted completely.
-            StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
-            StoreUnavailable: The store is unreachable.
-        """
-        return await self._send(lambda link: link.flows.advancer.resume(flow_id))
+        return self.internals.flow(flow_id)
 
     # -- events and calls
 
@@ -1076,11 +826,7 @@ class Service:
             QueueFull: The broker rejected the event because a queue is full.
             MessageTooLarge: The message exceeds `[bus] max_body_bytes` or the broker's size limit.
         """
-        return await self._send(lambda link: link.publish(self.name, event_type, data))
-
-    async def _call(self, service: str, request: Any, *, timeout: float, returns: Any) -> Any:
-        # Release the calling task's slot during the wait, because the remote function may need that slot.
-        return await waiting(lambda: self.connection.run(lambda link: link.call(service, request, timeout, returns)))
+        return await self.internals.send(lambda link: link.publish(self.name, event_type, data))
 
 
 def _caller_directory() -> Path:
@@ -1088,13 +834,17 @@ def _caller_directory() -> Path:
     frame = currentframe()
     while frame is not None and frame.f_globals is globals():
         frame = frame.f_back
-    return Path(frame.f_globals.get("__file__") or "" if frame else "").parent
+    if frame is None:
+        return Path()
+    return Path(frame.f_globals.get("__file__") or "").parent
 
 
 def _retry_policy(retry: RetryPolicy | int) -> RetryPolicy:
     from fogactors.features.messaging.events import EVENT_RETRY
 
-    return replace(EVENT_RETRY, attempts=1 + retry) if isinstance(retry, int) else retry
+    if isinstance(retry, int):
+        return replace(EVENT_RETRY, attempts=1 + retry)
+    return retry
 
 
 def _decode_event(stored: bytes) -> Event[Any]:

@@ -39,7 +39,7 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
     is_alone = program.context.executor(program.tier).runs_everything
     labels = None if is_alone else (settings.node.name, *settings.node.labels)
     async with AsyncExitStack() as stack:
-        if service.has_messaging or service.actor_types:
+        if service.internals.has_messaging or service.internals.actor_types:
             session = await stack.enter_async_context(open_session(settings, f"{service.name}-events"))
             session.payloads = Payloads(program.clients.store, settings.payloads, settings.timings, scope=service.name)
             actors = serve_actors(
@@ -56,11 +56,13 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             )
             await stack.enter_async_context(actors)
             await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
-        if any(each.group for each in service.event_handlers):
+        if any(each.group for each in service.internals.event_handlers):
             factory = partial(background.CoroutineActor, partial(_list_subscriptions, service, program))
             await program.system.start(ChildSpec(id=f"subscriptions-{service.name}", factory=factory))
-        if service.registry.names():
-            await program.serve(service.name, service.registry, service.schedules.declared(settings.schedules))
+        if service.internals.registry.names():
+            await program.serve(
+                service.name, service.internals.registry, service.schedules.declared(settings.schedules)
+            )
             await program.wait_ready(service.name)
         if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
             await start_background(service, program.system, program.context.backoff, labels)
@@ -72,7 +74,9 @@ async def _list_subscriptions(service: Service, program: Program) -> None:
     """Record the service's event queues in the store, so that site gateways can avoid overflowing them."""
     store = program.clients.store
     timings = program.settings.timings
-    members = {f"{it.pattern} {group_queue(it.group, it.pattern)}" for it in service.event_handlers if it.group}
+    members = {
+        f"{it.pattern} {group_queue(it.group, it.pattern)}" for it in service.internals.event_handlers if it.group
+    }
     while True:
         with suppress(StoreError):
             for member in sorted(members - await store.members(SUBSCRIPTIONS)):
@@ -94,13 +98,13 @@ async def serve_messages(
             event's data, in seconds.
     """
     async with AsyncExitStack() as stack:
-        if service.event_handlers:  # A service without handlers may lack the broker permissions for events.
+        if service.internals.event_handlers:  # A service without handlers may lack the broker permissions for events.
             handled = host.handled_events if (host := current_host.get()) else None
             bus = EventBus(session, source=service.name, store=store, unknown_for_s=unknown_for_s, handled=handled)
             await stack.enter_async_context(bus)
-            for each in service.event_handlers:
+            for each in service.internals.event_handlers:
                 await bus.subscribe(each.pattern, each.handler, group=each.group, **each.options)
-        for function in service.functions.values():
+        for function in service.internals.functions.values():
             server = RPCServer(session, function.name, concurrency=function.concurrency)
             server.register_handler(function.fn, by_name=True)
             await (await stack.enter_async_context(server)).start()
@@ -118,7 +122,7 @@ async def start_background(
         backoff: The delays between restarts.
         labels: The worker's labels and node name, or `None` to start every job.
     """
-    for job in service.background_jobs.values():
+    for job in service.internals.background_jobs.values():
         if labels is not None and job.on not in (None, *labels):
             continue
         spec = job.target
@@ -126,4 +130,4 @@ async def start_background(
             factory = partial(background.CoroutineActor, injected(spec, job.uses))
             spec = ChildSpec(id="coroutine", factory=factory, restart="transient", shutdown_s=job.shutdown_s)
         tree = background.tree(f"{service.name}.{job.name}", spec, backoff)
-        await system.start(tree, context=service.connection.lend())
+        await system.start(tree, context=service.internals.connection.lend())

@@ -189,7 +189,7 @@ class ServiceApi(SubmitterApi):
 
     async def _connect(self, stack):
         service, settings = Service(NAME), self._settings()
-        self._registry, self._service = service.registry, NAME
+        self._registry, self._service = service.internals.registry, NAME
         self._define(service.task)
         await stack.enter_async_context(hosting(settings, [service], None))
         return await stack.enter_async_context(service)

@@ -77,7 +77,7 @@ async def submit_workload(seed: int, seconds: float, services: Services, start_s
 
 
 async def read_result(task_id: str) -> None:
-    result = await app.service.wait(task_id, RESULT_TIMEOUT_S)
+    result = await app.service.handle(task_id).outcome(RESULT_TIMEOUT_S)
     value = json.loads(bytes(result.value)) if result.state == "succeeded" and result.value else None
     error = f"{result.error.type}: {result.error.message}" if result.error else ""
     record(Finished(task_id, result.state, value, result.finished.timestamp(), error))
@@ -179,7 +179,7 @@ async def _cancel_soon(task_id: str, value: int, rng: Random) -> None:
     await anyio.sleep(rng.uniform(0, 2))
     since = time.time()
     with suppress(BusError, StoreError):  # After an error, the cancellation may or may not take effect.
-        if (await app.service.cancel(task_id)).state == "cancelled":
+        if (await app.service.handle(task_id).cancel()).state == "cancelled":
             record(Cancelled(task_id, since))
     await read_result(task_id)
 

@@ -238,11 +238,13 @@ def test_unsetting_an_argument_that_the_task_lacks_is_an_error():
 def test_task_is_looked_up_in_the_service_that_owns_its_queue():
     services = {name: Service(name) for name in ("mail", "shop")}
     tasks = {name: service.task(name="shop.add")(lambda: None) for name, service in services.items()}
-    registries = {name: service.registry for name, service in services.items()}
+    registries = {name: service.internals.registry for name, service in services.items()}
     assert commands.definition_of(letter_of("a", origin="work.shop.light@gpu.high"), registries) is tasks["shop"]
 
 
 @pytest.mark.parametrize(("imported", "fix"), [([], "--service"), (["shop"], "renamed")])
 def test_error_for_unknown_task_of_service_suggests_fix(imported, fix):
     with raises(UnknownTask, "shop.add", fix):
-        commands.definition_of(letter_of("a", origin="work.shop"), {name: Service(name).registry for name in imported})
+        commands.definition_of(
+            letter_of("a", origin="work.shop"), {name: Service(name).internals.registry for name in imported}
+        )

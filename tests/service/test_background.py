@@ -116,7 +116,7 @@ async def test_job_cannot_keep_its_service_connected(shop, running, seen):
 
     async with running:
         await until(seen, "started")
-    assert not shop.connection.is_open
+    assert not shop.internals.connection.is_open
 
 
 async def test_labeled_job_runs_if_no_other_worker_can(shop, running, seen):

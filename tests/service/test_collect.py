@@ -110,9 +110,9 @@ def test_blocking_as_completed_stops_waiting_when_the_loop_is_left():
         handles = [service.submit(slow), service.submit(double, -1)]
         iterator = service.as_completed(handles, timeout=30)
         assert next(iterator) is handles[1]
-        assert service.ask(count_waits) == 1
+        assert service.run_in_loop(count_waits) == 1
         iterator.close()
-        assert service.ask(count_waits) == 0
+        assert service.run_in_loop(count_waits) == 0
         release.set()
 
 

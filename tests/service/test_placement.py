@@ -68,7 +68,9 @@ async def start(fog: Fog, node: str, *labels: str, cpu: float = 1, memory_mb: in
     config = ExecutorConfig(
         node=node, labels=labels, capacity=Capacity(Amount(cpu, memory_mb)), routes=routes, now=fog.now
     )
-    executor, control = build_worker(node, config, bus, local_store(fog.store), lab.registry, TIERS, EXECUTOR_HOOKS)
+    executor, control = build_worker(
+        node, config, bus, local_store(fog.store), lab.internals.registry, TIERS, EXECUTOR_HOOKS
+    )
     connection = SupervisorSpec(id="connection", children=(link_spec(bus, RECONNECT, LinkState()), control))
     await fog.actors.start(SupervisorSpec(id=node, children=(connection, executor)))
 
@@ -264,7 +266,7 @@ async def test_submit_each_runs_once_on_each_matching_node():
         async def use_heartbeats(link) -> None:
             link.nodes = lambda label: live_nodes(local_store(fog.store), "lab", label)
 
-        await lab.connection.run(use_heartbeats)
+        await lab.internals.connection.run(use_heartbeats)
         assert await lab.nodes() == [Node("edge", ("gpu",)), Node("small")]
         handles = await where.options(unique="args").submit_each()
         assert {node: await each.result(5) for node, each in handles.items()} == {"edge": "edge", "small": "small"}

@@ -119,7 +119,7 @@ async def test_testing_can_be_used_as_a_decorator():
 
 @pytest.fixture
 def add_one(monkeypatch):
-    monkeypatch.setattr(default_service.registry, "_tasks", {})
+    monkeypatch.setattr(default_service.internals.registry, "_tasks", {})
 
     @task(name="add_one")
     async def add_one(number: int) -> int:
@@ -204,7 +204,7 @@ async def test_other_threads_can_use_the_open_service():
 
 async def test_call_from_another_thread_raises_if_event_loop_is_blocked():
     shop = Service("blocked")
-    shop.connection.timings = Timings(loop_call_s=0.1)
+    shop.internals.connection.timings = Timings(loop_call_s=0.1)
 
     @shop.task
     def shout(text: str) -> str:

@@ -237,7 +237,7 @@ class Role:
             roles, options = ("dlq-reaper",), {}
             if service:
                 roles, needs = ("tier-executor",), ("heartbeat", "task-worker")
-                options = {"registry": service.registry, "service": service.name, "needs": needs}
+                options = {"registry": service.internals.registry, "service": service.name, "needs": needs}
             async with (
                 Program.start(settings, roles, events=events, stop=self._stop, **options) as program,
                 serve(service, program, settings.store.url) if service else self._gateway(program),

@@ -346,7 +346,7 @@ class Submissions(Operation):
             task = self.app.once if self.rng.random() < 0.7 else self.app.plain
             call = task.name, task.encode_args(job, self.seconds)
             fields = {"task_id": self.job.replace("/", "-"), "submission": job, "time_limit": 5}
-            await self.app.service.connection.run(lambda link: link.submitter.submit_raw(*call, **fields))  # noqa: B023
+            await self.app.service.internals.connection.run(lambda link: link.submitter.submit_raw(*call, **fields))  # noqa: B023
             self.confirmed.append(job)
             await asyncio.sleep(self.rng.choice((0, 0, 3)))
 
@@ -766,7 +766,7 @@ class SiteCommand(Operation):
                 told.count(self.job) == 1, Guarantee.MESSAGE_ONCE, f"it took effect {told.count(self.job)} times"
             )
         elif self.require(arrivals, Guarantee.SITE_FORWARDS, "it never arrived") and "id" in notes:
-            central = await retry(lambda: self.app.service.wait(scoped(notes["id"], SITE), 5))
+            central = await retry(lambda: self.app.service.handle(scoped(notes["id"], SITE)).outcome(5))
             values = [each.number + 1000 * zlib.crc32(self.content) for each in arrivals]
             self.require(json.decode(central.value) in values, Guarantee.SITE_FORWARDS, f"wrong result: {central}")
             is_same = bytes(notes.get("result", central).value) == bytes(central.value)

@@ -29,9 +29,16 @@ async def running_up(
     directory: Path, service: Service, *clients: Service, runs_tasks: bool = True
 ) -> AsyncGenerator[Store]:
     """Run the servers and a service's worker on a data directory, and connect the services over TCP."""
-    settings, roles = embedded_settings(), ("tier-executor",) if runs_tasks and service.registry.names() else ()
+    settings, roles = (
+        embedded_settings(),
+        ("tier-executor",) if runs_tasks and service.internals.registry.names() else (),
+    )
     servers = embedded_broker, embedded_store
-    options = {"registry": service.registry, "service": service.name, "has_actors": bool(service.actor_types)}
+    options = {
+        "registry": service.internals.registry,
+        "service": service.name,
+        "has_actors": bool(service.internals.actor_types),
+    }
     async with (
         Journal.open(directory, sync="normal") as journal,
         Program.start(settings, roles, journal=journal, is_shared=True, **options) as program,

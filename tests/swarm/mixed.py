@@ -85,7 +85,7 @@ class Mixed:
         task_id = run_id(self._schedule, datetime.fromtimestamp(due, UTC))
         self._runs[due] = {"due": due, "id": task_id, "first": None}
         try:
-            self._runs[due]["first"] = str((await mixed.wait(task_id, SETTLE_S)).finished)
+            self._runs[due]["first"] = str((await mixed.handle(task_id).outcome(SETTLE_S)).finished)
         except FogError as error:
             self._runs[due]["error"] = repr(error)
 

@@ -424,7 +424,7 @@ async def test_submitter_worker_and_reaper_can_each_advance_flow(fog: Fog, walle
         delayed = gather([double.options(delay_s=3600).call(1)], errors="return")
         handle = await chain(delayed, double.call(21)).submit()
         await fog.role("dlq-reaper", **walled.as_("reaper"))
-        await service.cancel(f"{handle}.1")  # no worker has this step, so the reaper publishes the next one
+        await service.handle(f"{handle}.1").cancel()  # no worker has this step, so the reaper publishes the next one
         assert await handle.result(30) == 42
 
 

@@ -43,7 +43,7 @@ def run(service: Service, app: Any, method: str, arguments: Any, destination: li
     if method == "revoke_by_stamped_headers":
         if arguments.get("terminate"):
             raise ConfigError("fogactors cannot terminate tasks by their stamps; revoke them by ID instead")
-        call(service, lambda _: asyncio.gather(*map(service.cancel, stamp_revocations(arguments["headers"]))))
+        call(service, lambda _: asyncio.gather(*map(service.internals.cancel, stamp_revocations(arguments["headers"]))))
         return [{"fogactors": {"ok": f"headers {arguments['headers']} flagged as revoked, but not terminated"}}]
     if method not in ("ping", "active", "registered"):
         logging.getLogger("fogactors.celery").warning(
@@ -61,12 +61,12 @@ async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]
     running: set[str] = set()
 
     async def revoke(celery_id: str) -> None:
-        await service.cancel(revocation_of(celery_id))
+        await service.internals.cancel(revocation_of(celery_id))
         with anyio.move_on_after(STATUS_S):
-            if (await service.where(task_id_of(celery_id))).state == "running":
+            if (await service.internals.where(task_id_of(celery_id))).state == "running":
                 running.add(celery_id)
         if terminate:
-            await service.cancel(task_id_of(celery_id))
+            await service.internals.cancel(task_id_of(celery_id))
 
     await asyncio.gather(*map(revoke, ids))
     return running

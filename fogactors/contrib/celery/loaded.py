@@ -14,4 +14,4 @@ worker = Worker(**options)
 worker.start()
 fork_safe.add(__name__)  # The application was written for Celery's prefork pool.
 service = worker.service
-registry = worker.service.registry
+registry = worker.service.internals.registry

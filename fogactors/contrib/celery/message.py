@@ -101,9 +101,11 @@ current_run: Final[ContextVar[Run | None]] = ContextVar("fogactors Celery run", 
 @cache
 def _service(name: str, connects_in_child: bool) -> Service:
     service = Service(name)
-    service.connects_in_child = connects_in_child
-    service.origin = Path()  # Discovery must use the application's project, not this module's.
-    service.missing_broker = f"{SCHEME} found no broker; start `fogactors up --celery APP`, or set FOGACTORS_URL"
+    service.internals.connects_in_child = connects_in_child
+    service.internals.origin = Path()  # Discovery must use the application's project, not this module's.
+    service.internals.missing_broker = (
+        f"{SCHEME} found no broker; start `fogactors up --celery APP`, or set FOGACTORS_URL"
+    )
     return service
 
 
@@ -120,11 +122,11 @@ def connection_of(service: Service, *, can_relay: bool = True) -> Service:
 
 def call(service: Service, function: Callable[[Link], Awaitable[T]]) -> T:
     """Run a function on the service's connection. Like Celery's API, this blocks even in an event loop."""
-    ask = partial(service.blocking.ask, lambda _: service.connection.run(function))
+    run = partial(service.blocking.run_in_loop, lambda _: service.internals.connection.run(function))
     if not in_event_loop():
-        return ask()
+        return run()
     with ThreadPoolExecutor(1) as pool:
-        return pool.submit(copy_context().run, ask).result()
+        return pool.submit(copy_context().run, run).result()
 
 
 def url_of(app: Any) -> str | None:

@@ -144,7 +144,7 @@ def report_abort(worker: Worker, aborted: Aborted) -> None:
     elif error is None:
         _revoke(task, Context(request), "terminated" if aborted.has_started else "revoked")
     elif error.type == "TimeLimitExceeded":
-        limit_s = worker.service.registry.get(task.name).time_limit_of(aborted.task)
+        limit_s = worker.service.internals.registry.get(task.name).time_limit_of(aborted.task)
         _fail(task, Context(request), exceptions.TimeLimitExceeded(limit_s))
     elif error.type != "SoftTimeLimitExceeded":
         _fail(task, Context(request), exceptions.WorkerLostError(error.message))

@@ -92,8 +92,8 @@ class Worker:
             limits: Any = {name: options.pop(name) for name in ("at_once", "rate") if name in options}
             definition = CeleryTask(self, task, "process" if is_prefork else "thread", TaskOptions(**options), uses)
             definition.limit = Limit.parse(limits, ())
-            definition.find_service = lambda: self.service
-            self.service.registry.add(definition)
+            definition.find_service = lambda: self.service.internals
+            self.service.internals.registry.add(definition)
 
     def prepare(self, settings: Settings) -> Service:
         """Finish configuring the service in a worker process, and derive its default settings from Celery's."""
@@ -101,7 +101,7 @@ class Worker:
         service = self.service
         longest_s = settings.bus.max_time_limit_s
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)  # This may add queues.
-        for each in service.registry.definitions():
+        for each in service.internals.registry.definitions():
             limit_s = each.mode == "process" and self.app.tasks[each.name].time_limit
             each.settings = replace(each.settings, time_limit=limit_s or longest_s)
         slots = 1 if conf.worker_pool == "solo" else conf.worker_concurrency or math.ceil(available_cores())
@@ -111,7 +111,7 @@ class Worker:
         os.environ.update({env_name(key): str(it) for key, it in defaults.items() if settings.source(key) == "default"})
         labels = {*settings.node.labels, *map(simplified, self.app.amqp.queues.consume_from)}
         os.environ[env_name("node.labels")] = ",".join(labels)
-        service.registry.on_abort = self._report
+        service.internals.registry.on_abort = self._report
         service.resource(self.celery_worker)
         service.background(self.celery_signals)
         if self.has_beat:

@@ -370,7 +370,7 @@ class FogactorsBackend(BaseTaskBackend):
             await states.keep(task, handle.id, state)
             return handle.id
 
-        result = state.result(task, self.site.ask(submit))
+        result = state.result(task, self.site.run_in_loop(submit))
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 
@@ -388,11 +388,11 @@ class FogactorsBackend(BaseTaskBackend):
             TaskResultDoesNotExist: The task does not exist, or its result has expired or was evicted.
             StoreUnavailable: The store is unavailable.
         """
-        found = self.site.ask(lambda states: states.find(result_id))
+        found = self.site.run_in_loop(lambda states: states.find(result_id))
         if found is None:
             raise TaskResultDoesNotExist(result_id)
         path, state, outcome = found
-        if outcome is None and self.site.ask(lambda states: states.has_expired(result_id)):
+        if outcome is None and self.site.run_in_loop(lambda states: states.has_expired(result_id)):
             raise TaskResultDoesNotExist(result_id)
         if outcome is None and state.status in ("SUCCESSFUL", "FAILED"):
             state.status = "RUNNING"  # The worker has not recorded the result yet.
@@ -406,6 +406,6 @@ def service_of(alias: str) -> Service:
     backend = task_backends[alias]
     if not isinstance(backend, FogactorsBackend):
         raise InvalidTaskBackend(f"the BACKEND of TASKS[{alias!r}] must be fogactors.contrib.django.FogactorsBackend")
-    if not backend.site.service.registry.names():
+    if not backend.site.service.internals.registry.names():
         raise InvalidTaskBackend(f"no tasks found for TASKS[{alias!r}]; define a @task in an installed app's tasks.py")
     return backend.site.service

@@ -129,7 +129,7 @@ class TurnContext:
             *args: Further arguments for both methods.
 
         Returns:
-            The ID of the task or flow, which you can pass to `Service.cancel`, for example.
+            The ID of the task or flow, which you can pass to `Service.handle`, for example.
 
         Raises:
             TaskArgumentError: The result's type or the arguments do not match a method's signature.

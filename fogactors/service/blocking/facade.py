@@ -127,18 +127,11 @@ class Facade(Generic[A]):
     Unless documented otherwise, methods can be called from any thread, including from handlers. The wrapper connects on
     first use, and connects again in a forked process. Methods raise `UsageError` after `disconnect()`, or if the
     calling thread has a running event loop.
-
-    `start_consuming`, `start_worker` and `start` block until SIGTERM or Ctrl-C. A second signal terminates the process
-    immediately. If one of these methods is called outside the main thread, it returns when the main thread exits, or
-    when a signal interrupts one of these methods in the main thread.
     """
 
     def __init__(self) -> None:
         self._locks: dict[Process, threading.RLock] = {}
         self._held: _OpenContext[A] | None = None
-        # Unlike an event or a condition, a `SimpleQueue` is safe to use in a signal handler.
-        self._waits: set[queue.SimpleQueue[str]] = set()
-        self._stop_reason: str | None = None
         self._is_disconnected = False
         _facades.add(self)
 
@@ -154,6 +147,12 @@ class Facade(Generic[A]):
     def _create(self) -> AbstractAsyncContextManager[A]:
         """Return a new asynchronous object that has not been opened yet."""
         raise NotImplementedError
+
+    def _on_connect(self, *, is_forked: bool) -> None:
+        """Prepare for a new connection. `is_forked` is true if the previous one belongs to the parent process."""
+
+    def _on_disconnect(self) -> None:
+        """React to `disconnect()`, which has started to close the connection."""
 
     # -- the connection
 
@@ -173,9 +172,8 @@ class Facade(Generic[A]):
             held = self._held
             if held is not None and held.loop is loop and held.error is None and not held.is_closing:
                 return
-            if held is not None and held.is_inherited:
-                self._waits.clear()
-            self._held = self._stop_reason = None
+            self._on_connect(is_forked=held is not None and held.is_inherited)
+            self._held = None
             self._is_disconnected = False
             self._held = _OpenContext(loop, self._create(), self)
 
@@ -194,7 +192,7 @@ class Facade(Generic[A]):
                 self._held = None
                 return
             closed = held.close()
-        self.stop("disconnect() was called")
+        self._on_disconnect()
         try:
             with held.loop.running():
                 closed.result()
@@ -221,7 +219,81 @@ class Facade(Generic[A]):
         held = self._held
         return held is not None and held.is_open
 
-    # -- serving
+    # -- calls
+
+    def _connected(self) -> _OpenContext[A]:
+        """Return the open context, connecting on first use. Raises `UsageError` after `disconnect()`."""
+        held = self._held
+        if held is not None and held.is_open:
+            return held
+        if (held is None and not self._is_disconnected) or (held is not None and held.is_inherited):
+            self.connect()
+            held = self._held
+        if held is None or (held.is_closing and held.error is not None):
+            check_thread()
+            raise self._not_connected()
+        if held.error is not None:
+            raise self._connection_lost(held)
+        return held
+
+    def _check_outside_handler(self, method: str, fix: str) -> None:
+        """Raise `UsageError` if the caller is one of this object's handlers, because `method` would deadlock."""
+        if _within.get() is self:
+            raise UsageError(f"{self!r}: calling {method}() from a handler would deadlock; {fix}", code="deadlock")
+
+    def _was_disconnected(self, held: _OpenContext[A]) -> bool:
+        """Return whether another thread closed the given connection by calling `disconnect()`."""
+        return held.is_closing or self._held is not held
+
+    def _not_connected(self) -> UsageError:
+        return UsageError(f"{self!r} is disconnected; call connect() to use it again")
+
+    def _connection_lost(self, held: _OpenContext[A]) -> BusUnavailable:
+        return BusUnavailable(f"{self!r} has permanently lost its connection: {held.error}; call connect() again")
+
+    def run_in_loop(self, function: Callable[[A], Awaitable[T]]) -> T:
+        """Run an asynchronous function in the background event loop, and block until it returns.
+
+        Args:
+            function: The function to run. It receives the wrapped asynchronous object.
+
+        Returns:
+            The function's return value.
+
+        Raises:
+            UsageError: This object was disconnected, or the call would block a running event loop.
+            BusUnavailable: The connection could not be opened or was lost permanently.
+        """
+        held = self._connected()
+        try:
+            return held.loop.call(function, held.inner)
+        except (ActorError, UsageError, RuntimeError) as error:
+            if self._was_disconnected(held):  # Another thread disconnected during the call.
+                raise self._not_connected() from error
+            raise
+
+
+class ServingFacade(Facade[A]):
+    """A blocking wrapper that can also handle messages until it is stopped.
+
+    `start_consuming`, `start_worker` and `start` block until SIGTERM or Ctrl-C. A second signal terminates the process
+    immediately. If one of these methods is called outside the main thread, it returns when the main thread exits, or
+    when a signal interrupts one of these methods in the main thread.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        # Unlike an event or a condition, a `SimpleQueue` is safe to use in a signal handler.
+        self._waits: set[queue.SimpleQueue[str]] = set()
+        self._stop_reason: str | None = None
+
+    def _on_connect(self, *, is_forked: bool) -> None:
+        if is_forked:
+            self._waits.clear()
+        self._stop_reason = None
+
+    def _on_disconnect(self) -> None:
+        self.stop("disconnect() was called")
 
     def stop(self, reason: str = "stop() was called") -> None:
         """Make `start_consuming`, `start_worker` or `start` return after all active handlers have finished.
@@ -267,59 +339,6 @@ class Facade(Generic[A]):
                 self._waits.discard(wait)
         if held.error is not None and not self._was_disconnected(held):
             raise self._connection_lost(held)
-
-    # -- calls
-
-    def _connected(self) -> _OpenContext[A]:
-        """Return the open context, connecting on first use. Raises `UsageError` after `disconnect()`."""
-        held = self._held
-        if held is not None and held.is_open:
-            return held
-        if (held is None and not self._is_disconnected) or (held is not None and held.is_inherited):
-            self.connect()
-            held = self._held
-        if held is None or (held.is_closing and held.error is not None):
-            check_thread()
-            raise self._not_connected()
-        if held.error is not None:
-            raise self._connection_lost(held)
-        return held
-
-    def _check_outside_handler(self, method: str, fix: str) -> None:
-        """Raise `UsageError` if the caller is one of this object's handlers, because `method` would deadlock."""
-        if _within.get() is self:
-            raise UsageError(f"{self!r}: calling {method}() from a handler would deadlock; {fix}", code="deadlock")
-
-    def _was_disconnected(self, held: _OpenContext[A]) -> bool:
-        """Return whether another thread closed the given connection by calling `disconnect()`."""
-        return held.is_closing or self._held is not held
-
-    def _not_connected(self) -> UsageError:
-        return UsageError(f"{self!r} is disconnected; call connect() to use it again")
-
-    def _connection_lost(self, held: _OpenContext[A]) -> BusUnavailable:
-        return BusUnavailable(f"{self!r} has permanently lost its connection: {held.error}; call connect() again")
-
-    def ask(self, function: Callable[[A], Awaitable[T]]) -> T:
-        """Run an asynchronous function in the background event loop, and block until it returns.
-
-        Args:
-            function: The function to run. It receives the wrapped asynchronous object.
-
-        Returns:
-            The function's return value.
-
-        Raises:
-            UsageError: This object was disconnected, or the call would block a running event loop.
-            BusUnavailable: The connection could not be opened or was lost permanently.
-        """
-        held = self._connected()
-        try:
-            return held.loop.call(function, held.inner)
-        except (ActorError, UsageError, RuntimeError) as error:
-            if self._was_disconnected(held):  # Another thread disconnected during the call.
-                raise self._not_connected() from error
-            raise
 
 
 def _wait_for_stop(reasons: queue.SimpleQueue[str]) -> str:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, cast, overload
 
-from fogactors.service.blocking.facade import Facade
 from fogactors.service.blocking.loop import check_thread
 from fogactors.tasks.client import handle as tasks
 from fogactors.tasks.client.prefetch import Prefetcher, prefetch
@@ -24,6 +23,12 @@ R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
 
+class RunOnClient(Protocol):
+    """A function that passes a handle's client to an asynchronous function, and blocks until that function returns."""
+
+    def __call__(self, function: Callable[[Any], Awaitable[T]]) -> T: ...
+
+
 class BlockingHandle(str, Generic[R]):
     """A synchronous handle for a submitted task.
 
@@ -31,7 +36,7 @@ class BlockingHandle(str, Generic[R]):
     raise the same errors.
     """
 
-    _facade: Facade[Any]
+    _run: RunOnClient
     _handle: tasks.Handle[R]
     prefetcher: Prefetcher
     """The state of this handle's prefetching.
@@ -42,9 +47,9 @@ class BlockingHandle(str, Generic[R]):
     if not TYPE_CHECKING:
         get = CeleryMethod("`handle.result(timeout)`", "handle")
 
-    def __new__(cls, facade: Facade[Any], handle: tasks.Handle[R]) -> Self:
+    def __new__(cls, run: RunOnClient, handle: tasks.Handle[R]) -> Self:
         self = super().__new__(cls, handle.id)
-        self._facade = facade
+        self._run = run
         self._handle = handle
         self.prefetcher = Prefetcher(handle)
         return self
@@ -131,10 +136,10 @@ class BlockingHandle(str, Generic[R]):
         return self._ask(lambda handle: handle.cancel())
 
     def _prefetch(self, handles: list[tasks.Handle[Any]]) -> int:
-        return self._facade.ask(lambda service: prefetch(service.read_many, handles))
+        return self._run(lambda service: prefetch(service.read_many, handles))
 
     def _ask(self, function: Callable[[tasks.Handle[R]], Awaitable[T]]) -> T:
-        return self._facade.ask(lambda submitter: function(self._handle.of(submitter)))
+        return self._run(lambda submitter: function(self._handle.of(submitter)))
 
 
 class BlockingFlowHandle(BlockingHandle[R]):

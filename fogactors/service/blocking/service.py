@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from fogactors.errors import FogError
 from fogactors.service.blocking.facade import Facade
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from fogactors.features.actors.store import KeyPage
     from fogactors.features.flows.define import Flow
     from fogactors.features.messaging.event import Event
+    from fogactors.service.internals import ServiceInternals
     from fogactors.service.nodes import Node
     from fogactors.service.rpc import RemoteFunction
     from fogactors.service.service import Service
@@ -54,7 +55,7 @@ class BlockingService(Facade["Service"]):
         self._order = SubmissionOrder()
 
     def __repr__(self) -> str:
-        return self._service.title
+        return self._service.internals.title
 
     def _create(self) -> AbstractAsyncContextManager[Service]:
         return self._service
@@ -72,10 +73,10 @@ class BlockingService(Facade["Service"]):
             ConfigError: The settings are invalid.
             UsageError: The call would block a running event loop.
         """
-        if self._service.connection.pinned_loop is None or self.is_connected:
+        if self._service.internals.connection.pinned_loop is None or self.is_connected:
             super().connect()
 
-    def ask(self, function: Callable[[Service], Awaitable[R]]) -> R:
+    def run_in_loop(self, function: Callable[[Service], Awaitable[R]]) -> R:
         """Run an asynchronous function in the event loop that holds the service's connection.
 
         Args:
@@ -84,20 +85,23 @@ class BlockingService(Facade["Service"]):
         Returns:
             The function's return value.
         """
-        loop = self._service.connection.pinned_loop
+        loop = self._service.internals.connection.pinned_loop
         if loop is None or self.is_connected:
-            return super().ask(function)
+            return super().run_in_loop(function)
         check_thread()
         call = LoopCall(loop, function, self._service, lends_thread=bool(installed))
-        return call.result(start_timeout=self._service.connection.start_timeout_s)
+        return call.result(start_timeout=self._service.internals.connection.start_timeout_s)
+
+    def _run_on_client(self, function: Callable[[ServiceInternals], Awaitable[R]]) -> R:
+        return self.run_in_loop(lambda service: function(service.internals))
 
     def _restore_handle(self, stored: bytes, call: partial[Any]) -> BlockingHandle[Any]:
-        return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service))
+        return self._wrap(call.args[0].restore_handle(from_json(stored, str), self._service.internals))
 
     def _wrap(self, handle: Handle[R]) -> BlockingHandle[R]:
         if handle.endswith(FLOW):
-            return BlockingFlowHandle(self, handle)
-        wrapped = BlockingHandle(self, handle)
+            return BlockingFlowHandle(self._run_on_client, handle)
+        wrapped = BlockingHandle(self._run_on_client, handle)
         self._order.append(wrapped.prefetcher)
         return wrapped
 
@@ -122,17 +126,17 @@ class BlockingService(Facade["Service"]):
             A blocking handle for the task or flow.
         """
         if not isinstance(task, Work) or isinstance(task, TaskCall) or task.first is None:
-            return self._wrap(self.ask(lambda service: service.submit(cast("TaskDef[P, R]", task), *args, **kwargs)))
-        submission = self.ask(lambda service: service.submission(task, *args, **kwargs))
+            return self._wrap(self.run_in_loop(lambda service: service.internals.submit(task, *args, **kwargs)))
+        submission = self.run_in_loop(lambda service: service.internals.submission(task, *args, **kwargs))
         with submission.hooks:
             try:
                 for batch in submission.batches():  # Iterate here, as a generator may depend on the calling thread.
-                    self.ask(lambda _, batch=batch: submission.add(batch))
+                    self.run_in_loop(lambda _, batch=batch: submission.add(batch))
             except BaseException as error:
                 with suppress(FogError):
-                    self.ask(lambda _, error=error: submission.abort(error))
+                    self.run_in_loop(lambda _, error=error: submission.abort(error))
                 raise
-        return BlockingFlowHandle(self, submission.handle(self._service))
+        return BlockingFlowHandle(self._run_on_client, submission.handle(self._service.internals))
 
     @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
     def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[BlockingHandle[R]]:
@@ -145,11 +149,11 @@ class BlockingService(Facade["Service"]):
             One blocking handle for each call, in the same order.
         """
         ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
-        return list(map(self._wrap, self.ask(lambda service: service.submit_many(ready))))
+        return list(map(self._wrap, self.run_in_loop(lambda service: service.submit_many(ready))))
 
     def _restore_handles(self, stored: bytes, call: partial[Any]) -> dict[str, BlockingHandle[Any]]:
-        handles = call.args[0].restore_handles(stored, self._service)
-        return {node: BlockingHandle(self, handle) for node, handle in handles.items()}
+        handles = call.args[0].restore_handles(stored, self._service.internals)
+        return {node: BlockingHandle(self._run_on_client, handle) for node, handle in handles.items()}
 
     @step_decoder(_restore_handles)
     def submit_each(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> dict[str, BlockingHandle[R]]:
@@ -163,8 +167,8 @@ class BlockingService(Facade["Service"]):
         Returns:
             One blocking handle for each node, by node name.
         """
-        handles = self.ask(lambda service: service.submit_each(task, *args, **kwargs))
-        return {node: BlockingHandle(self, handle) for node, handle in handles.items()}
+        handles = self.run_in_loop(lambda service: service.submit_each(task, *args, **kwargs))
+        return {node: BlockingHandle(self._run_on_client, handle) for node, handle in handles.items()}
 
     def results(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> list[R]:
         """Wait for many tasks, and return their values in order. See `Service.results`.
@@ -177,7 +181,7 @@ class BlockingService(Facade["Service"]):
             The value of each task.
         """
         given = collect.to_handles(handles, self._service.handle)
-        return self.ask(lambda service: service.results(given, timeout))
+        return self.run_in_loop(lambda service: service.results(given, timeout))
 
     def as_completed(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> Generator[BlockingHandle[R]]:
         """Yield each handle as soon as its task has finished. See `Service.as_completed`.
@@ -191,16 +195,16 @@ class BlockingService(Facade["Service"]):
         """
         given = handles if isinstance(handles, str) else list(handles)
         inner = collect.to_handles(given, self._service.handle)
-        batches = collect.completed(self._service.read_many, inner, timeout)
+        batches = collect.completed(self._service.internals.read_many, inner, timeout)
         try:
-            while (batch := self.ask(lambda _: anext(batches, None))) is not None:
+            while (batch := self.run_in_loop(lambda _: anext(batches, None))) is not None:
                 for at in batch:
                     each = given[at]
                     yield each if isinstance(each, BlockingHandle) else self._wrap(inner[at])
         except GeneratorExit:
             if self.is_connected:  # The garbage collector may close this generator, even after a disconnect.
                 with suppress(FogError):
-                    self.ask(lambda _: batches.aclose())
+                    self.run_in_loop(lambda _: batches.aclose())
             raise
 
     def nodes(self, label: str | None = None) -> list[Node]:
@@ -212,7 +216,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             The nodes, sorted by name.
         """
-        return self.ask(lambda service: service.nodes(label))
+        return self.run_in_loop(lambda service: service.nodes(label))
 
     def uplink(self) -> UplinkStatus | None:
         """Read the state of the uplink, if the service is connected to an edge site. See `Service.uplink`.
@@ -220,7 +224,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             The state of the uplink, or `None` anywhere else, including at the center.
         """
-        return self.ask(lambda service: service.uplink())
+        return self.run_in_loop(lambda service: service.uplink())
 
     def actor_keys(self, cls: type[Durable], cursor: str = "") -> KeyPage:
         """List one page of actor keys for a class. See `Service.actor_keys`.
@@ -232,7 +236,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             The keys, and the cursor for the next page.
         """
-        return self.ask(lambda service: service.actor_keys(cls, cursor))
+        return self.run_in_loop(lambda service: service.actor_keys(cls, cursor))
 
     def handle(self, task_id: str) -> BlockingHandle[Any]:
         """Return a handle for an existing task, even one that was submitted by another process.
@@ -243,7 +247,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             A blocking handle for the task.
         """
-        return BlockingHandle(self, self._service.handle(task_id))
+        return BlockingHandle(self._run_on_client, self._service.handle(task_id))
 
     def flow(self, flow_id: str) -> BlockingFlowHandle[Any]:
         """Return a handle for an existing flow, even one that was submitted by another process.
@@ -254,7 +258,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             A blocking handle for the flow.
         """
-        return BlockingFlowHandle(self, self._service.flow(flow_id))
+        return BlockingFlowHandle(self._run_on_client, self._service.flow(flow_id))
 
     def publish(self, event_type: str, data: Any = None) -> Event[Any]:
         """Publish an event, and block until the broker confirms it. See `Service.publish`.
@@ -266,7 +270,7 @@ class BlockingService(Facade["Service"]):
         Returns:
             The published event.
         """
-        return self.ask(lambda service: service.publish(event_type, data))
+        return self.run_in_loop(lambda service: service.publish(event_type, data))
 
     @step_decoder(lambda self, stored, call: call.args[0].decode_result(stored))
     def call(self, function: RemoteFunction[P, R, Any], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -280,4 +284,4 @@ class BlockingService(Facade["Service"]):
         Returns:
             The function's return value.
         """
-        return self.ask(lambda _: function.call(*args, **kwargs))
+        return self.run_in_loop(lambda _: function.call(*args, **kwargs))

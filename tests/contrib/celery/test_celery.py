@@ -48,7 +48,7 @@ def published(app, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
         return publish(self, task, *args)
 
     monkeypatch.setattr(Submitter, "_publish", record)
-    service.url, service.missing_broker = f"memory://{service.name}", ""
+    service.url, service.internals.missing_broker = f"memory://{service.name}", ""
     service.task(name="other")(lambda: None)
     yield messages
     service.blocking.disconnect()
@@ -117,7 +117,7 @@ def long_task(app, published, monkeypatch: pytest.MonkeyPatch):
     worker = Worker("celery_project")
     worker.service = Service("worker")
     worker.start()
-    return worker.prepare(Settings()).registry.get("work")
+    return worker.prepare(Settings()).internals.registry.get("work")
 
 
 @pytest.mark.parametrize("limit_s", [5, 1740, 86_400])

@@ -91,7 +91,7 @@ def end_of(result):
 
 
 def on_store(request):
-    charge.get_backend().site.ask(lambda states: request(states._store))
+    charge.get_backend().site.run_in_loop(lambda states: request(states._store))
 
 
 class Tasks(SimpleTestCase):

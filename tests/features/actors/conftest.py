@@ -63,10 +63,10 @@ class System:
     @asynccontextmanager
     async def worker(self, service: Service, **env: str) -> AsyncGenerator[Program]:
         """Run a worker. Keyword arguments are environment variables without their `FOGACTORS_` prefix."""
-        settings, roles = self.settings(**env), ("tier-executor",) if service.registry.names() else ()
-        options = {"registry": service.registry, "service": service.name, "events": self.events}
+        settings, roles = self.settings(**env), ("tier-executor",) if service.internals.registry.names() else ()
+        options = {"registry": service.internals.registry, "service": service.name, "events": self.events}
         async with (
-            opened(service.resources),
+            opened(service.internals.resources),
             Program.start(settings, roles, **options) as program,
             serve(service, program, settings.store.url),
         ):

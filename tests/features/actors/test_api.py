@@ -201,7 +201,7 @@ def test_constants_and_helpers_are_not_mistaken_for_fields(shop):
         def is_full(self) -> bool:
             return self.total >= self.LIMIT
 
-    assert shop.actor_types["Cart"].initial == b'{"total":0}'
+    assert shop.internals.actor_types["Cart"].initial == b'{"total":0}'
 
 
 @pytest.mark.parametrize("wrap", [lambda ref: ref, lambda ref: ref.blocking])

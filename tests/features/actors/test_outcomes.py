@@ -76,7 +76,7 @@ class App:
                 self.forget()
 
             async def start_and_cancel(self) -> None:
-                await service.cancel(await self.start())
+                await service.handle(await self.start()).cancel()
 
             async def note(self, text: str) -> None:
                 self.outcomes.append(text)
@@ -141,7 +141,7 @@ async def test_outcome_arrives_once_as_a_message(shop, app, work, outcome):
 async def test_cancellation_arrives_as_a_failure(shop):
     app = App(shop)
     async with shop.testing():
-        await shop.cancel(await app.start(app.wait.call()))
+        await shop.handle(await app.start(app.wait.call())).cancel()
         assert await app.outcomes() == [[0, "cancelled", "TaskCancelled"]]
 
 
@@ -320,7 +320,7 @@ async def test_outcome_keeps_its_place_before_a_later_deadline(open_system, shop
             await eventually(lambda: system.store.transport.command("read", "EXISTS", f"fog:hold:on:{task_id}"))
             await app.job.ask(app.Job.set_deadline, 4)
             due = time.monotonic() + 4.2
-        await shop.cancel(task_id)
+        await shop.handle(task_id).cancel()
         await eventually(lambda: time.monotonic() > due)
         await app.job.tell(app.Job.note, "late")
         async with system.worker(shop):

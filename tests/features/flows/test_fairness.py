@@ -81,7 +81,7 @@ async def test_waiting_steps_do_not_block_their_sibling(waiting, sibling):
     async with site.testing(serve=("light",), runs_everything=False, skip_delays=False, timings=SMALL) as fog:
         fog.store.defers_steps = True
         handle = await gather([*[waiting] * 4 * WINDOW, sibling]).submit()
-        assert (await site.wait(f"{handle}.{4 * WINDOW + 1}", 30)).state == "succeeded"
+        assert (await site.handle(f"{handle}.{4 * WINDOW + 1}").outcome(30)).state == "succeeded"
 
 
 async def test_deferred_steps_keep_their_attempt_number():
@@ -95,7 +95,7 @@ async def test_delayed_steps_wait_in_the_store_beyond_one_window():
     async with site.testing(skip_delays=False, timings=SMALL) as fog:
         fog.store.defers_steps = True
         handle = await gather([*[echo.options(delay_s=3600).call(1)] * 3 * WINDOW, echo.call(1)]).submit()
-        await site.wait(f"{handle}.{3 * WINDOW + 1}", 30)
+        await site.handle(f"{handle}.{3 * WINDOW + 1}").outcome(30)
         await fog.wait_idle()
         assert fog.ready("retry.1024") <= WINDOW
 

@@ -190,7 +190,7 @@ async def test_failed_step_fails_flow_and_cancels_unstarted_steps():
             await handle.result(30)
         assert "in fail" in raised.value.traceback
         seen.append("open a")
-        await shop.wait(f"{handle}.3", 30)
+        await shop.handle(f"{handle}.3").outcome(30)
         await fog.wait_idle()
         assert await states(handle) == ["succeeded", "failed", "cancelled", "cancelled"]
 
@@ -213,7 +213,7 @@ async def test_dead_lettered_step_is_replayed_after_flow_expires(edit, value):
         fog.store.expire_now("results")
         replay = replay_of(edited(letter, edit) if edit else letter)
         await fog.bus.publish(replay.exchange, replay.key, replay.message, timeout=5)
-        result = await shop.wait(letter.id, 30)
+        result = await shop.handle(letter.id).outcome(30)
         assert result.error is None
         assert bytes(result.value) == value
 
@@ -245,7 +245,7 @@ async def test_cancel_stops_running_steps_and_starts_no_others():
         with pytest.raises(TaskCancelled):
             await handle.result(30)
         for number in range(1, 31):
-            await shop.wait(f"{handle}.{number}", 30)
+            await shop.handle(f"{handle}.{number}").outcome(30)
         assert await states(handle) == ["cancelled"] * 31
 
 
@@ -271,14 +271,14 @@ async def test_worker_applies_missed_flow_cancellation_on_reconnect():
             TaskResult(task_id=handle.id, name="", state="cancelled", finished=fog.now())
         )
         await fog.executor().ask(Refresh())
-        assert (await shop.wait(f"{handle}.1", 10)).state == "cancelled"
+        assert (await shop.handle(f"{handle}.1").outcome(10)).state == "cancelled"
 
 
 @pytest.mark.parametrize("number", [1, 2])
 async def test_cancelled_step_fails_its_flow(number):
     async with shop.testing():
         handle = await chain(hold.call("a"), times).submit()
-        await shop.cancel(f"{handle}.{number}")
+        await shop.handle(f"{handle}.{number}").cancel()
         with raises(TaskFailed, f"{handle}.{number}", type="TaskCancelled"):
             await handle.result(30)
         seen.append("open a")
@@ -335,7 +335,7 @@ async def test_step_rejected_by_broker_is_republished():
 async def test_reaper_stops_without_waiting_for_unconfirmed_step():
     async with shop.testing(roles=("dlq-reaper",), timings=Timings(flow_repair_s=0.05, flow_lease_s=0.1)) as fog:
         fog.broker.faults.confirm_delay_s = 60
-        submission = await shop.submission(chain(times.call(1)))
+        submission = await shop.internals.submission(chain(times.call(1)))
         await submission.add(next(submission.batches()))
         await eventually(lambda: fog.ready("tasks.normal") > 0, "the reaper's publish")
         await fog.stop()
@@ -391,10 +391,10 @@ async def test_generator_error_propagates_and_fails_flow(is_blocking):
 @pytest.mark.expensive
 async def test_flow_fails_when_submitter_stops_midway():
     async with shop.testing(timings=Timings(flow_repair_s=0.05, flow_abandoned_s=0.2)):
-        submission = await shop.submission(gather(breaking(), into=total))
+        submission = await shop.internals.submission(gather(breaking(), into=total))
         await submission.add(next(submission.batches()))
         with raises(TaskFailed, "submitter"):
-            await submission.handle(shop).result(30)
+            await submission.handle(shop.internals).result(30)
 
 
 def lose_replies(monkeypatch, errors) -> list[str]:

@@ -129,7 +129,7 @@ async def test_step_that_fails_after_its_flow_runs_only_its_own_handler():
         await handle.outcome(30)
         await eventually(lambda: not fog.store.keys("fog:flow:due"), "the end of the flow", timeout=30)
         seen.append("open b")
-        await shop.wait(f"{handle}.2", 30)
+        await shop.handle(f"{handle}.2").outcome(30)
         assert await handled(fog) == ["on a", "on b", "on flow"]
 
 

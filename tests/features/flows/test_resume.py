@@ -159,7 +159,7 @@ async def test_siblings_keep_their_results_or_run_after_resume():
         seen.append("open a")
         fog.advance(16)
         for number in (1, 7):
-            await shop.wait(f"{handle}.{number}", 30)
+            await shop.handle(f"{handle}.{number}").outcome(30)
         assert await states(handle) == ["succeeded", *["cancelled"] * 4, "failed", "cancelled", "cancelled"]
         seen.append("open label")
         await handle.resume()
@@ -206,15 +206,15 @@ async def test_sibling_cancelled_between_retries_keeps_saved_steps():
         await reach("start")
         seen.append("open start")
         await handle.outcome(30)
-        await shop.wait(f"{handle}.1", 30)
+        await shop.handle(f"{handle}.1").outcome(30)
         await fog.wait_idle()
         assert fog.store.execute("TTL", f"fog:steps:{handle}.1") > 6 * 86_400
 
 
 async def test_flow_that_fails_during_its_submission_can_be_resumed():
     async with shop.testing() as fog:
-        submission = await shop.submission(gather([guarded.call(1, "label"), times.call(1)], into=total))
-        handle, (first, *rest) = submission.handle(shop), submission.batches(1)
+        submission = await shop.internals.submission(gather([guarded.call(1, "label"), times.call(1)], into=total))
+        handle, (first, *rest) = submission.handle(shop.internals), submission.batches(1)
         await submission.add(first)
         await handle.outcome(30)
         await closed(fog)

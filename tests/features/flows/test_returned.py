@@ -126,7 +126,7 @@ async def test_returned_flow_can_span_several_batches():
 
 async def test_step_can_return_a_flow_while_its_flow_is_being_submitted():
     async with shop.testing(timings=Timings(retry_s=0.01)) as fog:
-        submission = await shop.submission(gather([become.call("call", "a"), times.call(5)]))
+        submission = await shop.internals.submission(gather([become.call("call", "a"), times.call(5)]))
         first, *rest = submission.batches(1)
         await submission.add(first)
         await reach("a")
@@ -135,7 +135,7 @@ async def test_step_can_return_a_flow_while_its_flow_is_being_submitted():
         await eventually(lambda: "other task" in seen, "the other task")
         for batch in rest:
             await submission.add(batch)
-        assert await submission.handle(shop).result(30) == [4, 10]
+        assert await submission.handle(shop.internals).result(30) == [4, 10]
         await fog.wait_idle()
 
 
@@ -147,7 +147,7 @@ async def test_returned_flow_is_cancelled_with_the_outer_flow():
         with pytest.raises(TaskCancelled):
             await handle.result(30)
         for number in range(2, 32):
-            await shop.wait(f"{handle}.{number}", 30)
+            await shop.handle(f"{handle}.{number}").outcome(30)
         assert await states(handle) == ["replaced", *["cancelled"] * 30]
 
 

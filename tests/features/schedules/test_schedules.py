@@ -76,7 +76,9 @@ def worker(fog: Fog, code: Shop | None) -> Scheduler:
 
 def deployed(fog: Fog, service: Service) -> Scheduler:
     """Return a scheduler for a worker that runs another version of the service, with different tasks."""
-    return dataclasses.replace(fog.scheduler, declared=service.schedules.declared(), registry=service.registry)
+    return dataclasses.replace(
+        fog.scheduler, declared=service.schedules.declared(), registry=service.internals.registry
+    )
 
 
 def renamed_task() -> Service:

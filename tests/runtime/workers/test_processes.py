@@ -152,7 +152,9 @@ class App:
     async def submit(self, name: str, args: dict[str, Any] | None = None, **fields: Any) -> Handle[Any]:
         name = name if name == "in_thread" else f"app.{name}"
         encoded = json.dumps(args or {}).encode()
-        return await self.client.connection.run(lambda link: link.submitter.submit_raw(name, Raw(encoded), **fields))
+        return await self.client.internals.connection.run(
+            lambda link: link.submitter.submit_raw(name, Raw(encoded), **fields)
+        )
 
     async def naps(self, count: int, seconds: float, **fields: Any) -> list[Handle[Any]]:
         return [await self.submit("nap", {"seconds": seconds}, **fields) for _ in range(count)]

@@ -22,7 +22,7 @@ from fogactors.features.messaging.event import GROUP_LIMIT, Event, check_pattern
 from fogactors.features.messaging.events import EventBus as AsyncEventBus
 from fogactors.features.messaging.events import EventBusOptions, SubscribeOptions
 from fogactors.features.messaging.subscriber import Subscription
-from fogactors.service.blocking.facade import Facade, options_of
+from fogactors.service.blocking.facade import ServingFacade, options_of
 from fogactors.service.blocking.loop import check_can_consume
 from fogactors.util.durations import Duration
 from fogactors.wire.calls import Function
@@ -74,7 +74,7 @@ class BlockingSubscription:
 
 @also_accepts("url", "source", "exchange", rabbitmq_url="url")
 @dataclass(eq=False, repr=False)
-class EventBus(Facade[AsyncEventBus], EventBusOptions):
+class EventBus(ServingFacade[AsyncEventBus], EventBusOptions):
     """The synchronous version of `fogactors.EventBus`, which publishes events and subscribes to them.
 
     Use it as a context manager, as in `with EventBus(url, source="fabrication") as bus`, or call `connect()` and
@@ -139,7 +139,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             if properties.delivery_mode not in (None, PERSISTENT):
                 raise ConfigError(f"delivery_mode must be 2 (persistent) for events, not {properties.delivery_mode}")
             correlation_id = correlation_id or properties.correlation_id
-        return self.ask(
+        return self.run_in_loop(
             lambda bus: bus.publish(event_type, data, event_id=event_id, correlation_id=correlation_id, timeout=timeout)
         )
 
@@ -190,7 +190,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
                 options["queue"] = queue
         elif queue_name:
             raise ConfigError(f"queue_name={queue_name!r} cannot be combined with group= or queue=")
-        inner = self.ask(
+        inner = self.run_in_loop(
             lambda bus: bus.subscribe(pattern, handler, group=group or None, data_type=data_type, **options)
         )
         subscription = BlockingSubscription(self, inner)
@@ -200,10 +200,10 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
     def _bind_queue(self, name: str, pattern: str) -> None:
         """Bind a queue to a pattern. Declare the queue first, unless it already exists with any arguments."""
         queue = Topology(queues=(Queue(name),))
-        if self.ask(lambda bus: bus.session.bus.check(queue)):  # `check` returns what is missing.
-            self.ask(lambda bus: bus.session.bus.declare(queue, policies_as_arguments=True))
+        if self.run_in_loop(lambda bus: bus.session.bus.check(queue)):  # `check` returns what is missing.
+            self.run_in_loop(lambda bus: bus.session.bus.declare(queue, policies_as_arguments=True))
         binding = Topology(bindings=(Binding(self.exchange, pattern, name),))
-        self.ask(lambda bus: bus.session.bus.declare(binding))
+        self.run_in_loop(lambda bus: bus.session.bus.declare(binding))
 
     def unsubscribe(self, subscription: BlockingSubscription, *, forget: bool = False) -> None:
         """Stop a subscription. See `fogactors.EventBus.unsubscribe`.
@@ -212,7 +212,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
             subscription: The subscription that `subscribe` returned.
             forget: Whether to delete the group's queue and the events in it.
         """
-        self.ask(lambda bus: bus.unsubscribe(subscription.inner, forget=forget))
+        self.run_in_loop(lambda bus: bus.unsubscribe(subscription.inner, forget=forget))
         if subscription in self._subscriptions:
             self._subscriptions.remove(subscription)
 
@@ -232,7 +232,7 @@ class EventBus(Facade[AsyncEventBus], EventBusOptions):
         check_durable(name, durable)
         check_pattern(pattern)
         topology = Topology(queues=(Queue(name),), bindings=(Binding(self.exchange, pattern, name),))
-        self.ask(lambda bus: bus.session.bus.declare(topology))
+        self.run_in_loop(lambda bus: bus.session.bus.declare(topology))
 
     def start_consuming(self, queue_name: str | None = None) -> None:
         """Handle events, and block until Ctrl-C, SIGTERM, `stop()` or `disconnect()`.

@@ -29,7 +29,7 @@ from fogactors.features.messaging.rpc_client import RPCClient as AsyncRPCClient
 from fogactors.features.messaging.rpc_server import RPCServer as AsyncRPCServer
 from fogactors.features.messaging.rpc_server import RPCServerOptions
 from fogactors.features.messaging.session import Session
-from fogactors.service.blocking.facade import Facade, options_of
+from fogactors.service.blocking.facade import ServingFacade, options_of
 from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.topology import RPC
 
@@ -54,7 +54,7 @@ class CallTimeout(errors.CallTimeout, TimeoutError):
 
 @also_accepts("url", "service", rabbitmq_url="url", queue_name="service")
 @dataclass(eq=False, repr=False)
-class RPCServer(Facade[Session], RPCServerOptions):
+class RPCServer(ServingFacade[Session], RPCServerOptions):
     """The synchronous version of `fogactors.RPCServer`, which exposes one function for other programs to call.
 
     Call `register_handler` and then `start`. The constructor also accepts the keyword arguments in `RPCServerOptions`.
@@ -133,7 +133,7 @@ class RPCServer(Facade[Session], RPCServerOptions):
 
 @also_accepts("url", rabbitmq_url="url")
 @dataclass(eq=False, repr=False)
-class RPCClient(Facade[AsyncRPCClient]):
+class RPCClient(ServingFacade[AsyncRPCClient]):
     """The synchronous version of `fogactors.RPCClient`.
 
     Use it as a context manager: `with RPCClient(url) as client`. Threads can share a client without blocking each
@@ -193,7 +193,7 @@ class RPCClient(Facade[AsyncRPCClient]):
         timeout = to_seconds(timeout)
         while True:
             try:
-                return self.ask(
+                return self.run_in_loop(
                     lambda client, left=timeout - waited: client.call(service, request, timeout=left, returns=returns)
                 )
             except errors.CallTimeout as error:

@@ -23,7 +23,7 @@ from fogactors.contrib.compat.blocking.events import check_plain
 from fogactors.contrib.compat.blocking.program import broker_url
 from fogactors.contrib.compat.taskqueue import HandlerOptions, QueueTask, TaskQueueOptions, check_task_type
 from fogactors.contrib.compat.taskqueue import TaskQueue as AsyncTaskQueue
-from fogactors.service.blocking.facade import Facade, like, options_of
+from fogactors.service.blocking.facade import ServingFacade, like, options_of
 from fogactors.service.blocking.handle import BlockingHandle
 from fogactors.tasks.times import DRAIN_S
 from fogactors.util.durations import Duration
@@ -34,7 +34,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @also_accepts("url", "name", "exchange", rabbitmq_url="url", queue_name="name")
 @dataclass(eq=False, repr=False)
-class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
+class TaskQueue(ServingFacade[AsyncTaskQueue], TaskQueueOptions):
     """The synchronous version of `fogactors.TaskQueue`.
 
     Call `submit` to add tasks, or `register_handler` and then `start_worker` to run them. The constructor also accepts
@@ -71,7 +71,7 @@ class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
     @also_accepts("task_type", "data", "priority", "max_retries", "time_limit", timeout_seconds="time_limit")
     @like(AsyncTaskQueue.submit)
     def submit(self, *args: Any, **options: Any) -> BlockingHandle[Any]:
-        return BlockingHandle(self, self.ask(lambda queue: queue.submit(*args, **options)))
+        return BlockingHandle(self.run_in_loop, self.run_in_loop(lambda queue: queue.submit(*args, **options)))
 
     def handle(self, task_id: str) -> BlockingHandle[Any]:
         """Return a handle for an existing task, even if another process submitted it.
@@ -82,11 +82,11 @@ class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
         Returns:
             A blocking handle for the task.
         """
-        return BlockingHandle(self, self._queue.handle(task_id))
+        return BlockingHandle(self.run_in_loop, self._queue.handle(task_id))
 
     def size(self) -> int:
         """Return the number of queued tasks, excluding delayed tasks and tasks that a worker has already fetched."""
-        return self.ask(lambda queue: queue.size())
+        return self.run_in_loop(lambda queue: queue.size())
 
     get_queue_size = size
 
@@ -102,7 +102,7 @@ class TaskQueue(Facade[AsyncTaskQueue], TaskQueueOptions):
         """
         check_durable(name, durable)
         replace(self._queue, name=name)  # The constructor validates the name.
-        self.ask(lambda queue: queue.session.bus.declare(work_topology(name, self.exchange)))
+        self.run_in_loop(lambda queue: queue.session.bus.declare(work_topology(name, self.exchange)))
 
     # -- running tasks
 

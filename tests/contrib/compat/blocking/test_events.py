@@ -132,7 +132,7 @@ def test_all_subscriptions_stop_concurrently(backend: BlockingBackend, how: str)
         go.wait(30)
 
     with bus_at(backend, "other") as other, bus_at(backend) as bus:
-        bus.ask(shorten_drain)
+        bus.run_in_loop(shorten_drain)
         try:
             for number in range(4):
                 bus.subscribe(f"{s}.{number}", blocks, group="a")

@@ -213,7 +213,7 @@ def is_stopping(queue: TaskQueue) -> bool:
             found += [node.state] if node.id == "executor" else []
         return found
 
-    return "stopping" in queue.ask(states)
+    return "stopping" in queue.run_in_loop(states)
 
 
 def test_stop_finishes_running_tasks_and_requeues_others(backend: BlockingBackend):

@@ -1,0 +1,277 @@
+"""The part of a `Service` that applications do not use: its definitions, its connection and its client."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from msgspec import Raw, Struct
+
+from fogactors.errors import TaskDefinitionError, UsageError
+from fogactors.features.actors.turn import current_turn
+from fogactors.service.connection import ServiceConnection
+from fogactors.tasks.client.handle import Handle
+from fogactors.tasks.process import is_child_process
+from fogactors.tasks.resources import Resource, Use
+from fogactors.tasks.slot import waiting
+from fogactors.tasks.task import Registry, TaskCall, TaskDef, Work, call_of
+from fogactors.util.durations import Duration, to_seconds
+from fogactors.wire.calls import Function
+
+if TYPE_CHECKING:
+    from fogactors.features.actors.define import ActorClient, ActorType
+    from fogactors.features.flows.define import Flow
+    from fogactors.features.flows.handle import FlowHandle
+    from fogactors.features.flows.store import FlowStore
+    from fogactors.features.flows.submit import Submission
+    from fogactors.service.actors import TurnLink
+    from fogactors.service.background import BackgroundJob
+    from fogactors.service.link import Link
+    from fogactors.service.rpc import RemoteFunction
+    from fogactors.service.service import Service
+    from fogactors.tasks.client.tracker import Cancellation, TaskStatus
+    from fogactors.tasks.process.frames import ServiceOperation
+    from fogactors.wire.messages import TaskResult
+
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+class ServiceSubscription(Struct, frozen=True):
+    """A function registered with `Service.on`."""
+
+    pattern: str
+    handler: Callable[..., Any]
+    uses: dict[str, Use]
+    group: str
+    options: dict[str, Any]
+
+    def ready(self) -> None:
+        """Check the handler's options and annotations without opening its resources. Raises `ConfigError`."""
+        from fogactors.features.messaging.event import Event
+        from fogactors.features.messaging.events import checked_prefetch
+
+        checked_prefetch(self.options["concurrency"], None, to_seconds(self.options["time_limit"]))
+        function = Function(self.handler)
+        function.subject = f"handler {function.name} of {self.pattern}"
+        function.pop_injected(Use)
+        function.data_decoder(Event).ready()
+
+
+class ServiceInternals:
+    """The state of a `Service`, and the operations that the rest of fogactors performs on it.
+
+    Tasks and handles hold this object instead of the service, so that the protocols that they require
+    (`SubmitsTasks`, `TaskClient` and `FlowClient`) are not part of the service's public API.
+
+    Attributes:
+        title: The name of the service in error messages.
+        origin: The directory in which the search for the service's `fogactors up` instance starts.
+        connects_in_child: Whether a child process opens its own connections instead of using those of its worker.
+        missing_broker: If set, connecting without a broker raises `BusUnavailable` with this text instead of running
+            in memory.
+    """
+
+    def __init__(self, service: Service, origin: Path) -> None:
+        self.service = service
+        self.name = service.name
+        self.title = f"service {self.name}" if self.name else "default_service"
+
+        self.registry = Registry()
+        self.event_handlers: list[ServiceSubscription] = []
+        self.functions: dict[str, RemoteFunction[..., Any, Any]] = {}
+        self.background_jobs: dict[str, BackgroundJob] = {}
+        self.actor_types: dict[str, ActorType] = {}
+        self.all_resources: list[Resource[Any]] = []
+
+        self.connection = ServiceConnection(self.title, self._open_link)
+        self.origin = origin
+        self.connects_in_child = False
+        self.missing_broker = ""
+
+    # -- definitions
+
+    @property
+    def has_messaging(self) -> bool:
+        """Whether the service has any event handlers or remote functions."""
+        return bool(self.event_handlers or self.functions)
+
+    @property
+    def resources(self) -> list[Resource[Any]]:
+        """The resources that a worker opens, excluding those used only by tasks with `process=True`."""
+        methods = (method for actor in self.actor_types.values() for method in actor.methods.values())
+        handlers = (*self.event_handlers, *self.functions.values(), *self.background_jobs.values(), *methods)
+        in_worker = {use.resource for handler in handlers for use in handler.uses.values()}
+        in_processes: set[Resource[Any]] = set()
+        for task in self.registry.definitions():
+            if task.mode == "process":
+                in_processes.update(task.resources.values())
+            else:
+                in_worker.update(task.resources.values())
+
+        only_in_processes = in_processes - in_worker
+        return [resource for resource in self.all_resources if resource not in only_in_processes]
+
+    # -- the connection
+
+    def _open_link(self) -> AbstractAsyncContextManager[Link]:
+        if is_child_process() and not self.connects_in_child:
+            from fogactors.service.process import ProcessLink
+
+            return nullcontext(cast("Link", ProcessLink(self.name)))
+        from fogactors.service.link import open_link
+
+        return open_link(self.service)
+
+    def send(self, function: Callable[[Link], Awaitable[T]]) -> Awaitable[T]:
+        """Run a function that creates work. In an actor's turn, the work is sent only when the turn commits."""
+        turn = current_turn()
+        if turn is None:
+            return self.connection.run(function, creates_work=True)
+        from fogactors.service.actors import TurnLink
+
+        return self.connection.run(lambda link: function(cast("Link", TurnLink(self.name, link, turn))))
+
+    async def perform(self, operation: ServiceOperation) -> object:
+        """Perform an operation for a task in a child process, and return the result to send to the task."""
+        from fogactors.service.process import perform
+
+        return await self.send(partial(perform, operation))
+
+    # -- submitting
+
+    async def submit(self, task: TaskDef[..., R] | TaskCall[R] | Flow[R], /, *args: Any, **kwargs: Any) -> Handle[R]:
+        """Submit a task or a flow. See `Service.submit`."""
+        if isinstance(task, Work) and not isinstance(task, TaskCall):
+            return await self._submit_flow(task, args, kwargs)
+        call = call_of(task, args, kwargs)
+        if call.task.returns_flow:  # Only a step can be replaced by a flow.
+            from fogactors.features.flows.define import chain
+
+            return await self.submit(chain(call))
+        self._check_owner(call.task)
+        handle = await self.send(lambda link: link.submitter.submit(call))
+        return handle.of(self)
+
+    async def _submit_flow(self, flow: Flow[R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> FlowHandle[R]:
+        if flow.first is None:
+            return await flow.submit()
+        if current_turn() is not None and not (args or kwargs):
+            self._check_owner(flow.first)
+            flow_id = await self.send(lambda link: cast("TurnLink", link).submit_flow(flow))
+            return flow.restore_handle(flow_id, self)
+        submission = await self.submission(flow, *args, **kwargs)
+        await self.connection.run(lambda _: submission.run())
+        return submission.handle(self)
+
+    async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
+        """Submit several tasks. See `Service.submit_many`."""
+
+        def checked(call: TaskCall[R]) -> TaskCall[R]:
+            self._check_owner(call.task)
+            return call
+
+        checked_calls = map(checked, calls)
+        handles = await self.send(lambda link: link.submitter.submit_many(checked_calls))
+        return [handle.of(self) for handle in handles]
+
+    async def submit_each(self, task: TaskDef[..., R], /, *args: Any, **kwargs: Any) -> dict[str, Handle[R]]:
+        """Submit a task once for each node. See `TaskDef.submit_each`."""
+        self._check_owner(task)
+        encoded = task.call(*args, **kwargs).args
+        names = [node.name for node in await self.service.nodes(task.settings.on)]
+        handles = await self.submit_many(TaskCall(task.for_node(name), encoded) for name in names)
+        return dict(zip(names, handles, strict=True))
+
+    def _check_owner(self, task: TaskDef[..., Any]) -> None:
+        """Raise an error if the task belongs to another service, because it would be sent to the wrong workers."""
+        owner = getattr(task, "service", None)
+        if isinstance(owner, ServiceInternals) and owner is not self:
+            raise TaskDefinitionError(f"task {task.name} belongs to {owner.title}; use that service instead")
+
+    # -- the operations of task handles
+
+    async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
+        """Wait for a task to finish, and return its outcome. See `Handle.outcome`."""
+        if (turn := current_turn()) is not None:
+            raise UsageError(
+                f"actor {turn.address} cannot wait for a task, because tasks are submitted only when the turn commits; "
+                "use self.ctx.submit to receive the result as a message",
+                code="deadlock",
+            )
+        return await self.connection.run(lambda link: link.submitter.results.wait(task_id, timeout))
+
+    async def fetch(self, value: Raw) -> object:
+        """Download the payloads of a result, and return an object that keeps them in the cache."""
+        return await self.connection.run(lambda link: link.submitter.results.fetch(value))
+
+    async def read_many(self, task_ids: list[str]) -> list[TaskResult]:
+        """Return the stored results of several tasks, without waiting. See `prefetch.ReadMany`."""
+        if current_turn():
+            return []
+        return await self.connection.run(lambda link: link.submitter.results.read_many(task_ids))
+
+    async def cancel(self, task_id: str, *, name: str = "") -> Cancellation:
+        """Cancel a queued or running task. See `Handle.cancel`."""
+        return await self.connection.run(lambda link: link.submitter.results.cancel(task_id, name=name))
+
+    async def where(self, task_id: str) -> TaskStatus:
+        """Return the status of a task. See `Handle.status`."""
+        return await self.connection.run(lambda link: link.submitter.results.where(task_id))
+
+    # -- flows
+
+    def flow(self, flow_id: str) -> FlowHandle[Any]:
+        """Return a handle for an existing flow. `Handle.result` uses it to follow a flow that a task has returned."""
+        from fogactors.features.flows.handle import FlowHandle
+
+        return FlowHandle(flow_id, self)
+
+    def restore_flow(self, task: TaskDef[..., R], flow_id: str) -> FlowHandle[R]:
+        """Rebuild the handle of a submitted task that returns a flow."""
+        from fogactors.features.flows.handle import FlowHandle
+
+        return FlowHandle(flow_id, self, name=task.name, returns=task.returns)
+
+    def outline(self, task: TaskDef[..., Any], returned: Work[Any]) -> object:
+        """Convert the flow or call that a task has returned."""
+        from fogactors.features.flows.returned import outline
+
+        return outline(task, returned)
+
+    async def submission(self, flow: Flow[R], /, *args: object, **kwargs: object) -> Submission[R]:
+        """Prepare the submission of a flow without starting it.
+
+        Raises:
+            TaskDefinitionError: Arguments were passed, or the flow's first task belongs to another service.
+        """
+        if args or kwargs:
+            raise TaskDefinitionError(f"{flow.name} takes no arguments; pass them to its first step with .call(...)")
+        if flow.first is not None:
+            self._check_owner(flow.first)
+        return await self.send(lambda link: link.flows.submission(flow))
+
+    async def read_flows(self, question: Callable[[FlowStore], Awaitable[T]]) -> T:
+        """Run a query against the flow store."""
+        return await self.connection.run(lambda link: question(link.flows.advancer.flows))
+
+    async def resume_flow(self, flow_id: str) -> bool:
+        """Resume a failed flow. See `FlowHandle.resume`."""
+        return await self.send(lambda link: link.flows.advancer.resume(flow_id))
+
+    # -- remote functions and actors
+
+    async def call(self, service: str, request: Any, *, timeout: float, returns: Any) -> Any:
+        """Call a remote function. See `RPCClient.call`."""
+        # Release the calling task's slot during the wait, because the remote function may need that slot.
+        return await waiting(lambda: self.connection.run(lambda link: link.call(service, request, timeout, returns)))
+
+    @cached_property
+    def actor_client(self) -> ActorClient:
+        """The client through which references to the service's actors send messages."""
+        from fogactors.service.actors import ServiceActors
+
+        return ServiceActors(self)
