@@ -131,21 +131,29 @@ class MemoryBroker:
         """
         self.follow(journal.timeline)
         log = QueueLog(journal)
-        topology = log.topology()
-
-        def is_ours(each: Exchange | Queue) -> bool:
-            existing = (self._exchanges if isinstance(each, Exchange) else self._queues).get(each.name)
-            return existing is None or existing.type == each.type  # If the type has changed, the new declaration wins.
-
-        exchanges = filter(is_ours, topology.exchanges)
-        queues = filter(is_ours, topology.queues)
-        self.declare(Topology(tuple(exchanges), tuple(queues)))
-        for binding in topology.bindings:
-            if binding.exchange in self._exchanges and self._has_target(binding):  # Source and target must both exist.
-                self._exchanges[binding.exchange].bind(binding)
+        self._restore_topology(log.topology())
         self._log = log
         for queue in self._queues.values():
             queue.log = self._log_for(queue)
+        self._restore_messages(log)
+        for queue in self._queues.values():
+            self._pump.wake(queue)
+
+    def _restore_topology(self, topology: Topology) -> None:
+        """Declare the saved topology. If the type of an exchange or queue has changed, the new declaration wins."""
+
+        def keeps_type(saved: Exchange | Queue, existing: Router | MemoryQueue | MemoryStream | None) -> bool:
+            return existing is None or existing.type == saved.type
+
+        exchanges = tuple(saved for saved in topology.exchanges if keeps_type(saved, self._exchanges.get(saved.name)))
+        queues = tuple(saved for saved in topology.queues if keeps_type(saved, self._queues.get(saved.name)))
+        self.declare(Topology(exchanges, queues))
+        for binding in topology.bindings:
+            if binding.exchange in self._exchanges and self._has_target(binding):  # Source and target must both exist.
+                self._exchanges[binding.exchange].bind(binding)
+
+    def _restore_messages(self, log: QueueLog) -> None:
+        journal = log.journal
         in_memory: list[SavedMessage] = []
         for (name, priority), ids in journal.waiting.items():
             queue = self._restored_queue(name)
@@ -157,11 +165,10 @@ class MemoryBroker:
             self._restored_queue(saved.queue).restore(log.decode(saved))
         journal.waiting.clear()
         journal.returned.clear()
+
         for queue in self._queues.values():
             if isinstance(queue, MemoryQueue) and queue.log is not None:
                 queue.size = journal.sizes.get(queue.name, 0)
-        for queue in self._queues.values():
-            self._pump.wake(queue)
 
     def follow(self, timeline: Timeline) -> None:
         """Measure delays in a timeline's steady time. Call this before any client connects."""
@@ -173,9 +180,9 @@ class MemoryBroker:
         Remote calls and the requests of edge sites are not saved, because their senders retry after this process exits.
         Metrics are not saved, because they expire within seconds, and an idle process must not write to the disk.
         """
-        return (
-            None if queue.is_transient or queue.name.startswith((RPC_PREFIX, SITE_PREFIX, METRICS_QUEUE)) else self._log
-        )
+        if queue.is_transient or queue.name.startswith((RPC_PREFIX, SITE_PREFIX, METRICS_QUEUE)):
+            return None
+        return self._log
 
     def _restored_queue(self, name: str) -> MemoryQueue | MemoryStream:
         """Return the queue into which saved messages are restored, declaring it if necessary."""
@@ -212,52 +219,59 @@ class MemoryBroker:
                 save(exchange)
             elif existing.type != exchange.type:
                 raise TopologyMismatch(f"exchange {exchange.name!r} has type {existing.type}, not {exchange.type}")
+
         for family in topology.families:
             self._families[family.prefix] = family
+
         for queue in topology.queues:
-            found = self._queues.get(queue.name)
-            if found is None:
+            existing_queue = self._queues.get(queue.name)
+            if existing_queue is None:
                 self._queues[queue.name] = self._create_queue(queue, auto_delete=auto_delete)
                 save(queue)
-            elif found.type != queue.type or found.exclusive_to is not None:
+            elif existing_queue.type != queue.type or existing_queue.exclusive_to is not None:
                 raise TopologyMismatch(
                     f"queue {queue.name!r} already exists, but is exclusive or not of type {queue.type}"
                 )
-            elif isinstance(found, MemoryQueue):
-                found.used()
+            elif isinstance(existing_queue, MemoryQueue):
+                existing_queue.used()
+
         for binding in topology.bindings:
             if not self._has_target(binding):
                 raise TopologyMismatch(
                     f"cannot bind to exchange {binding.exchange!r}: there is no queue {binding.queue!r}"
                 )
-            routes = self._exchanges.get(binding.exchange)
-            if routes is None:
+            router = self._exchanges.get(binding.exchange)
+            if router is None:
                 raise TopologyMismatch(f"cannot create a binding: there is no exchange {binding.exchange!r}")
-            if binding not in routes.bindings and self._is_durable(binding):
+            if binding not in router.bindings and self._is_durable(binding):
                 save(binding)
-            routes.bind(binding)
+            router.bind(binding)
 
     def missing(self, topology: Topology) -> list[str]:
         """Return a description of each exchange and queue in the topology that is missing from the broker."""
-        lines = [f"exchange {each.name!r}" for each in topology.exchanges if each.name not in self._exchanges]
-        lines += [f"queue {each.name!r}" for each in topology.queues if each.name not in self._queues]
+        lines = [
+            f"exchange {exchange.name!r}" for exchange in topology.exchanges if exchange.name not in self._exchanges
+        ]
+        lines += [f"queue {queue.name!r}" for queue in topology.queues if queue.name not in self._queues]
         return [f"{line} is missing" for line in lines]
 
     def topology(self) -> Topology:
         """Return the durable exchanges, queues and bindings, which remain after clients disconnect."""
         return Topology(
-            tuple(Exchange(name, each.type) for name, each in self._exchanges.items() if not each.auto_delete),
-            tuple(Queue(name, each.type) for name, each in self._queues.items() if not each.is_transient),
+            tuple(Exchange(name, router.type) for name, router in self._exchanges.items() if not router.auto_delete),
+            tuple(Queue(name, queue.type) for name, queue in self._queues.items() if not queue.is_transient),
             tuple(filter(self._is_durable, self._bindings())),
         )
 
     def _bindings(self) -> list[Binding]:
-        return [each for routes in self._exchanges.values() for each in routes.bindings]
+        return [binding for router in self._exchanges.values() for binding in router.bindings]
 
     def _is_durable(self, binding: Binding) -> bool:
-        target = binding.queue
-        is_transient = self._exchanges[target].auto_delete if binding.to_exchange else self._queues[target].is_transient
-        return not (is_transient or self._exchanges[binding.exchange].auto_delete)
+        if binding.to_exchange:
+            is_target_transient = self._exchanges[binding.queue].auto_delete
+        else:
+            is_target_transient = self._queues[binding.queue].is_transient
+        return not (is_target_transient or self._exchanges[binding.exchange].auto_delete)
 
     @property
     def queues(self) -> Mapping[str, MemoryQueue | MemoryStream]:
@@ -271,8 +285,10 @@ class MemoryBroker:
     def head(self, name: str) -> Message | None:
         """Return the message that a queue will deliver next, or `None` if there is none in memory."""
         queue = self._queues.get(name)
-        stored = queue.peek() if isinstance(queue, MemoryQueue) else None
-        return stored and stored.message
+        if not isinstance(queue, MemoryQueue):
+            return None
+        stored = queue.peek()
+        return None if stored is None else stored.message
 
     def undelivered(self) -> Iterator[tuple[str, str, Message]]:
         """Yield `(queue, routing key, message)` for each queued message that is in memory."""
@@ -282,11 +298,15 @@ class MemoryBroker:
 
     def consumers(self) -> list[tuple[str, str]]:
         """Return the queue name and connection name of each subscription."""
-        return [(each.source.name, link.name) for link in self._connections for each in link.subscriptions]
+        return [
+            (subscription.source.name, connection.name)
+            for connection in self._connections
+            for subscription in connection.subscriptions
+        ]
 
     def kill_connection(self, name: str, reason: str = "connection killed") -> int:
         """Close a client's connections as if its process had crashed, and return how many were closed."""
-        return self._drop([each for each in self._connections if each.name == name], reason)
+        return self._drop([connection for connection in self._connections if connection.name == name], reason)
 
     def exchange(self, name: str) -> Router | None:
         """Return an exchange, or `None` if it does not exist."""
@@ -294,19 +314,20 @@ class MemoryBroker:
 
     def delete_exchange(self, name: str) -> None:
         """Delete an exchange and its bindings, if it exists."""
-        routes = self._exchanges.pop(name, None)
-        if routes is not None:
-            for binding in routes.bindings:
+        router = self._exchanges.pop(name, None)
+        if router is not None:
+            for binding in router.bindings:
                 self._forget(binding)
             self._unbind_all(name, to_exchange=True)
-            self._forget(Exchange(name, routes.type))
+            self._forget(Exchange(name, router.type))
 
     def unbind(self, binding: Binding) -> None:
         """Remove a binding, if it exists."""
-        if (routes := self._exchanges.get(binding.exchange)) is not None and binding in routes.bindings:
-            routes.unbind(binding)
+        router = self._exchanges.get(binding.exchange)
+        if router is not None and binding in router.bindings:
+            router.unbind(binding)
             self._forget(binding)
-            if routes.auto_delete and not routes.bindings:
+            if router.auto_delete and not router.bindings:
                 self.delete_exchange(binding.exchange)
 
     def _unbind_all(self, target: str, *, to_exchange: bool) -> None:
@@ -323,7 +344,9 @@ class MemoryBroker:
         """Process the timers that became due because the clock was changed."""
         self._timers.wake()
         if self._log is not None:
-            queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue) and each.log is not None]
+            queues = [
+                queue for queue in self._queues.values() if isinstance(queue, MemoryQueue) and queue.log is not None
+            ]
             self._log.add_downtime(stored for queue in queues for stored in queue.in_memory())
             for queue in queues:
                 self._pump.wake(queue)
@@ -346,10 +369,10 @@ class MemoryBroker:
             QueueMissing: The stream does not exist.
             ValueError: The name refers to a queue, which cannot be read without removing messages.
         """
-        found = self.queue(stream)
-        if not isinstance(found, MemoryStream):
+        source = self.queue(stream)
+        if not isinstance(source, MemoryStream):
             raise ValueError(f"{stream!r} is a queue, not a stream")
-        return found.messages()
+        return source.messages()
 
     def delete_queue(self, name: str) -> None:
         """Delete a queue and its messages, and notify its consumers. Raises `QueueMissing` if it does not exist."""
@@ -403,11 +426,13 @@ class MemoryBroker:
             raise QueueFull(f"exchange {exchange!r} rejected the message due to an injected fault", unsent=message)
         if not names and mandatory:
             raise Unroutable(f"no queue is bound to exchange {exchange!r} for routing key {key!r}", unsent=message)
+
         message_id = message.message_id or f"m-{next(self._ids)}"
         rejected: list[str] = []
         for name in names:
             stored = StoredMessage(message, message_id, exchange, key)
-            if self.admit is not None and (reason := self.admit(name, message)):
+            reason = "" if self.admit is None else self.admit(name, message)
+            if reason:
                 rejected.append(f"{name}, because {reason}")
             elif self.faults.take_rejection(name) or not self._queues[name].offer(stored):
                 rejected.append(name)
@@ -447,14 +472,14 @@ class MemoryBroker:
         queue = self.queue(name, connection)
         if isinstance(queue, MemoryStream):
             raise BusError(f"cannot get a single message from {name!r} because it is a stream; use a consumer instead")
-        got: list[Any] = []
-        subscription = MemoryConsumer(connection, queue, got.append, prefetch=1, priority=0, is_consumer=False)
+        deliveries: list[Any] = []
+        subscription = MemoryConsumer(connection, queue, deliveries.append, prefetch=1, priority=0, is_consumer=False)
         queue.attach(subscription)
         subscription.stop()
-        if not got:
+        if not deliveries:
             subscription.terminate()
             return None
-        return got[0]
+        return deliveries[0]
 
     def declare_exclusive(self, connection: MemoryConnection, name: str, policy: Policy) -> str:
         """Create an exclusive queue and return its name. If `name` is empty, the broker generates one."""
@@ -483,7 +508,8 @@ class MemoryBroker:
     # -- internals
 
     def _has_target(self, binding: Binding) -> bool:
-        return binding.queue in (self._exchanges if binding.to_exchange else self._queues)
+        targets = self._exchanges if binding.to_exchange else self._queues
+        return binding.queue in targets
 
     def _create_queue(
         self, queue: Queue, *, owner: MemoryConnection | None = None, auto_delete: bool = False
@@ -493,9 +519,10 @@ class MemoryBroker:
             created = MemoryStream(queue.name, queue.policy, pump=self._pump, timers=self._timers)
             created.log = self._log_for(created)
             return created
+        policy = self._policy(queue) if owner is None else queue.policy
         created = MemoryQueue(
             queue.name,
-            self._policy(queue) if owner is None else queue.policy,
+            policy,
             pump=self._pump,
             timers=self._timers,
             faults=self.faults,
@@ -516,27 +543,32 @@ class MemoryBroker:
     def _policy(self, queue: Queue) -> Policy:
         if queue.policy not in (Policy(), Policy(single_active_consumer=True)):
             return queue.policy
-        fitting = [each for each in self._families.values() if queue.name.startswith(each.prefix)]
-        policy = max(fitting, key=lambda each: len(each.prefix)).policy if fitting else queue.policy
-        return replace(policy, single_active_consumer=True) if queue.policy.single_active_consumer else policy
+        policy = queue.policy
+        families = [family for family in self._families.values() if queue.name.startswith(family.prefix)]
+        if families:
+            policy = max(families, key=lambda family: len(family.prefix)).policy
+        if queue.policy.single_active_consumer:
+            return replace(policy, single_active_consumer=True)
+        return policy
 
     def _route(self, exchange: str, key: str, message: Message) -> Sequence[str] | None:
         """Return the queues that receive a message, or `None` if the exchange does not exist."""
         if not exchange:  # The default exchange treats the routing key as a queue name.
             return (key,) if key in self._queues else ()
-        routes = self._exchanges.get(exchange)
-        if routes is None:
+        router = self._exchanges.get(exchange)
+        if router is None:
             return None
-        queues, exchanges = routes.route(key, message)
+        queues, exchanges = router.route(key, message)
         if not exchanges:
             return queues
-        found = dict[str, None]()
+
+        all_queues: dict[str, None] = {}
         reached = [exchange]
         for name in reached:  # The list grows during the loop.
             queues, exchanges = self._exchanges[name].route(key, message)
-            found |= dict.fromkeys(queues)
-            reached += [each for each in exchanges if each not in reached]
-        return tuple(found)
+            all_queues |= dict.fromkeys(queues)
+            reached += [target for target in exchanges if target not in reached]
+        return tuple(all_queues)
 
     def _dead_letter(self, dead_letter: PendingDeadLetter) -> bool:
         """Route a dead letter.
@@ -555,8 +587,8 @@ class MemoryBroker:
         return bool(names) and dead_letter.taken.issuperset(names)
 
     def _drop(self, connections: list[MemoryConnection], reason: str) -> int:
-        for each in connections:
-            self.disconnect(each, reason, by_client=False)
+        for connection in connections:
+            self.disconnect(connection, reason, by_client=False)
         return len(connections)
 
     def _drop_all(self, reason: str) -> int:

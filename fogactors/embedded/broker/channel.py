@@ -84,7 +84,7 @@ class MemoryDelivery:
         self.delivery_count: int | None = None if is_uncounted else stored.returns
         self.death: Death | None = None
         if stored.deaths:
-            self.death = next((each for each in stored.deaths if not is_delay_queue(each.queue)), None)
+            self.death = next((death for death in stored.deaths if not is_delay_queue(death.queue)), None)
         self.offset: int | None = stored.seq if source.is_stream else None
 
     def __repr__(self) -> str:
@@ -181,11 +181,11 @@ class MemoryConsumer:
 
     def stop(self) -> bool:
         """Stop receiving deliveries. Return false if the consumer was already stopped."""
-        was = self.active
+        was_active = self.active
         self.active = False
-        if was:
+        if was_active:
             self.source.detach(self)
-        return was
+        return was_active
 
     def return_unsettled(self) -> None:
         """Requeue the unsettled messages in the order they were delivered."""
@@ -200,11 +200,11 @@ class MemoryConsumer:
 
     def source_deleted(self, reason: str) -> None:
         """Stop the consumer because its queue was deleted. Its unsettled messages are discarded."""
-        was = self.active
+        was_active = self.active
         self.active = False
         self._unsettled = {}
         self.connection.subscriptions.pop(self, None)
-        if was:
+        if was_active:
             self.notify_lost(reason)
 
 
@@ -229,8 +229,8 @@ class MemoryConnection:
     def resume(self) -> None:
         """Resume deliveries after a pause."""
         self.is_paused = False
-        for each in tuple(self.subscriptions):
-            each.source.resumed(each)
+        for subscription in tuple(self.subscriptions):
+            subscription.source.resumed(subscription)
 
     def terminate(self, reason: str, *, by_client: bool) -> None:
         """Close the connection. Its consumers are stopped first, so that they do not receive the requeued messages."""
@@ -238,10 +238,10 @@ class MemoryConnection:
         self.lost = not by_client
         subscriptions = list(self.subscriptions)
         self.subscriptions = {}
-        stopped = [each for each in subscriptions if each.stop()]
-        for each in subscriptions:
-            each.return_unsettled()
+        stopped = [subscription for subscription in subscriptions if subscription.stop()]
+        for subscription in subscriptions:
+            subscription.return_unsettled()
         self.terminated.set()
         if not by_client:
-            for each in stopped:
-                each.notify_lost(reason)
+            for subscription in stopped:
+                subscription.notify_lost(reason)

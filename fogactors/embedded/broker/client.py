@@ -65,7 +65,7 @@ class MemoryBus:
         self._max_payload = max_payload
         self._connection: MemoryConnection | None = None
         self._opened = anyio.Event()
-        self._turn = 0
+        self._publish_count = 0
 
     @property
     def is_open(self) -> bool:
@@ -103,22 +103,27 @@ class MemoryBus:
     ) -> None:
         check_publish(exchange, key, message, self._max_body, self._max_payload)
         connection = self._connection
-        rest = timeout
+        remaining_s = timeout
         if connection is None or connection.reason is not None:
-            connection, rest = await self._wait_connection(message, timeout)
-        last_id = (journal := self._broker.journal) and journal.last_id
+            connection, remaining_s = await self._wait_connection(message, timeout)
+
+        journal = self._broker.journal
+        last_id = None if journal is None else journal.last_id
         self._broker.publish(exchange, key, message, mandatory=mandatory)
         # A transient message, such as a metrics report, must not cause a disk write.
-        if journal is not None and journal.last_id != last_id and (error := await journal.saved()):
-            raise _unconfirmed(message, error)
+        if journal is not None and journal.last_id != last_id:
+            error = await journal.saved()
+            if error:
+                raise _unconfirmed(message, error)
+
         faults = self._broker.faults
         if faults.take_lost_confirm():
             raise _unconfirmed(message, "an injected fault dropped the confirm")
         if faults.confirm_delay_s > 0:
-            await self._await_confirm(connection, message, faults.confirm_delay_s, rest)
+            await self._await_confirm(connection, message, faults.confirm_delay_s, remaining_s)
         self.stats.published += 1
-        self._turn += 1
-        if self._turn % _YIELD_EVERY == 0:
+        self._publish_count += 1
+        if self._publish_count % _YIELD_EVERY == 0:
             await anyio.lowlevel.checkpoint()
 
     def send(self, exchange: str, key: str, message: Message) -> None:
@@ -139,27 +144,33 @@ class MemoryBus:
         consumer_timeout_s: float | None = None,
     ) -> Consumer:
         return self._broker.subscribe(
-            self._require(), queue, on_delivery, prefetch=prefetch, priority=priority, on_lost=on_lost, offset=offset
+            self._connected(),
+            queue,
+            on_delivery,
+            prefetch=prefetch,
+            priority=priority,
+            on_lost=on_lost,
+            offset=offset,
         )
 
     async def inspect(self, queue: str) -> QueueInfo:
-        return self._broker.queue(queue, self._require()).info()
+        return self._broker.queue(queue, self._connected()).info()
 
     async def purge(self, queue: str) -> int:
         """Delete a queue's ready messages and return how many were deleted. Raises `BusError` for a stream."""
-        return self._broker.queue(queue, self._require()).purge()
+        return self._broker.queue(queue, self._connected()).purge()
 
     async def delete(self, queue: str) -> None:
         with suppress(QueueMissing):
-            self._broker.queue(queue, self._require())  # Fails if the queue is exclusive to another connection.
+            self._broker.queue(queue, self._connected())  # Fails if the queue is exclusive to another connection.
             self._broker.delete_queue(queue)
 
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
-        self._require()
+        self._connected()
         self._broker.declare(topology)
 
     async def check(self, topology: Topology) -> list[str]:
-        self._require()
+        self._connected()
         return self._broker.missing(topology)
 
     async def open_exclusive(
@@ -171,11 +182,11 @@ class MemoryBus:
             AccessRefused: A queue with this name exists and does not belong to this connection.
             TopologyMismatch: One of the exchanges does not exist.
         """
-        name = self._broker.declare_exclusive(self._require(), name, Policy(max_length=max_length))
+        name = self._broker.declare_exclusive(self._connected(), name, Policy(max_length=max_length))
         self._broker.declare(Topology(bindings=tuple(Binding(exchange, key, name) for exchange, key in bindings)))
         return name
 
-    def _require(self) -> MemoryConnection:
+    def _connected(self) -> MemoryConnection:
         connection = self._connection
         if connection is None:
             raise BusUnavailable("not connected")
@@ -188,17 +199,19 @@ class MemoryBus:
         with self._broker.publish_waits(), anyio.move_on_after(timeout) as scope:
             await self.wait_open()
         try:
-            return self._require(), max(0.0, scope.deadline - loop_time())
+            return self._connected(), max(0.0, scope.deadline - loop_time())
         except BusUnavailable as error:
             raise BusUnavailable(f"{error}; waited {timeout:g} s", unsent=message) from None
 
-    async def _await_confirm(self, connection: MemoryConnection, message: Message, delay_s: float, rest: float) -> None:
-        with self._broker.publish_waits(), anyio.move_on_after(min(delay_s, rest)):
+    async def _await_confirm(
+        self, connection: MemoryConnection, message: Message, delay_s: float, remaining_s: float
+    ) -> None:
+        with self._broker.publish_waits(), anyio.move_on_after(min(delay_s, remaining_s)):
             await connection.terminated.wait()
         if connection.reason is not None:
             text = f"the connection closed before the broker could confirm the message ({connection.reason})"
             raise _unconfirmed(message, text)
-        if delay_s > rest:
+        if delay_s > remaining_s:
             raise _unconfirmed(message, "the broker did not confirm the message in time")
 
 

@@ -62,9 +62,11 @@ class IdleSkipper:
             return
         while True:
             change = self._pump.next_change()
-            if self._delay_s() > 0 and await stays_idle(change) and (delay_s := self._delay_s()) > 0:
-                self._skip(delay_s)
-                self._timers.wake()
+            if self._delay_s() > 0 and await stays_idle(change):
+                delay_s = self._delay_s()
+                if delay_s > 0:
+                    self._skip(delay_s)
+                    self._timers.wake()
             # If the clock was advanced, this event is set when the delayed message is released.
             await change.wait()
 
@@ -74,16 +76,17 @@ class IdleSkipper:
         Return 0 if the broker is busy. `held` is the number of unsettled deliveries that are only waiting for the clock
         to advance, and therefore do not make the broker busy.
         """
-        queues = [each for each in self._queues.values() if isinstance(each, MemoryQueue)]
-        unsettled = sum(each.unsettled for each in queues)
-        if self._publishing or unsettled > held or any(each.is_delivering for each in queues):
+        queues = [queue for queue in self._queues.values() if isinstance(queue, MemoryQueue)]
+        unsettled = sum(queue.unsettled for queue in queues)
+        if self._publishing or unsettled > held or any(queue.is_delivering for queue in queues):
             return 0.0
-        due = [expires for each in queues if (expires := each.next_expiry) is not None]
+        due = [queue.next_expiry for queue in queues if queue.next_expiry is not None]
         return max(0.0, min(due, default=math.inf) - self._timers.clock())
 
     def _delay_s(self) -> float:
         """Return how many seconds to advance the clock, or 0 if the broker is busy or no message is delayed."""
-        return 0.0 if (idle_s := self.idle_s()) == math.inf else idle_s
+        idle_s = self.idle_s()
+        return 0.0 if idle_s == math.inf else idle_s
 
 
 async def stays_idle(change: anyio.Event) -> bool:

@@ -65,21 +65,27 @@ class QueueLog:
         """Remove all of a queue's messages from the journal."""
         self.journal.remove_queue(queue, self.journal.last_id)
 
-    def read(self, ids: Sequence[int], found: Callable[[int, dict[int, StoredMessage]], None]) -> None:
-        """Read messages from the journal and pass them to the `found` callback.
+    def read(self, ids: Sequence[int], on_read: Callable[[int, dict[int, StoredMessage]], None]) -> None:
+        """Read messages from the journal and pass them to the `on_read` callback.
 
         The callback receives the last ID that was checked and a dictionary of the messages, keyed by ID.
         """
-        self.journal.read(ids, lambda last, saved: found(last, {each.id: self.decode(each) for each in saved}))
+
+        def decode_all(last: int, messages: Sequence[SavedMessage]) -> None:
+            on_read(last, {saved.id: self.decode(saved) for saved in messages})
+
+        self.journal.read(ids, decode_all)
 
     # -- called by the broker
 
     def declared(self, part: Part) -> None:
-        self._saved.add(name := (_KINDS[type(part)], _key(part)))
+        name = (_KINDS[type(part)], _key(part))
+        self._saved.add(name)
         self.journal.put(*name, msgspec.json.encode(part))
 
     def deleted(self, part: Part) -> None:
-        if (name := (_KINDS[type(part)], _key(part))) in self._saved:  # Avoid disk writes for temporary queues.
+        name = (_KINDS[type(part)], _key(part))
+        if name in self._saved:  # Avoid disk writes for temporary queues.
             self._saved.remove(name)
             self.journal.drop(*name)
 
@@ -89,8 +95,9 @@ class QueueLog:
         self._epochs = self.journal.timeline.epochs
         if previous is not self._epochs:
             self.journal.save_time()
-            for each in in_memory:
-                each.expires -= self._epochs.downtime_since(each.saved_at) - previous.downtime_since(each.saved_at)
+            for stored in in_memory:
+                downtime_s = self._epochs.downtime_since(stored.saved_at)
+                stored.expires -= downtime_s - previous.downtime_since(stored.saved_at)
 
     def topology(self) -> Topology:
         """Return the topology that clients declared before the restart."""
@@ -104,16 +111,21 @@ class QueueLog:
     def decode(self, saved: SavedMessage) -> StoredMessage:
         record = _decoder.decode(saved.record)
         stored = StoredMessage(record.message, record.message_id, record.exchange, record.key, record.deaths)
-        stored.id, stored.seq, stored.size = saved.id, saved.seq, len(saved.record)
+        stored.id = saved.id
+        stored.seq = saved.seq
+        stored.size = len(saved.record)
         stored.saved_at = record.saved_at
         if saved.expires is not None:
             stored.expires = saved.expires - self._epochs.downtime_since(record.saved_at)
-        stored.returns = 0 if saved.returns is None else saved.returns + 1
+        if saved.returns is not None:
+            stored.returns = saved.returns + 1
         return stored
 
 
 def _key(part: Part) -> str:
-    if isinstance(part, Binding):
-        key = (part.exchange, part.key, part.queue)
-        return msgspec.json.encode((*key, "exchange") if part.to_exchange else key).decode()
-    return part.name
+    if not isinstance(part, Binding):
+        return part.name
+    fields = [part.exchange, part.key, part.queue]
+    if part.to_exchange:
+        fields.append("exchange")
+    return msgspec.json.encode(fields).decode()

@@ -127,6 +127,7 @@ class ReadyList:
         """The IDs of the messages that are stored only on disk, by priority. They come after the in-memory messages."""
         self._reading: set[int] = set()
         self._filled = 0
+        """A bit mask of the priorities that have messages."""
         self._returned: deque[StoredMessage] = deque()
         self._length = 0
         self._bytes = 0
@@ -153,8 +154,10 @@ class ReadyList:
         """Return the next message without removing it, or `None` if there is none in memory."""
         if self._returned:
             return self._returned[0]
-        first = self._priorities[self._filled.bit_length() - 1] if self._filled else None
-        return first[0] if first else None
+        if not self._filled:
+            return None
+        messages = self._priorities[self._filled.bit_length() - 1]
+        return messages[0] if messages else None
 
     def pop(self) -> StoredMessage:
         """Remove and return the next message."""
@@ -165,7 +168,7 @@ class ReadyList:
 
     def pop_oldest(self) -> StoredMessage:
         """Remove the oldest message, regardless of priority. The list must be non-empty and entirely in memory."""
-        heads = [(each[0].seq, priority) for priority, each in enumerate(self._priorities) if each]
+        heads = [(messages[0].seq, priority) for priority, messages in enumerate(self._priorities) if messages]
         if self._returned and (not heads or self._returned[0].seq < min(heads)[0]):
             return self.pop()
         return self._pop(min(heads)[1])
@@ -209,13 +212,14 @@ class ReadyList:
                 self._reading.add(priority)
                 yield priority, list(islice(ids, IN_MEMORY // 2))
 
-    def push_read(self, priority: int, last: int, found: dict[int, StoredMessage]) -> None:
+    def push_read(self, priority: int, last: int, messages: dict[int, StoredMessage]) -> None:
         """Append messages that were read from disk. `last` is the last ID that was looked up in the journal."""
         self._reading.discard(priority)
         ids = self._on_disk[priority]
         while ids and ids[0] <= last:
             self._length -= 1
-            if (stored := found.get(ids.popleft())) is not None:
+            stored = messages.get(ids.popleft())
+            if stored is not None:
                 self.push(stored, priority)
         if not ids:
             del self._on_disk[priority]
@@ -223,17 +227,17 @@ class ReadyList:
 
     def remove(self, ids: Container[int]) -> list[int]:
         """Remove the messages that have these IDs, and return the IDs that were found."""
-        found = [id_ for id_ in self.ids() if id_ in ids]
-        self._length -= len(found)
-        self._returned = deque(each for each in self._returned if each.id not in ids)
+        removed = [id_ for id_ in self.ids() if id_ in ids]
+        self._length -= len(removed)
+        self._returned = deque(stored for stored in self._returned if stored.id not in ids)
         for priority, messages in enumerate(self._priorities):
-            self._bytes -= sum(len(each.message.body) for each in messages if each.id in ids)
-            self._priorities[priority] = deque(each for each in messages if each.id not in ids)
+            self._bytes -= sum(len(stored.message.body) for stored in messages if stored.id in ids)
+            self._priorities[priority] = deque(stored for stored in messages if stored.id not in ids)
             on_disk = deque(id_ for id_ in self._on_disk.pop(priority, ()) if id_ not in ids)
             if on_disk or priority in self._reading:
                 self._on_disk[priority] = on_disk
             self._forget_if_empty(priority)
-        return found
+        return removed
 
     def discard(self, stored: StoredMessage, priority: int) -> bool:
         """Remove a message if it is in memory, and return whether it was."""
@@ -254,8 +258,8 @@ class ReadyList:
             yield from messages
 
     def ids(self) -> Iterator[int]:
-        """Yield the ID of each message."""
-        yield from (each.id for each in self.in_memory())
+        """Yield the ID of stored message."""
+        yield from (stored.id for stored in self.in_memory())
         for ids in self._on_disk.values():
             yield from ids
 
@@ -271,19 +275,18 @@ class ConsumerRing:
         """Add a consumer to the ring if it is not already there. It goes last among consumers of the same priority."""
         if subscription.in_ring:
             return
-        equals = self._priorities.get(subscription.priority)
-        if equals is None:
-            equals = self._priorities[subscription.priority] = deque()
+        if subscription.priority not in self._priorities:
+            self._priorities[subscription.priority] = deque()
             insort(self._descending, subscription.priority, key=lambda priority: -priority)
-        equals.append(subscription)
+        self._priorities[subscription.priority].append(subscription)
         subscription.in_ring = True
 
     def take(self) -> MemoryConsumer | None:
         """Remove and return the consumer that is next in line for a delivery, or `None` if the ring is empty."""
         for priority in self._descending:
-            equals = self._priorities[priority]
-            if equals:
-                subscription = equals.popleft()
+            consumers = self._priorities[priority]
+            if consumers:
+                subscription = consumers.popleft()
                 subscription.in_ring = False
                 return subscription
         return None
@@ -317,8 +320,8 @@ def with_death(stored: StoredMessage, queue: str, reason: Reason) -> tuple[Death
     An earlier entry with the same queue and reason is merged into the new entry.
     """
     deaths = stored.deaths
-    count = sum(each.count for each in deaths if (each.queue, each.reason) == (queue, reason))
-    rest = tuple(each for each in deaths if (each.queue, each.reason) != (queue, reason))
+    count = sum(death.count for death in deaths if (death.queue, death.reason) == (queue, reason))
+    rest = tuple(death for death in deaths if (death.queue, death.reason) != (queue, reason))
     return (Death(queue, reason, count + 1, stored.exchange, stored.key), *rest)
 
 
@@ -327,10 +330,10 @@ def is_cycle(deaths: tuple[Death, ...], target: str) -> bool:
 
     RabbitMQ silently drops such a message.
     """
-    for each in deaths:
-        if each.reason == "rejected":
+    for death in deaths:
+        if death.reason == "rejected":
             return False
-        if each.queue == target:
+        if death.queue == target:
             return True
     return False
 
@@ -391,8 +394,8 @@ class MessageSource:
         self._consumers = {}
         if self.log is not None:
             self.log.emptied(self.name)
-        for each in consumers:
-            each.source_deleted(reason)
+        for consumer in consumers:
+            consumer.source_deleted(reason)
 
     def _log_removal(self, stored: StoredMessage) -> None:
         if self.log is not None:
@@ -439,17 +442,23 @@ class MemoryQueue(MessageSource):
         self.size = 0
         """The size of the queue's messages in bytes, including those that consumers hold."""
         self._unsettled_size = 0
-        self._faults = faults
         self._ready = ReadyList()
+        self._full = False
+        self._faults = faults
+
         self._ring = ConsumerRing()
         self._leaving: list[MemoryConsumer] = []
+        """The cancelled consumers that may still have unsettled messages."""
+        self._orphaned = False
+        """Whether a consumer has lost its connection, and is therefore expected to reconnect."""
+
         self._dead_letter = dead_letter
         self._retry_s = dead_letter_retry_s
         self._rejected: list[PendingDeadLetter] = []
         self._waiting: deque[PendingDeadLetter] = deque()
-        self._full = False
+
         self._expiring = False
-        self._orphaned = False
+        """Whether the queue has ever held a message that expires."""
         self._expiry_timer: float | None = None
         self._unused = unused
         self._unused_at = inf
@@ -464,6 +473,7 @@ class MemoryQueue(MessageSource):
         message = stored.message
         stored.seq = self.taken
         self.taken += 1
+
         # Ignore the per-message expiration of a dead letter, so that the message does not expire again in this queue.
         lifetime_s = None if stored.deaths else message.expiration
         ttl = self._policy.message_ttl_ms
@@ -472,6 +482,7 @@ class MemoryQueue(MessageSource):
         if lifetime_s is not None:
             stored.expires = self._timers.clock() + lifetime_s
             self._expiring = True
+
         priority = self._priority(message)
         if self.log is not None:
             self.log.added(self.name, stored, priority)
@@ -511,7 +522,8 @@ class MemoryQueue(MessageSource):
         """Restore a message from the journal after a restart."""
         stored.seq = self.taken
         self.taken += 1
-        self._expiring |= stored.expires != inf
+        if stored.expires != inf:
+            self._expiring = True
         if stored.returns:
             self._ready.push_returned(stored)
         else:
@@ -531,14 +543,15 @@ class MemoryQueue(MessageSource):
             self._pump.wake(self)
 
     def detach(self, subscription: MemoryConsumer) -> None:
-        self._orphaned |= subscription.connection.lost
+        if subscription.connection.lost:
+            self._orphaned = True
         self._consumers.pop(subscription, None)
         self._ring.remove(subscription)
         if self._policy.single_active_consumer and self._consumers:
             self.resumed(next(iter(self._consumers)))
         self.used()
         if subscription.is_consumer:
-            self._leaving = [each for each in (*self._leaving, subscription) if each.has_unsettled]
+            self._leaving = [consumer for consumer in (*self._leaving, subscription) if consumer.has_unsettled]
             if self.auto_delete and not self._consumers:
                 self._unused(self)
 
@@ -572,11 +585,12 @@ class MemoryQueue(MessageSource):
 
     def withdraw(self, stored: StoredMessage) -> bool:
         """Hide a message from the consumers until `settle_withdrawn`. Return `False` unless it is ready in memory."""
-        if is_ready := self._ready.discard(stored, self._priority(stored.message)):
-            self.unsettled += 1
-            self._unsettled_size += stored.size
-            self._pump.wake(self)
-        return is_ready
+        if not self._ready.discard(stored, self._priority(stored.message)):
+            return False
+        self.unsettled += 1
+        self._unsettled_size += stored.size
+        self._pump.wake(self)
+        return True
 
     def settle_withdrawn(self, stored: StoredMessage, *, is_done: bool) -> None:
         """Remove a withdrawn message, or return it to the front of the queue."""
@@ -591,9 +605,9 @@ class MemoryQueue(MessageSource):
     def returned(self, stored: list[StoredMessage]) -> None:
         """Requeue the unsettled messages of a closed channel or connection."""
         self.unsettled -= len(stored)
-        for each in stored:
-            self._unsettled_size -= each.size
-            self._requeue(each)
+        for message in stored:
+            self._unsettled_size -= message.size
+            self._requeue(message)
         self._pump.wake(self)
 
     def _requeue(self, stored: StoredMessage) -> None:
@@ -624,6 +638,7 @@ class MemoryQueue(MessageSource):
                 ready.pop()
                 self._discard(stored, "expired")
                 continue
+
             subscription = ring.take()
             if subscription is None:
                 break
@@ -631,6 +646,7 @@ class MemoryQueue(MessageSource):
                 continue
             if self._policy.single_active_consumer and subscription is not next(iter(self._consumers), subscription):
                 continue
+
             ready.pop()
             self.unsettled += 1
             self._unsettled_size += stored.size
@@ -642,6 +658,7 @@ class MemoryQueue(MessageSource):
             if subscription.has_capacity:
                 ring.add(subscription)
             subscription.deliver(delivery)
+
         self._read_next()
         self._check_length()
         # While there is a backlog of dead letters, `_retry` sets the expiry timer instead.
@@ -655,9 +672,10 @@ class MemoryQueue(MessageSource):
         for priority, ids in self._ready.to_read():
             self.log.read(ids, partial(self._take_read, self._ready, priority))
 
-    def _take_read(self, ready: ReadyList, priority: int, last: int, found: dict[int, StoredMessage]) -> None:
-        ready.push_read(priority, last, found)
-        self._expiring |= any(each.expires != inf for each in found.values())
+    def _take_read(self, ready: ReadyList, priority: int, last: int, messages: dict[int, StoredMessage]) -> None:
+        ready.push_read(priority, last, messages)
+        if any(stored.expires != inf for stored in messages.values()):
+            self._expiring = True
         self._pump.wake(self)
 
     def _check_length(self) -> None:
@@ -670,7 +688,9 @@ class MemoryQueue(MessageSource):
             # falls to the low-water mark. Only classic queues enforce the limit exactly.
             share = _LOW_WATER if self._full and not self.is_transient else 1
             is_too_large = self.size - self._unsettled_size > (self._policy.max_bytes or inf) * share
-            self._full = is_too_large or length + self.is_transient > int(limit * share)
+            if self.is_transient:
+                length += 1
+            self._full = is_too_large or length > int(limit * share)
             return
         while self._ready and len(self._ready) + self.stalled > limit:
             self._discard(self._ready.pop_oldest(), "maxlen")
@@ -694,11 +714,15 @@ class MemoryQueue(MessageSource):
         """Dead-letter a message. As in RabbitMQ, the message is dropped if there is no dead-letter exchange."""
         policy = self._policy
         if policy.dead_letter_exchange is None:
-            return self._log_removal(stored)
+            self._log_removal(stored)
+            return
+
         # RabbitMQ falls back to at-most-once dead-lettering unless the queue rejects publishes when it is full.
         reliable = policy.dead_letter_strategy == "at-least-once" and policy.overflow == "reject-publish"
         stored.deaths = with_death(stored, self.name, reason)
-        key = stored.key if policy.dead_letter_routing_key is None else policy.dead_letter_routing_key
+        key = policy.dead_letter_routing_key
+        if key is None:
+            key = stored.key
         dead_letter = PendingDeadLetter(stored, policy.dead_letter_exchange, key, forced=not reliable)
         if reliable and len(self._rejected) >= _IN_FLIGHT:
             self._waiting.append(dead_letter)
@@ -707,15 +731,14 @@ class MemoryQueue(MessageSource):
         else:
             self._dead_letter(dead_letter)
             self._log_removal(stored)
-        return None
 
     def _send(self, dead_letter: PendingDeadLetter) -> None:
         if self._dead_letter(dead_letter):
-            return self._log_removal(dead_letter.stored)
+            self._log_removal(dead_letter.stored)
+            return
         if not self._rejected:
             self._timers.call_at(self._timers.clock() + self._retry_s, self._retry)
         self._rejected.append(dead_letter)
-        return None
 
     def _retry(self) -> None:
         rejected = self._rejected
@@ -745,7 +768,9 @@ class MemoryQueue(MessageSource):
         A per-message expiration does not count as a delay. It only limits how long the message waits for a consumer,
         and a consumer may still subscribe before then.
         """
-        head = None if self._policy.message_ttl_ms is None else self._ready.peek()
+        if self._policy.message_ttl_ms is None:
+            return None
+        head = self._ready.peek()
         return None if head is None else head.expires
 
     def in_memory(self) -> Iterator[StoredMessage]:
@@ -770,21 +795,30 @@ class MemoryQueue(MessageSource):
 
     def info(self) -> QueueInfo:
         # A quorum queue also counts cancelled consumers until they have settled all their messages.
-        leaving = 0 if self.is_transient else sum(each.has_unsettled for each in self._leaving)
-        return QueueInfo(self.name, len(self._ready), len(self._consumers) + leaving)
+        consumers = len(self._consumers)
+        if not self.is_transient:
+            consumers += sum(consumer.has_unsettled for consumer in self._leaving)
+        return QueueInfo(self.name, len(self._ready), consumers)
 
     def depth(self) -> QueueDepth:
         info = self.info()
-        policy = self._policy
-        counts = (info.ready, info.consumers, self.unsettled, self.stalled, self.taken)
-        drops = policy.overflow != "reject-publish"
-        size = self.size - self._unsettled_size
-        return QueueDepth(self.name, *counts, policy.max_length, drops, size, policy.max_bytes)
+        return QueueDepth(
+            self.name,
+            info.ready,
+            info.consumers,
+            unsettled=self.unsettled,
+            stalled=self.stalled,
+            taken=self.taken,
+            max_length=self._policy.max_length,
+            drops_oldest=self._policy.overflow != "reject-publish",
+            ready_bytes=self.size - self._unsettled_size,
+            max_bytes=self._policy.max_bytes,
+        )
 
     def purge(self) -> int:
         purged = self._ready
         self._ready = ReadyList()
-        self.size = self._unsettled_size + sum(each.stored.size for each in (*self._rejected, *self._waiting))
+        self.size = self._unsettled_size + sum(pending.stored.size for pending in (*self._rejected, *self._waiting))
         if self.log is not None:
             for id_ in purged.ids():
                 self.log.gone(id_)
@@ -792,7 +826,8 @@ class MemoryQueue(MessageSource):
         return len(purged)
 
     def delete(self, reason: str) -> None:
-        self._ready, self._ring = ReadyList(), ConsumerRing()
+        self._ready = ReadyList()
+        self._ring = ConsumerRing()
         self._rejected.clear()
         self._waiting.clear()
         super().delete(reason)

@@ -32,8 +32,8 @@ def embedded_broker(url: str = MEMORY, topology: Topology | None = None) -> Memo
     """
     brokers = per_loop(_brokers)
     if url not in brokers:
-        broker = brokers[url] = MemoryBroker()
-        broker.declare(topology or fog_topology())
+        brokers[url] = MemoryBroker()
+        brokers[url].declare(topology or fog_topology())
     return brokers[url]
 
 

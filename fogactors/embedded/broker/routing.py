@@ -31,24 +31,25 @@ def _words(text: str) -> tuple[str, ...]:
 def _fits(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
     # This is glob matching with one backtrack point (the last `#`), which takes linear time in practice. Recursing over
     # several `#` could take exponential time on a key crafted by a peer.
-    at = word = 0
-    hash_at = -1
+    position = 0
+    word = 0
+    hash_position = -1
     hash_word = 0
     while word < len(words):
-        if at < len(pattern) and pattern[at] == "#":
-            hash_at = at
+        if position < len(pattern) and pattern[position] == "#":
+            hash_position = position
             hash_word = word
-            at += 1
-        elif at < len(pattern) and pattern[at] in ("*", words[word]):
-            at += 1
+            position += 1
+        elif position < len(pattern) and pattern[position] in ("*", words[word]):
+            position += 1
             word += 1
-        elif hash_at >= 0:
+        elif hash_position >= 0:
             hash_word += 1
-            at = hash_at + 1
+            position = hash_position + 1
             word = hash_word
         else:
             return False
-    return all(rest == "#" for rest in pattern[at:])
+    return all(rest == "#" for rest in pattern[position:])
 
 
 def headers_key(arguments: dict[str, Any]) -> str:
@@ -103,11 +104,14 @@ class Router:
         if targets is not None:
             return targets
         if self.type == "headers":
-            headers: dict[str, Any] = message.properties.get("headers", {}) if isinstance(message, WireMessage) else {}
-            return _targets(each for each in self.bindings if headers_match(each.key, headers))
+            headers: dict[str, Any] = {}
+            if isinstance(message, WireMessage):
+                headers = message.properties.get("headers", {})
+            return _targets(binding for binding in self.bindings if headers_match(binding.key, headers))
         if len(self._cache) >= _CACHED_KEYS:  # Single-use keys such as `reply.<id>` would grow the cache forever.
             self._cache.clear()
-        targets = self._cache[key] = _targets(each for each in self.bindings if self._matches(each.key, key))
+        targets = _targets(binding for binding in self.bindings if self._matches(binding.key, key))
+        self._cache[key] = targets
         return targets
 
     def _matches(self, pattern: str, key: str) -> bool:
@@ -121,8 +125,11 @@ class Router:
 
 
 def _targets(bindings: Iterable[Binding]) -> Targets:
-    queues = dict[str, None]()
-    exchanges = dict[str, None]()
-    for each in bindings:
-        (exchanges if each.to_exchange else queues)[each.queue] = None
+    queues: dict[str, None] = {}
+    exchanges: dict[str, None] = {}
+    for binding in bindings:
+        if binding.to_exchange:
+            exchanges[binding.queue] = None
+        else:
+            queues[binding.queue] = None
     return list(queues), list(exchanges)

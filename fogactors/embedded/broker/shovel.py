@@ -60,8 +60,9 @@ class Shovel:
     @property
     def remaining(self) -> int:
         """The number of messages that can still be taken, including those that must first be read from disk."""
-        source = self.source
-        return max(0, source.taken - self._consumer.next_offset) if source.is_stream else source.info().ready
+        if self.source.is_stream:
+            return max(0, self.source.taken - self._consumer.next_offset)
+        return self.source.info().ready
 
     def take(
         self,
@@ -86,9 +87,11 @@ class Shovel:
 
     def _on_delivery(self, delivery: Delivery) -> None:
         self._batch.append(cast("MemoryDelivery", delivery))
-        self._bytes_left -= (size := self._size_of(delivery.body))
+        size = self._size_of(delivery.body)
+        self._bytes_left -= size
         following = self.source.peek() if isinstance(self.source, MemoryQueue) else None
-        is_last = max(size, self._size_of(following.message.body) if following else 0) > self._alone_bytes
+        following_size = 0 if following is None else self._size_of(following.message.body)
+        is_last = max(size, following_size) > self._alone_bytes
         self._connection.is_paused = is_last or len(self._batch) >= self._max_count or self._bytes_left <= 0
 
     def close(self) -> None:
@@ -106,7 +109,10 @@ async def move(batch: Batch, send: Callable[[Batch], Awaitable[Errors]]) -> list
         return list(filter(None, errors))
     finally:
         for index, delivery in enumerate(batch):
-            delivery.settle(Settlement.RELEASE if errors is None or errors[index] else Settlement.ACK)
+            if errors is None or errors[index]:
+                delivery.settle(Settlement.RELEASE)
+            else:
+                delivery.settle(Settlement.ACK)
 
 
 async def attempt_all(function: Callable[[T], Awaitable[object]], items: Iterable[T]) -> Errors:

@@ -26,7 +26,8 @@ class MemoryStream(MessageSource):
     def __init__(self, name: str, policy: Policy, *, pump: Pump, timers: Timers) -> None:
         super().__init__(name, policy, pump=pump, timers=timers)
         self._log: list[StoredMessage] = []
-        self._first = self._bytes = 0
+        self._first = 0
+        self._bytes = 0
 
     def offer(self, stored: StoredMessage, *, forced: bool = False) -> bool:
         """Append a message. A stream never rejects messages."""

@@ -39,9 +39,10 @@ class Changes(Struct, array_like=True):
         self.emptied |= later.emptied
         self.entries |= later.entries
         self.chunks |= later.chunks
-        emptied = (
-            [id_ for id_, row in self.added.items() if id_ <= later.emptied.get(row[1], 0)] if later.emptied else []
-        )
+
+        emptied: list[int] = []
+        if later.emptied:
+            emptied = [id_ for id_, (_, queue, *_) in self.added.items() if id_ <= later.emptied.get(queue, 0)]
         for id_ in later.removed.union(emptied):
             self.delivered.pop(id_, None)
             if self.added.pop(id_, None) is None:
@@ -57,15 +58,19 @@ class Changes(Struct, array_like=True):
         run("DELETE FROM messages WHERE queue = ? AND id <= ?", self.emptied.items())
         if self.emptied:
             connection.execute("DELETE FROM delivered WHERE id NOT IN (SELECT id FROM messages)")
-        run("DELETE FROM entries WHERE kind = ? AND key = ?", [key for key, it in self.entries.items() if it is None])
-        run("DELETE FROM history WHERE position = ?", [(at,) for at, chunk in self.chunks.items() if chunk is None])
+        dropped_entries = [key for key, entry in self.entries.items() if entry is None]
+        dropped_chunks = [(position,) for position, chunk in self.chunks.items() if chunk is None]
+        run("DELETE FROM entries WHERE kind = ? AND key = ?", dropped_entries)
+        run("DELETE FROM history WHERE position = ?", dropped_chunks)
+
         MESSAGES.insert(connection, self.added.values())
         DELIVERED.insert(connection, self.delivered.items())
         ENTRIES.insert(connection, [(*key, *entry) for key, entry in self.entries.items() if entry is not None])
-        HISTORY.insert(connection, [(at, chunk) for at, chunk in self.chunks.items() if chunk is not None])
+        HISTORY.insert(connection, [(position, chunk) for position, chunk in self.chunks.items() if chunk is not None])
 
 
 def _ranges(ids: set[int]) -> list[tuple[int, int]]:
     """Return the first and last ID of each run of consecutive IDs."""
-    firsts, lasts = (sorted(id_ for id_ in ids if id_ + step not in ids) for step in (-1, 1))
+    firsts = sorted(id_ for id_ in ids if id_ - 1 not in ids)
+    lasts = sorted(id_ for id_ in ids if id_ + 1 not in ids)
     return list(zip(firsts, lasts, strict=True))

@@ -9,9 +9,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
-from collections import deque
 from contextlib import closing, suppress
-from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -70,6 +68,7 @@ def _connect(path: Path) -> sqlite3.Connection:
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as connection:
             _check_version(connection, path)
         raise DamageError("the database or its write-ahead log is damaged")
+
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     try:
         _check_version(connection, path)
@@ -94,10 +93,12 @@ def _verify(connection: sqlite3.Connection) -> None:
     schema = connection.execute("SELECT sql, rootpage FROM sqlite_master ORDER BY rootpage").fetchall()
     if schema != [(table.definition, table.root) for table in TABLES]:
         raise DamageError("the database has an unexpected schema")
-    if (problem := connection.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
+    problem = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+    if problem != "ok":
         raise DamageError(problem)
     for table in TABLES:
-        deque(table.select(connection), maxlen=0)
+        for _ in table.select(connection):  # Reading a record verifies its checksum.
+            pass
 
 
 def _check_version(connection: sqlite3.Connection, path: Path) -> None:
@@ -109,9 +110,10 @@ def _check_version(connection: sqlite3.Connection, path: Path) -> None:
         is_ours = is_ours or any(next(table.select(connection), None) for table in TABLES)
     if is_ours:
         raise DamageError("the database header is damaged")
+    age = "older" if version < VERSION else "newer"
     raise ConfigError(
         f"{path} has data format {version}, but this version of fogactors requires format {VERSION}; "
-        f"open it with the {'older' if version < VERSION else 'newer'} version of fogactors that wrote it, "
+        f"open it with the {age} version of fogactors that wrote it, "
         "or use another directory"
     )
 
@@ -142,8 +144,12 @@ def _replace(path: Path) -> None:
 
 def _unused_name(path: Path) -> Path:
     stamp = time.strftime("%Y%m%dT%H%M%S")
-    names = (_sibling(path, f"damaged-{stamp}{f'-{number}' if number else ''}") for number in count())
-    return next(name for name in names if not name.exists())
+    name = _sibling(path, f"damaged-{stamp}")
+    number = 0
+    while name.exists():
+        number += 1
+        name = _sibling(path, f"damaged-{stamp}-{number}")
+    return name
 
 
 def _finish_replacement(path: Path) -> None:
@@ -169,6 +175,7 @@ def copy(folder: Path, target: Path) -> int:
         raise ConfigError(f"{folder} has no journal; specify a directory used by `fogactors up --data`")
     if copied.exists():
         raise ConfigError(f"{target} already contains a journal; specify a new directory", code="duplicate")
+
     try:
         target.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.close(os.open(copied, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
@@ -185,7 +192,9 @@ def copy(folder: Path, target: Path) -> int:
                 recovered.changes.write(new)
     except (OSError, sqlite3.Error, DamageError, UnicodeDecodeError, ConfigError) as error:
         copied.unlink(missing_ok=True)
-        problem = "the source is damaged; restart `fogactors up` to salvage its data" if is_damage(error) else error
+        problem = str(error)
+        if is_damage(error):
+            problem = "the source is damaged; restart `fogactors up` to salvage its data"
         raise ConfigError(f"cannot copy {folder} to {target}: {problem}") from error
     return copied.stat().st_size
 

@@ -35,7 +35,16 @@ import msgspec
 from fogactors.embedded.journal import redo
 from fogactors.embedded.journal.changes import Changes
 from fogactors.embedded.journal.files import LOSS, NAME, lock_directory, mark_damaged, open_database, read_redo_log
-from fogactors.embedded.journal.records import DELIVERED, ENTRIES, HISTORY, MESSAGES, DamageError, Row, Table, is_damage
+from fogactors.embedded.journal.records import (
+    DELIVERED,
+    ENTRIES,
+    HISTORY,
+    MESSAGES,
+    DamageError,
+    JournalTable,
+    Row,
+    is_damage,
+)
 from fogactors.embedded.journal.salvage import Loss
 from fogactors.errors import StoreUnavailable
 from fogactors.util.timeline import UNSAVED_S, SavedTimeline, Timeline
@@ -99,7 +108,7 @@ class _Read:
     """A request to read messages."""
 
     ids: Sequence[int]
-    found: ReadCallback
+    on_read: ReadCallback
 
 
 class Journal:
@@ -128,7 +137,10 @@ class Journal:
     LARGE_BYTES: Final = 1024
 
     def __init__(self, connection: sqlite3.Connection, path: Path, *, can_sync: bool) -> None:
+        self.path = path
         self._connection = connection
+        self._loop = asyncio.get_running_loop()
+
         self._redo = redo.RedoLog(path, can_sync=can_sync)
         recovered = redo.recover(*read_redo_log(path), connection)
         self._salt = recovered.salt
@@ -137,16 +149,16 @@ class Journal:
         self._apply_at = 0.0
         self._sync_timer: asyncio.TimerHandle | None = None
         """The timer that syncs the log, or `None` if a sync has been requested for all commits."""
-        self.path = path
         self._reader = sqlite3.connect(path)
-        self._loop = asyncio.get_running_loop()
-        self._open: _Commit | None = None
-        self._last: asyncio.Future[str] = self._loop.create_future()
-        self._last.set_result("")
+
+        self._open_commit: _Commit | None = None
+        self._last_saved: asyncio.Future[str] = self._loop.create_future()
+        self._last_saved.set_result("")
         self._inbox: SimpleQueue[_Commit | _Read | None] = SimpleQueue()
         self._unsaved: list[_Commit] = []
         self._reads: list[_Read] = []
         self._close_by = math.inf
+
         self.waiting: dict[tuple[str, int], deque[int]] = {}
         self.returned: list[SavedMessage] = []
         self.sizes: dict[str, int] = {}
@@ -207,17 +219,19 @@ class Journal:
     def _read_tables(self) -> None:
         self._connection.execute("DELETE FROM entries WHERE expires <= ?", (self.timeline.now(),))
         self._connection.execute("DELETE FROM delivered WHERE id NOT IN (SELECT id FROM messages)")
+
         # `open_database` has just verified the checksums.
         delivered = {id_ for (id_,) in self._connection.execute("SELECT id FROM delivered")}
         self.returned = self.read_now(sorted(delivered))
         messages = self._connection.execute("SELECT id, queue, priority, length(record) FROM messages ORDER BY id")
         for id_, queue, priority, size in messages:
-            self.last_id, self.sizes[queue] = id_, self.sizes.get(queue, 0) + size
+            self.last_id = id_
+            self.sizes[queue] = self.sizes.get(queue, 0) + size
             if id_ not in delivered:
-                ids = self.waiting.get((queue, priority))
-                if ids is None:
-                    ids = self.waiting[queue, priority] = deque()
-                ids.append(id_)
+                if (queue, priority) not in self.waiting:
+                    self.waiting[queue, priority] = deque()
+                self.waiting[queue, priority].append(id_)
+
         for kind, key, expires, value in self._connection.execute("SELECT kind, key, expires, value FROM entries"):
             if kind == "string" and len(value) >= self.LARGE_BYTES:
                 self.large_strings[key] = (expires, len(value))
@@ -248,63 +262,67 @@ class Journal:
 
     # -- changes
 
-    def _now(self) -> _Commit:
-        if self._open is None:
+    def _current_commit(self) -> _Commit:
+        if self._open_commit is None:
             self.timeline.check()
-            self._open = _Commit(self._loop.create_future(), self.timeline.now(), Changes())
+            self._open_commit = _Commit(self._loop.create_future(), self.timeline.now(), Changes())
             self._loop.call_soon(self._submit)
-        return self._open
+        return self._open_commit
 
     def change_time(self) -> float:
         """Return the steady time for a change. All changes in one event loop iteration have the same time."""
-        return self._now().time
+        return self._current_commit().time
 
     def save_time(self) -> None:
         """Save the timeline. Commits do this automatically."""
         previous = self._saved_timeline
         saved = self.timeline.save()
         self._saved_timeline = saved
-        for kind in _TIMELINE_KINDS[: 1 if previous and previous.epochs is saved.epochs else 2]:
+        has_same_epochs = previous is not None and previous.epochs is saved.epochs
+        kinds = _TIMELINE_KINDS[:1] if has_same_epochs else _TIMELINE_KINDS
+        for kind in kinds:
             self.put(kind, "", msgspec.json.encode(saved))
 
     def _submit(self) -> None:
         saved = self._saved_timeline
         timeline = self.timeline
         is_outdated = not saved or saved.epochs is not timeline.epochs or timeline.now() > saved.now + UNSAVED_S
-        if self._open is not None and is_outdated:
+        if self._open_commit is not None and is_outdated:
             self.save_time()
-        commit = self._open
-        self._open = None
+
+        commit = self._open_commit
+        self._open_commit = None
         if commit is None:
             return
+
         if not commit.must_sync:
             self._sync_timer = self._sync_timer or self._loop.call_later(SYNC_S, self._request_sync)
         elif self._sync_timer is not None:
             self._sync_timer.cancel()
             self._sync_timer = None
-        self._last = commit.saved
+        self._last_saved = commit.saved
         self.hand_over(commit)
 
     def _request_sync(self) -> None:
-        self._now().must_sync = True
+        self._current_commit().must_sync = True
 
     def add(self, message: SavedMessage) -> None:
         """Save a message. Its ID must be higher than all previous IDs."""
-        each = message
         self.last_id = message.id
-        self._now().changes.added[each.id] = (each.id, each.queue, each.seq, each.expires, each.record, each.priority)
+        row = (message.id, message.queue, message.seq, message.expires, message.record, message.priority)
+        self._current_commit().changes.added[message.id] = row
 
     def mark_delivered(self, id: int, returns: int) -> None:  # noqa: A002
         """Mark a message as delivered, and record the number of times that it has been requeued."""
-        self._now().changes.delivered[id] = returns
+        self._current_commit().changes.delivered[id] = returns
         self._request_sync()  # A delivery must count even if its task reboots the machine.
 
     def remove(self, id: int) -> None:  # noqa: A002
-        self._now().changes.removed.add(id)
+        self._current_commit().changes.removed.add(id)
 
     def remove_queue(self, queue: str, last: int) -> None:
         """Remove a queue's messages with IDs up to and including `last`."""
-        self._now().changes.emptied[queue] = last
+        self._current_commit().changes.emptied[queue] = last
 
     def put(self, kind: str, key: str, value: bytes, expires: float | None = None) -> None:
         """Save an entry, replacing any entry with the same key. `expires` is in steady time.
@@ -313,21 +331,25 @@ class Journal:
             UnicodeEncodeError: The key contains a lone surrogate, which SQLite cannot store. This can happen if the key
                 includes a file name.
         """
-        key.encode()
-        self._now().changes.entries[kind, key] = (expires, value)
+        key.encode()  # Fail here, rather than in the writer thread.
+        self._current_commit().changes.entries[kind, key] = (expires, value)
 
     def drop(self, kind: str, key: str) -> None:
-        self._now().changes.entries[kind, key] = None
+        self._current_commit().changes.entries[kind, key] = None
 
     async def saved(self) -> str:
         """Wait for all pending changes to be synced. Return the error message, or an empty string on success."""
-        waits = self._pending(sync=True)
-        return self.last_error if waits.done() else await asyncio.shield(waits)
+        outcome = self._pending(sync=True)
+        if outcome.done():
+            return self.last_error
+        return await asyncio.shield(outcome)
 
     def _pending(self, *, sync: bool) -> asyncio.Future[str]:
-        if sync and (self._open is not None or self._sync_timer is not None):
+        if sync and (self._open_commit is not None or self._sync_timer is not None):
             self._request_sync()
-        return self._last if self._open is None else self._open.saved
+        if self._open_commit is None:
+            return self._last_saved
+        return self._open_commit.saved
 
     def on_saved(self, callback: Any, *, sync: bool = True) -> None:
         """Call `callback` once the pending changes have been committed or the commit has failed.
@@ -335,43 +357,53 @@ class Journal:
         The callback receives the error message, or an empty string on success. With `sync=False`, the changes can be
         read from the journal when it is called, but they may not survive a power failure.
         """
-        waits = self._pending(sync=sync)
-        if waits.done():  # Report `last_error`, because the future's result may be out of date.
+        outcome = self._pending(sync=sync)
+        if outcome.done():  # Report `last_error`, because the future's result may be out of date.
             self._loop.call_soon(callback, self.last_error)
         else:
-            waits.add_done_callback(lambda future: callback(future.result()))
+            outcome.add_done_callback(lambda future: callback(future.result()))
 
     # -- messages that are not kept in memory
 
-    def read(self, ids: Sequence[int], found: ReadCallback) -> None:
-        """Read up to `READ_BYTES` bytes of messages, in order, and pass them to the `found` callback."""
+    def read(self, ids: Sequence[int], on_read: ReadCallback) -> None:
+        """Read up to `READ_BYTES` bytes of messages, in order, and pass them to the `on_read` callback."""
         # Wait for the next loop iteration, because the newest messages may not have reached the writer thread yet.
-        self._loop.call_soon(self.hand_over, _Read(ids, found))
+        self._loop.call_soon(self.hand_over, _Read(ids, on_read))
 
     def read_now(self, ids: Sequence[int]) -> list[SavedMessage]:
         """Read messages synchronously. This blocks, so use it only at startup."""
-        return [message for id_ in ids if (message := self._read_message(id_))]
+        return [message for message in map(self._read_message, ids) if message is not None]
 
     def _read_message(self, id_: int) -> SavedMessage | None:
         unapplied = self._unapplied
         returns = unapplied.delivered.get(id_)
         if row := unapplied.added.get(id_):
             return SavedMessage(*row, returns)
-        for saved in () if id_ in unapplied.removed else list(MESSAGES.select(self._connection, "id = ?", id_)):
-            marks = [each for _, each in DELIVERED.select(self._connection, "id = ?", id_)]
-            return SavedMessage(*saved, *(marks if returns is None else [returns]))
-        return None
+        if id_ in unapplied.removed:
+            return None
+
+        rows = list(MESSAGES.select(self._connection, "id = ?", id_))
+        if not rows:
+            return None
+        marks = list(DELIVERED.select(self._connection, "id = ?", id_))
+        if returns is None and marks:
+            _, returns = marks[0]
+        saved_id, queue, seq, expires, record, priority = rows[0]
+        return SavedMessage(saved_id, queue, seq, expires, record, priority, returns)
 
     # -- large strings and the task history, which are not kept in memory
 
     def read_string(self, key: str) -> bytes:
         """Return a saved `string` entry. Like `read_chunk`, this method blocks for a single indexed lookup."""
         entry = self._unapplied.entries.get(("string", key))
-        return entry[1] if entry else self._read_value(ENTRIES, "kind = 'string' AND key = ?", key)
+        if entry is None:
+            return self._read_value(ENTRIES, "kind = 'string' AND key = ?", key)
+        _, value = entry
+        return value
 
     def put_chunk(self, position: int, chunk: bytes | None) -> None:
         """Save a chunk of the task history, or delete it if `chunk` is `None`."""
-        self._now().changes.chunks[position] = chunk
+        self._current_commit().changes.chunks[position] = chunk
 
     def read_chunk(self, position: int) -> bytes:
         """Return a saved history chunk.
@@ -382,9 +414,11 @@ class Journal:
             StoreUnavailable: The chunk is unreadable.
         """
         chunk = self._unapplied.chunks.get(position)
-        return self._read_value(HISTORY, "position = ?", position) if chunk is None else chunk
+        if chunk is None:
+            return self._read_value(HISTORY, "position = ?", position)
+        return chunk
 
-    def _read_value(self, table: Table, where: str, key: object) -> bytes:
+    def _read_value(self, table: JournalTable, where: str, key: object) -> bytes:
         try:
             return _only(list(table.select(self._reader, where, key)))[-1]
         except (sqlite3.Error, DamageError) as error:
@@ -399,7 +433,8 @@ class Journal:
     def _work(self) -> None:
         """Run the writer thread's main loop, until it has received the `None` sentinel and committed all changes."""
         while time.monotonic() < self._close_by:
-            self.process(RETRY_S if self._unsaved or self._reads else None)
+            has_failed_requests = self._unsaved or self._reads
+            self.process(RETRY_S if has_failed_requests else None)
             if self._close_by < math.inf and (not self._unsaved or self.damaged.is_set()):
                 with suppress(sqlite3.Error, OSError):  # Otherwise, the log is applied at the next start.
                     self._apply()
@@ -410,13 +445,14 @@ class Journal:
 
     def process(self, wait_s: float | None) -> None:
         """Handle all queued requests, waiting up to `wait_s` seconds for the first one. Failed requests stay queued."""
-        for each in self._next(wait_s):
-            if each is None:
+        for request in self._take_requests(wait_s):
+            if request is None:
                 self._close_by = time.monotonic() + CLOSE_S
-            elif isinstance(each, _Read):
-                self._reads.append(each)
+            elif isinstance(request, _Read):
+                self._reads.append(request)
             else:
-                self._unsaved.append(each)
+                self._unsaved.append(request)
+
         error = ""
         try:
             self._commit(self._unsaved)
@@ -425,6 +461,7 @@ class Journal:
         self._notify(list(self._unsaved), error)
         if not error:
             self._unsaved.clear()
+
         try:  # Serve reads even if writes fail, so that existing messages can still be delivered.
             self._serve_reads(self._reads)
         except Exception as failed:
@@ -437,7 +474,8 @@ class Journal:
             return self._connection.execute("PRAGMA freelist_count").fetchone()[0]
 
         with suppress(sqlite3.Error):  # The disk may be full.
-            if (before := free_pages()) <= FREED_PAGES:  # Keep a few free pages for new messages.
+            before = free_pages()
+            if before <= FREED_PAGES:  # Keep a few free pages for new messages.
                 return
             while self._inbox.empty() and free_pages() > FREED_PAGES:
                 # Use `executescript`, because `execute` frees only one page.
@@ -446,30 +484,30 @@ class Journal:
                 # The checkpoint shrinks the database file.
                 self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
-    def _next(self, wait_s: float | None) -> list[_Commit | _Read | None]:
+    def _take_requests(self, wait_s: float | None) -> list[_Commit | _Read | None]:
         """Return all queued requests, waiting up to `wait_s` seconds for the first one."""
-        handed: list[_Commit | _Read | None] = []
+        requests: list[_Commit | _Read | None] = []
         with suppress(Empty):
-            handed.append(self._inbox.get(timeout=wait_s))
+            requests.append(self._inbox.get(timeout=wait_s))
             while True:
-                handed.append(self._inbox.get_nowait())
-        return handed
+                requests.append(self._inbox.get_nowait())
+        return requests
 
     def _serve_reads(self, reads: list[_Read]) -> None:
         while reads:
             read = reads[0]
-            found = list[SavedMessage]()
+            messages: list[SavedMessage] = []
             size = 0
             last = 0
             for last in read.ids:
                 message = self._read_message(last)
                 if message is not None:  # The message may have been removed since the read was requested.
-                    found.append(message)
+                    messages.append(message)
                     size += len(message.record)
                 if size >= READ_BYTES:
                     break
             with suppress(RuntimeError):  # The loop is closed.
-                self._loop.call_soon_threadsafe(read.found, last, found)
+                self._loop.call_soon_threadsafe(read.on_read, last, messages)
             del reads[0]
 
     def _commit(self, commits: list[_Commit]) -> None:
@@ -478,11 +516,13 @@ class Journal:
             return
         changes = Changes()
         now = commits[-1].time
-        for each in commits:
-            changes.merge(each.changes)
-            self._unapplied.merge(each.changes)  # After a failure, it has messages that `changes` omits as removed.
+        for commit in commits:
+            changes.merge(commit.changes)
+            self._unapplied.merge(commit.changes)  # After a failure, it has messages that `changes` omits as removed.
+
         is_due = now >= self._apply_at or len(self._unapplied.removed) >= APPLY_REMOVALS or bool(changes.emptied)
-        if is_due or not self._redo.append(changes, sync=any(each.must_sync for each in commits)):
+        must_sync = any(commit.must_sync for commit in commits)
+        if is_due or not self._redo.append(changes, sync=must_sync):
             self._apply()
 
     def _apply(self) -> None:
@@ -493,15 +533,17 @@ class Journal:
         with self._connection:
             self._connection.execute("BEGIN")
             self._unapplied.write(self._connection)
-        self._unapplied, self._salt, self._apply_at = Changes(), salt, self.timeline.now() + APPLY_S
+        self._unapplied = Changes()
+        self._salt = salt
+        self._apply_at = self.timeline.now() + APPLY_S
         self._redo.restart(salt)
 
     def _notify(self, commits: list[_Commit], error: str) -> None:
         def notify() -> None:
             self.last_error = error
-            for each in commits:
-                if not each.saved.done():
-                    each.saved.set_result(error)
+            for commit in commits:
+                if not commit.saved.done():
+                    commit.saved.set_result(error)
 
         with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(notify)
@@ -515,5 +557,9 @@ def _only(rows: list[Row]) -> Row:
 
 def _load_timeline(connection: sqlite3.Connection, unapplied: Changes) -> Timeline:
     newest = unapplied.entries.get((_TIMELINE_KINDS[0], ""))
-    rows = [newest] if newest else list(ENTRIES.select(connection, "kind IN (?, ?) ORDER BY kind", *_TIMELINE_KINDS))
-    return Timeline(msgspec.json.decode(rows[0][-1], type=SavedTimeline) if rows else None)
+    if newest is not None:
+        return Timeline(msgspec.json.decode(newest[-1], type=SavedTimeline))
+    rows = list(ENTRIES.select(connection, "kind IN (?, ?) ORDER BY kind", *_TIMELINE_KINDS))
+    if not rows:
+        return Timeline(None)
+    return Timeline(msgspec.json.decode(rows[0][-1], type=SavedTimeline))

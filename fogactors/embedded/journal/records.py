@@ -33,7 +33,7 @@ def is_damage(error: BaseException) -> bool:
     return isinstance(error, DamageError | UnicodeDecodeError)
 
 
-class Table:
+class JournalTable:
     """A table of the journal.
 
     Args:
@@ -70,9 +70,11 @@ class Table:
             yield values
 
 
-MESSAGES: Final = Table("messages", 3, ("id INTEGER PRIMARY KEY", "queue", "seq", "expires", "record", "priority"))
-DELIVERED: Final = Table("delivered", 4, ("id INTEGER PRIMARY KEY", "returns"))
-ENTRIES: Final = Table("entries", 5, ("kind", "key", "expires", "value"), key="kind, key")
-HISTORY: Final = Table("history", 6, ("position INTEGER PRIMARY KEY", "chunk"))
+MESSAGES: Final = JournalTable(
+    "messages", 3, ("id INTEGER PRIMARY KEY", "queue", "seq", "expires", "record", "priority")
+)
+DELIVERED: Final = JournalTable("delivered", 4, ("id INTEGER PRIMARY KEY", "returns"))
+ENTRIES: Final = JournalTable("entries", 5, ("kind", "key", "expires", "value"), key="kind, key")
+HISTORY: Final = JournalTable("history", 6, ("position INTEGER PRIMARY KEY", "chunk"))
 """History has a separate table, because its large values would slow down the `entries` table."""
 TABLES: Final = (MESSAGES, DELIVERED, ENTRIES, HISTORY)

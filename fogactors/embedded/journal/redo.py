@@ -37,6 +37,7 @@ SALT_KINDS: Final = ("redo", "~redo")
 _HEADER: Final = struct.Struct(">8sIII")
 """A frame's salt, its checksum, the size of its body, and the number of bytes of the log that were already synced."""
 _CHECKED_FROM: Final = 12
+"""The offset in a frame at which the data that the checksum covers starts."""
 _decoder: Final = msgpack.Decoder(Changes)
 
 
@@ -54,7 +55,8 @@ class RedoLog:
 
     def __init__(self, database: Path, *, can_sync: bool) -> None:
         self.path = Path(f"{database}{SUFFIX}")
-        self.size = self.synced = 0
+        self.size = 0
+        self.synced = 0
         self._can_sync = can_sync
         self._salt: bytes | None = None
         self._is_created = False
@@ -67,18 +69,29 @@ class RedoLog:
 
     def append(self, changes: Changes, *, sync: bool) -> bool:
         """Write a frame. Return `False` if the log is full or not writable; the caller must then restart it."""
-        if self._salt is None or sum(len(row[4]) for row in changes.added.values()) > MAX_BYTES:
+        if self._salt is None:
             return False
-        frame = b"" if changes == Changes() else self._frame(self._salt, msgpack.encode(changes))
+        if sum(len(record) for _, _, _, _, record, _ in changes.added.values()) > MAX_BYTES:
+            return False
+
+        frame = b""
+        if changes != Changes():
+            frame = self._frame(self._salt, msgpack.encode(changes))
+        if self.size + len(frame) > MAX_BYTES:
+            return False
+
         try:
-            return self.size + len(frame) <= MAX_BYTES and self._create() and self._write(frame, sync)
+            if not self._create():
+                return False
+            return self._write(frame, sync)
         except OSError:  # The database reports the error, unless it has space for the changes.
             return False
 
     def _frame(self, salt: bytes, body: bytes) -> bytes:
-        fields = len(body), self.synced if self._can_sync else 0
-        checksum = crc32(body, crc32(_HEADER.pack(salt, 0, *fields)[_CHECKED_FROM:]))
-        return _HEADER.pack(salt, checksum, *fields) + body
+        synced = self.synced if self._can_sync else 0
+        checked_header = _HEADER.pack(salt, 0, len(body), synced)[_CHECKED_FROM:]
+        checksum = crc32(body, crc32(checked_header))
+        return _HEADER.pack(salt, checksum, len(body), synced) + body
 
     def _create(self) -> bool:
         """Create the file, unless that would take the space that the database needs. Return whether it exists."""
@@ -99,7 +112,8 @@ class RedoLog:
             self.size += len(frame)
             if sync and self._can_sync and self.synced < self.size:
                 sync_file(descriptor)
-            self.synced = self.size if sync else self.synced
+            if sync:
+                self.synced = self.size
             return True
         finally:
             os.close(descriptor)
@@ -107,7 +121,9 @@ class RedoLog:
 
 def next_salt(salt: bytes | None) -> bytes:
     """Return the salt that follows `salt`. It is derived, so that `recover` can recognize a log that is too new."""
-    return os.urandom(8) if salt is None else blake2b(salt, digest_size=8).digest()
+    if salt is None:
+        return os.urandom(8)
+    return blake2b(salt, digest_size=8).digest()
 
 
 class Recovered(NamedTuple):
@@ -131,8 +147,9 @@ def recover(data: bytes, is_readable: bool, connection: sqlite3.Connection) -> R
     salts = [row[-1] for row in ENTRIES.select(connection, "kind IN (?, ?)", *SALT_KINDS)]
     if not salts:
         return Recovered(None, Changes(), [], bool(data))
+
     changes = Changes()
-    later = list[Changes]()
+    later: list[Changes] = []
     end = 0
     most_synced = 0
     for start, stop, synced, frame in _frames(data, salts[0]):
@@ -142,11 +159,14 @@ def recover(data: bytes, is_readable: bool, connection: sqlite3.Connection) -> R
             end = stop
         else:
             later.append(frame)
+
     # Frames with the next salt prove that the database has lost its last transaction.
     newer = [frame for *_, frame in _frames(data, next_salt(salts[0]))]
     is_truncated = most_synced > 0 and len(data) < MAX_BYTES
-    is_damaged = most_synced > end or bool(newer) or is_truncated or not is_readable
-    return Recovered(salts[0], changes, later + newer if is_damaged else [], is_damaged)
+    has_lost_commits = most_synced > end or bool(newer)
+    is_damaged = has_lost_commits or is_truncated or not is_readable
+    salvaged = later + newer if is_damaged else []
+    return Recovered(salts[0], changes, salvaged, is_damaged)
 
 
 def _frames(data: bytes, salt: bytes) -> Iterator[tuple[int, int, int, Changes]]:
@@ -155,7 +175,8 @@ def _frames(data: bytes, salt: bytes) -> Iterator[tuple[int, int, int, Changes]]
     while 0 <= start <= len(data) - _HEADER.size:
         _, checksum, size, synced = _HEADER.unpack_from(data, start)
         stop = start + _HEADER.size + size
-        is_intact = stop <= len(data) and crc32(data[start + _CHECKED_FROM : stop]) == checksum
-        if is_intact:
+        if stop <= len(data) and crc32(data[start + _CHECKED_FROM : stop]) == checksum:
             yield start, stop, synced, _decoder.decode(data[start + _HEADER.size : stop])
-        start = data.find(salt, stop if is_intact else start + 1)
+            start = data.find(salt, stop)
+        else:
+            start = data.find(salt, start + 1)

@@ -23,7 +23,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from fogactors.embedded.journal import redo
-from fogactors.embedded.journal.records import ENTRIES, PAGE_BYTES, TABLES, Row, Table
+from fogactors.embedded.journal.records import ENTRIES, PAGE_BYTES, TABLES, JournalTable, Row
 
 Key = tuple[str, str]
 FIRST_KEY: Final[Key] = ("", "")
@@ -36,6 +36,8 @@ _INDEX_INTERIOR = 2
 _TABLE_INTERIOR = 5
 _INDEX_LEAF = 10
 _TABLE_LEAF = 13
+_POINTER_BYTES: Final = 4
+"""The size of the number of a child page or an overflow page."""
 _MAX_DEPTH: Final = 20
 _MALFORMED: Final = (ValueError, LookupError, struct.error)
 
@@ -91,9 +93,10 @@ class WriteAheadLog:
         is_intact = data.startswith(_WAL_MAGIC) and _wal_checksum(data[:24], bytes(8), byte_order) == data[24:32]
         # The salt distinguishes the current frames from those of an earlier use of the file.
         salt = data[16:24] if is_intact else data[_WAL_HEADER + frame_bytes :][8:16]
+
         log = cls()
         checksum = data[24:32]
-        pending = dict[int, bytes]()
+        pending: dict[int, bytes] = {}
         doubtful: list[tuple[dict[int, bytes], int]] = []
         for start in starts:
             header = data[start : start + _FRAME_HEADER]
@@ -132,7 +135,8 @@ def read_file(path: Path) -> tuple[bytes, bool]:
     except OSError:
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
-            return b"".join(_read_block(file.fileno(), at) for at in range(0, size, PAGE_BYTES))[:size], False
+            blocks = [_read_block(file.fileno(), offset) for offset in range(0, size, PAGE_BYTES)]
+        return b"".join(blocks)[:size], False
 
 
 def _read_block(descriptor: int, offset: int) -> bytes:
@@ -145,8 +149,8 @@ def _read_block(descriptor: int, offset: int) -> bytes:
 def salvage(source: Path, target: sqlite3.Connection, kept_as: str) -> Loss:
     """Insert the intact records of a damaged database into an empty one."""
     log = WriteAheadLog.of(source)
-    gaps = dict[str, int]()
-    ranges = list[tuple[Key, Key]]()
+    gaps: dict[str, int] = {}
+    ranges: list[tuple[Key, Key]] = []
     with source.open("rb") as file:
         for table in TABLES:
             reader = _TableReader(table, file.fileno(), log)
@@ -155,11 +159,15 @@ def salvage(source: Path, target: sqlite3.Connection, kept_as: str) -> Loss:
                 gaps[table.name] = len(reader.gaps)
             if table is ENTRIES:
                 ranges += [(after or FIRST_KEY, before or LAST_KEY) for after, before in reader.gaps]
+
     _, changes, salvaged, is_damaged = redo.recover(*read_file(Path(f"{source}{redo.SUFFIX}")), target)
-    for each in salvaged:
-        changes.merge(each)
+    for later in salvaged:
+        changes.merge(later)
     changes.write(target)
-    kept = {each.name: target.execute(f"SELECT count(*) FROM {each.name}").fetchone()[0] for each in TABLES}  # noqa: S608
+
+    kept: dict[str, int] = {}
+    for table in TABLES:
+        kept[table.name] = target.execute(f"SELECT count(*) FROM {table.name}").fetchone()[0]  # noqa: S608
     return Loss(kept_as, kept, gaps, ranges, log.is_damaged or is_damaged)
 
 
@@ -170,13 +178,13 @@ class _TableReader:
         gaps: The first two values of the intact records before and after each gap, or `None` at an end of the table.
     """
 
-    def __init__(self, table: Table, descriptor: int, log: WriteAheadLog) -> None:
+    def __init__(self, table: JournalTable, descriptor: int, log: WriteAheadLog) -> None:
         self.gaps: list[tuple[Any, Any]] = []
         self._table = table
         self._descriptor = descriptor
         self._log = log
         self._page_count = log.page_count or os.fstat(descriptor).st_size // PAGE_BYTES
-        self._visited = set[int]()
+        self._visited: set[int] = set()
 
     def rows(self) -> Iterator[Row]:
         """Yield the intact records, and fill `gaps`."""
@@ -191,9 +199,13 @@ class _TableReader:
             is_in_gap = row is None
         if is_in_gap:
             self.gaps.append((previous, None))
-        for number in range(1, self._page_count + 1) if self.gaps else ():
+        if not self.gaps:
+            return
+
+        # A damaged page may have had children, which the walk has not reached.
+        for number in range(1, self._page_count + 1):
             if number not in self._visited:
-                yield from (each for each in self._contents(number) if isinstance(each, tuple))
+                yield from (content for content in self._contents(number) if isinstance(content, tuple))
 
     def _walk(self, number: int, depth: int) -> Iterator[Row | None]:
         """Yield the records of a subtree in key order, and `None` wherever records may be missing."""
@@ -201,8 +213,11 @@ class _TableReader:
             yield None
             return
         self._visited.add(number)
-        for each in self._contents(number):
-            yield from self._walk(each, depth + 1) if isinstance(each, int) else (each,)
+        for content in self._contents(number):
+            if isinstance(content, int):
+                yield from self._walk(content, depth + 1)
+            else:
+                yield content
 
     def _page(self, number: int) -> bytes:
         if not 0 < number <= self._page_count:
@@ -212,27 +227,36 @@ class _TableReader:
     def _contents(self, number: int) -> list[Row | int | None]:
         """Return a page's records and child page numbers in key order, with `None` for each unreadable part."""
         page = self._page(number)
-        interior, leaf = (_TABLE_INTERIOR, _TABLE_LEAF) if self._table.has_rowid else (_INDEX_INTERIOR, _INDEX_LEAF)
+        if self._table.has_rowid:
+            kinds = (_TABLE_INTERIOR, _TABLE_LEAF)
+        else:
+            kinds = (_INDEX_INTERIOR, _INDEX_LEAF)
         kind, first_free, count, content_start, fragments, last_child = struct.unpack_from(">BHHHBI", page)
-        if kind not in (interior, leaf):
+        if kind not in kinds:
             return [None]
-        contents = list[Row | int | None]()
-        sizes = dict[int, int]()
-        pointers = range(12 if kind == interior else 8, PAGE_BYTES, 2)[:count]
-        for start in (int.from_bytes(page[at : at + 2]) for at in pointers):
+
+        is_interior = kind in (_TABLE_INTERIOR, _INDEX_INTERIOR)
+        header_bytes = 12 if is_interior else 8
+        contents: list[Row | int | None] = []
+        sizes: dict[int, int] = {}
+        for pointer in range(header_bytes, PAGE_BYTES, 2)[:count]:
+            start = int.from_bytes(page[pointer : pointer + 2])
+            offset = start
             try:
-                if kind == interior:
-                    contents.append(int.from_bytes(page[start : start + 4]))
+                if is_interior:
+                    offset += _POINTER_BYTES
+                    contents.append(int.from_bytes(page[start:offset]))
                 if kind == _TABLE_INTERIOR:
-                    end = _varint(page, start + 4)[1]
+                    _, end = _varint(page, offset)
                 else:
-                    row, end = self._cell(page, start + 4 * (kind == interior))
+                    row, end = self._cell(page, offset)
                     contents.append(row)
                 sizes[start] = end - start
             except _MALFORMED:
                 contents.append(None)
-        if kind == interior:
+        if is_interior:
             contents.append(last_child)
+
         while first_free and first_free not in sizes and first_free <= PAGE_BYTES - 4:
             block = first_free
             first_free, sizes[block] = struct.unpack_from(">HH", page, block)
@@ -240,55 +264,77 @@ class _TableReader:
         is_complete = sum(sizes.values()) + fragments == PAGE_BYTES - content_start
         if is_complete:
             return contents
-        return [None, *(each for content in contents for each in (content, None))]
+        with_gaps: list[Row | int | None] = [None]
+        for content in contents:
+            with_gaps += [content, None]
+        return with_gaps
 
-    def _cell(self, page: bytes, at: int) -> tuple[Row | None, int]:
+    def _cell(self, page: bytes, offset: int) -> tuple[Row | None, int]:
         """Return the record in a cell, or `None` if it is damaged, and the offset at which the cell ends."""
-        (size, at), rowid = _varint(page, at), None
+        size, offset = _varint(page, offset)
+        rowid = None
         if self._table.has_rowid:
-            rowid, at = _varint(page, at)
-        most = PAGE_BYTES - 35 if self._table.has_rowid else (PAGE_BYTES - 12) * 64 // 255 - 23
-        least = (PAGE_BYTES - 12) * 32 // 255 - 23
-        local = size if size <= most else least + (size - least) % (PAGE_BYTES - 4)
-        local = local if local <= most else least
-        payload = bytearray(page[at : at + local])
-        end = at + local + 4 * (local < size)
-        following = int.from_bytes(page[at + local : end])
-        seen = set[int]()
-        while following and following not in seen and len(payload) < size:
-            seen.add(following)
-            overflow = self._page(following)
-            following = int.from_bytes(overflow[:4])
-            payload += overflow[4:]
+            rowid, offset = _varint(page, offset)
+
+        local_size = self._local_size(size)
+        end = offset + local_size
+        payload = bytearray(page[offset:end])
+        next_page = 0
+        if local_size < size:
+            next_page = int.from_bytes(page[end : end + _POINTER_BYTES])
+            end += _POINTER_BYTES
+
+        seen: set[int] = set()
+        while next_page and next_page not in seen and len(payload) < size:
+            seen.add(next_page)
+            overflow = self._page(next_page)
+            next_page = int.from_bytes(overflow[:_POINTER_BYTES])
+            payload += overflow[_POINTER_BYTES:]
+
         with suppress(*_MALFORMED):
             *values, checksum = _values(bytes(payload[:size]))
             row = tuple(values) if rowid is None else (rowid, *values[1:])
-            return row if self._table.checksum(row) == checksum else None, end
+            if self._table.checksum(row) == checksum:
+                return row, end
         return None, end
 
+    def _local_size(self, size: int) -> int:
+        """Return how many bytes of a record are stored in its cell, rather than on overflow pages.
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+        The formulas are from section 1.6 of SQLite's file format specification.
+        """
+        most = PAGE_BYTES - 35 if self._table.has_rowid else (PAGE_BYTES - 12) * 64 // 255 - 23
+        if size <= most:
+            return size
+        least = (PAGE_BYTES - 12) * 32 // 255 - 23
+        preferred = least + (size - least) % (PAGE_BYTES - _POINTER_BYTES)
+        return preferred if preferred <= most else least
+
+
+def _varint(data: bytes, start: int) -> tuple[int, int]:
     """Return a variable-length integer, and the offset at which it ends."""
     value = 0
-    for offset in range(at, at + 8):
+    for offset in range(start, start + 8):
         value = value << 7 | data[offset] & 0x7F
         if data[offset] < 0x80:
             return value, offset + 1
-    return value << 8 | data[at + 8], at + 9
+    return value << 8 | data[start + 8], start + 9
 
 
 def _values(record: bytes) -> Iterator[object]:
     """Yield the values of a record. Its header specifies each value's type and size as a *serial type*."""
-    header_end, at = _varint(record, 0)
+    header_end, offset = _varint(record, 0)
     start = header_end
-    while at < header_end:
-        serial, at = _varint(record, at)
+    while offset < header_end:
+        serial, offset = _varint(record, offset)
         size = (serial - 12) // 2 if serial >= 12 else (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)[serial]
         data = record[start : start + size]
-        start = start + size
-        if serial >= 12:
+        start += size
+        if serial >= 12:  # Odd types are text, and even types are blobs.
             yield data.decode() if serial % 2 else data
         elif serial == 7:
             yield struct.unpack(">d", data)[0]
+        elif size:
+            yield int.from_bytes(data, signed=True)
         else:
-            yield int.from_bytes(data, signed=True) if size else {0: None, 8: 0, 9: 1}[serial]
+            yield {0: None, 8: 0, 9: 1}[serial]

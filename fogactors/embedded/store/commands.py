@@ -27,6 +27,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 COMMANDS: Final[dict[bytes, tuple[Callable[..., Any], Effect]]] = {}
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 _MAX_ID: Final = 2**64 - 1
+_HSCAN_BATCH: Final = 1000
 
 
 def _command(effect: Effect) -> Callable[[F], F]:
@@ -45,7 +46,7 @@ def _register_for_kinds(function: Callable[..., Any], effect: Effect, **kinds: K
 
 def _options(words: Sequence[bytes], **arities: int) -> dict[str, Sequence[bytes]]:
     """Return the arguments of each option in `words`. `arities` maps each known option to its argument count."""
-    found: dict[str, Sequence[bytes]] = {}
+    options: dict[str, Sequence[bytes]] = {}
     while words:
         name = words[0].decode("latin-1").upper()
         if name not in arities:
@@ -53,8 +54,9 @@ def _options(words: Sequence[bytes], **arities: int) -> dict[str, Sequence[bytes
         end = 1 + arities[name]
         if len(words) < end:
             raise ReplyError("ERR syntax error")
-        found[name], words = words[1:end], words[end:]
-    return found
+        options[name] = words[1:end]
+        words = words[end:]
+    return options
 
 
 def _integer(text: bytes, minimum: int = -(2**63)) -> int:
@@ -65,7 +67,8 @@ def _integer(text: bytes, minimum: int = -(2**63)) -> int:
 
 def _sum(stored: bytes | None, increment: bytes) -> int:
     """Increment a stored integer, treating a missing value as 0. The result must fit in 64 bits."""
-    return _integer(b"%d" % (_integer(b"0" if stored is None else stored) + _integer(increment)))
+    value = 0 if stored is None else _integer(stored)
+    return _integer(b"%d" % (value + _integer(increment)))
 
 
 def _float(text: bytes) -> float:
@@ -117,10 +120,10 @@ def scan(db: Database, _cursor: bytes, *words: bytes) -> list[Any]:
 
 @_command("writes")
 def del_(db: Database, *names: bytes) -> int:
-    found = {key for key in names if db.exists(key)}
-    for key in found:
+    existing = {key for key in names if db.exists(key)}
+    for key in existing:
         db.delete(key)
-    return len(found)
+    return len(existing)
 
 
 COMMANDS[b"UNLINK"] = COMMANDS[b"DEL"]
@@ -129,10 +132,10 @@ COMMANDS[b"UNLINK"] = COMMANDS[b"DEL"]
 @_command("writes")
 def pexpire(db: Database, key: bytes, ms: bytes, *words: bytes) -> int:
     _options(words)
-    at = db.now + _integer(ms) / 1000
+    expires = db.now + _integer(ms) / 1000
     if not db.exists(key):
         return 0
-    db.expire(key, at)
+    db.expire(key, expires)
     return 1
 
 
@@ -145,7 +148,9 @@ def persist(db: Database, key: bytes) -> int:
 def pttl(db: Database, key: bytes) -> int:
     if not db.exists(key):
         return -2
-    return round((db.expiries[key] - db.now) * 1000) if key in db.expiries else -1
+    if key not in db.expiries:
+        return -1
+    return round((db.expiries[key] - db.now) * 1000)
 
 
 @_command("reads")
@@ -171,13 +176,21 @@ def mget(db: Database, *names: bytes) -> list[bytes | None]:
 def set_(db: Database, key: bytes, value: bytes, *words: bytes) -> str | None:
     options = _options(words, NX=0, XX=0, KEEPTTL=0, PX=1, EX=1)
     expires = None
-    if duration := options.get("PX") or options.get("EX"):
-        expires = db.now + _integer(duration[0]) / (1000 if "PX" in options else 1)
+    duration = options.get("PX") or options.get("EX")
+    if duration:
+        units_per_second = 1000 if "PX" in options else 1
+        expires = db.now + _integer(duration[0]) / units_per_second
         if expires <= db.now:
             raise ReplyError("ERR invalid expire time in 'set' command")
-    if ("NX" if db.exists(key) else "XX") in options:
+
+    key_exists = db.exists(key)
+    if "NX" in options and key_exists:
         return None
-    db.set_string(key, value, db.expiries.get(key) if "KEEPTTL" in options else expires)
+    if "XX" in options and not key_exists:
+        return None
+    if "KEEPTTL" in options:
+        expires = db.expiries.get(key)
+    db.set_string(key, value, expires)
     return "OK"
 
 
@@ -233,7 +246,7 @@ def hscan(db: Database, key: bytes, cursor: bytes, *words: bytes) -> list[Any]:
     _options(words, COUNT=1)
     fields = db.collection("hash", key).fields
     end = _integer(cursor, minimum=0) or len(fields)
-    start = max(0, end - 1000)
+    start = max(0, end - _HSCAN_BATCH)
     return [b"%d" % start, [word for pair in islice(fields.items(), start, end) for word in pair]]
 
 
@@ -244,7 +257,9 @@ def hset(db: Database, key: bytes, *words: bytes) -> int:
 
 @_command("allocates")
 def hsetnx(db: Database, key: bytes, field: bytes, value: bytes) -> int:
-    return 0 if _contains("hash", db, key, field) else db.put("hash", key, field, value)
+    if _contains("hash", db, key, field):
+        return 0
+    return db.put("hash", key, field, value)
 
 
 @_command("allocates")
@@ -283,17 +298,25 @@ def _score_rank(zset: Collection, bound: bytes, *, is_upper: bool) -> int:
     score = _float(bound.removeprefix(b"("))
     if bound.startswith(b"(") == is_upper:
         return zset.order.bisect_left((score,))
-    return len(zset.fields) if score == math.inf else zset.order.bisect_left((math.nextafter(score, math.inf),))
+    if score == math.inf:
+        return len(zset.fields)
+    return zset.order.bisect_left((math.nextafter(score, math.inf),))
 
 
 def _lex_rank(zset: Collection, bound: bytes, *, is_upper: bool) -> int:
     """Return the index of a lexicographic range bound. All members must have the same score."""
-    if bound in (b"-", b"+"):
-        return 0 if bound == b"-" else len(zset.fields)
+    if bound == b"-":
+        return 0
+    if bound == b"+":
+        return len(zset.fields)
     if not bound.startswith((b"(", b"[")):
         raise ReplyError("ERR min or max not valid string range item")
-    bisect = zset.order.bisect_left if bound.startswith(b"(") == is_upper else zset.order.bisect_right
-    return bisect((zset.order[0][0], bound[1:])) if zset.fields else 0
+    if not zset.fields:
+        return 0
+    score, _ = zset.order[0]
+    if bound.startswith(b"(") == is_upper:
+        return zset.order.bisect_left((score, bound[1:]))
+    return zset.order.bisect_right((score, bound[1:]))
 
 
 @_command("reads")
@@ -305,11 +328,20 @@ def zrange(db: Database, key: bytes, low: bytes, high: bytes, *words: bytes) -> 
         ranks = range(rank(zset, low, is_upper=False), rank(zset, high, is_upper=True))
     else:
         ranks = _ranks(zset, low, high)
+
     if "LIMIT" in options:
         offset, count = map(_integer, options["LIMIT"])
-        ranks = ranks[offset : None if count < 0 else offset + count] if offset >= 0 else range(0)
+        if offset < 0:
+            ranks = range(0)
+        elif count < 0:
+            ranks = ranks[offset:]
+        else:
+            ranks = ranks[offset : offset + count]
+
     entries = zset.order.islice(ranks.start, ranks.stop)
-    return _with_scores(entries) if "WITHSCORES" in options else [member for _, member in entries]
+    if "WITHSCORES" in options:
+        return _with_scores(entries)
+    return [member for _, member in entries]
 
 
 @_command("reads")
@@ -327,7 +359,9 @@ def zscore(db: Database, key: bytes, member: bytes) -> bytes | None:
 @_command("reads")
 def zrank(db: Database, key: bytes, member: bytes) -> int | None:
     zset = db.collection("zset", key)
-    return zset.order.bisect_left((zset.fields[member], member)) if member in zset.fields else None
+    if member not in zset.fields:
+        return None
+    return zset.order.bisect_left((zset.fields[member], member))
 
 
 @_command("reads")
@@ -342,15 +376,22 @@ def zadd(db: Database, key: bytes, *words: bytes) -> int:
     while words[start].isalpha() and words[start].lower() != b"inf":
         start += 1
     options = _options(words[:start], NX=0, XX=0, LT=0, GT=0)
-    added = 0
     if ("NX" in options and len(options) > 1) or options.keys() >= {"LT", "GT"}:
         raise ReplyError("ERR these ZADD options are not compatible")
-    for score, member in [(_float(score), member) for score, member in _pairs(words[start:])]:
+
+    # Parse all scores first, so that an invalid score changes nothing.
+    entries = [(_float(score), member) for score, member in _pairs(words[start:])]
+    added = 0
+    for score, member in entries:
         old = db.collection("zset", key).fields.get(member)
         if old is None:
             is_skipped = "XX" in options
+        elif "NX" in options or score == old:
+            is_skipped = True
+        elif score > old:
+            is_skipped = "LT" in options
         else:
-            is_skipped = "NX" in options or score == old or ("LT" if score > old else "GT") in options
+            is_skipped = "GT" in options
         if not is_skipped:
             added += db.put("zset", key, member, score)
     return added
@@ -392,7 +433,8 @@ def lindex(db: Database, key: bytes, index: bytes) -> bytes | None:
 @_command("allocates")
 def rpush(db: Database, key: bytes, *values: bytes) -> int:
     order = db.collection("list", key).order
-    for number, value in enumerate(values, int.from_bytes(order[-1]) + 1 if order else _FIRST_ITEM):
+    first = int.from_bytes(order[-1]) + 1 if order else _FIRST_ITEM
+    for number, value in enumerate(values, first):
         db.put("list", key, number.to_bytes(8), value)
     return _length("list", db, key)
 
@@ -400,7 +442,8 @@ def rpush(db: Database, key: bytes, *values: bytes) -> int:
 @_command("allocates")
 def lpush(db: Database, key: bytes, value: bytes) -> int:
     order = db.collection("list", key).order
-    db.put("list", key, (int.from_bytes(order[0]) - 1 if order else _FIRST_ITEM).to_bytes(8), value)
+    number = int.from_bytes(order[0]) - 1 if order else _FIRST_ITEM
+    db.put("list", key, number.to_bytes(8), value)
     return _length("list", db, key)
 
 
@@ -423,11 +466,14 @@ def ltrim(db: Database, key: bytes, first: bytes, last: bytes) -> str:
 
 
 def _parse_id(text: bytes, default_sequence: int = 0) -> bytes:
-    if text in (b"-", b"+"):
-        return (b"\x00" if text == b"-" else b"\xff") * 16
-    if not (found := re.fullmatch(rb"(\d+)(?:-(\d+))?", text)):
+    if text == b"-":
+        return b"\x00" * 16
+    if text == b"+":
+        return b"\xff" * 16
+    match = re.fullmatch(rb"(\d+)(?:-(\d+))?", text)
+    if match is None:
         raise NotImplementedError(f"the embedded store does not support the stream ID or option {text!r}")
-    return int(found[1]).to_bytes(8) + int(found[2] or default_sequence).to_bytes(8)
+    return int(match[1]).to_bytes(8) + int(match[2] or default_sequence).to_bytes(8)
 
 
 def _format_id(field: bytes) -> bytes:
@@ -447,8 +493,12 @@ def xrange(db: Database, key: bytes, low: bytes, high: bytes, *words: bytes) -> 
 @_command("allocates")
 def xadd(db: Database, key: bytes, entry_id: bytes, *words: bytes) -> bytes:
     order = db.collection("stream", key).order
-    lowest = (int.from_bytes(order[-1]) + 1 if order else 1).to_bytes(16)
-    field = max(lowest, _parse_id(b"%d" % (db.now * 1000))) if entry_id == b"*" else _parse_id(entry_id)
+    last = int.from_bytes(order[-1]) if order else 0
+    lowest = (last + 1).to_bytes(16)
+    if entry_id == b"*":
+        field = max(lowest, _parse_id(b"%d" % (db.now * 1000)))
+    else:
+        field = _parse_id(entry_id)
     if field < lowest:
         raise ReplyError("ERR The ID specified in XADD is equal or smaller than the target stream top item")
     db.put("stream", key, field, db.add_chunk(key, msgpack.encode(words)))

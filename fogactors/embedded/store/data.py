@@ -33,6 +33,8 @@ Kind = Literal["hash", "set", "zset", "list", "stream"]
 SWEEP_BATCH: Final = 2000
 """The maximum number of expired keys that one request deletes."""
 MAX_UNSAVED_CHUNKS: Final = 200
+MAX_STALE_EXPIRIES: Final = 1000
+"""The number of entries that the expiry heap may have beyond twice the number of expiring keys."""
 KEY_BYTES: Final = 400
 FIELD_BYTES: Final[dict[Kind, int]] = {"hash": 130, "set": 100, "zset": 200, "list": 150, "stream": 150}
 """The approximate memory that Python needs for a key and for a field, in addition to the name and the value."""
@@ -99,7 +101,8 @@ class Database:
         self.disk_bytes = 0
         self._expiry_heap: list[tuple[float, bytes]] = []
         self._unsaved_chunks: dict[int, bytes] = {}
-        self._last_chunk = self._saving_chunks = 0
+        self._last_chunk = 0
+        self._saving_chunks = 0
 
     def keep(self, journal: Journal) -> None:
         """Load the saved keys, and write all further changes to the journal."""
@@ -108,6 +111,7 @@ class Database:
         for key, (expires, size) in journal.large_strings.items():
             self._add(key.encode("latin-1"), size, expires)
         journal.large_strings.clear()
+
         for kind in get_args(Kind):
             for name in [name for name in journal.entries if name.startswith(f"{kind}:")]:
                 key = name.partition(":")[2].encode("latin-1")
@@ -115,6 +119,7 @@ class Database:
                     self.put(kind, key, field.encode("latin-1"), msgpack.decode(value))
                 if kind == "stream":
                     self._last_chunk = max(self._last_chunk, *self.collection(kind, key).fields.values())
+
         for key, (_, value) in journal.entries.pop("expiry", {}).items():
             if key.encode("latin-1") in self.values:
                 self._schedule(key.encode("latin-1"), float(value))
@@ -128,7 +133,9 @@ class Database:
         return key in self.values
 
     def get(self, key: bytes) -> bytes | Collection | None:
-        value = self.values[key] if self.exists(key) else None
+        if not self.exists(key):
+            return None
+        value = self.values[key]
         if isinstance(value, int):
             return cast("Journal", self.journal).read_string(key.decode("latin-1"))
         return value
@@ -170,8 +177,10 @@ class Database:
             self._schedule(key, expires)
 
     def _count(self, key: bytes, value: bytes | int | Collection, sign: int) -> None:
-        self.memory_bytes += sign * (KEY_BYTES + len(key) + (len(value) if isinstance(value, bytes) else 0))
-        if isinstance(value, int):
+        self.memory_bytes += sign * (KEY_BYTES + len(key))
+        if isinstance(value, bytes):
+            self.memory_bytes += sign * len(value)
+        elif isinstance(value, int):
             self.disk_bytes += sign * value
 
     def put(self, kind: Kind, key: bytes, field: bytes, value: Any) -> int:
@@ -180,8 +189,9 @@ class Database:
         if not collection.fields:
             self._add(key, collection)
         is_new = field not in collection.fields
-        old_size = 0 if is_new else _field_size(kind, field, collection.fields[field])
-        self.memory_bytes += _field_size(kind, field, value) - old_size
+        if not is_new:
+            self.memory_bytes -= _field_size(kind, field, collection.fields[field])
+        self.memory_bytes += _field_size(kind, field, value)
         collection.put(field, value)
         if journal := self._journal_for(key):
             journal.put(f"{kind}:{key.decode('latin-1')}", field.decode("latin-1"), msgpack.encode(value))
@@ -190,12 +200,12 @@ class Database:
     def remove(self, kind: Kind, key: bytes, fields: Iterable[bytes]) -> int:
         """Remove fields from a collection and return the number removed. An empty collection is deleted."""
         collection = self.collection(kind, key)
-        found = {field for field in fields if field in collection.fields}
-        for field in found:
+        removed = {field for field in fields if field in collection.fields}
+        for field in removed:
             self._drop_field(kind, key, field, collection.pop(field))
-        if found and not collection.fields:
+        if removed and not collection.fields:
             self.delete(key)
-        return len(found)
+        return len(removed)
 
     def delete(self, key: bytes) -> None:
         """Delete an existing key."""
@@ -206,7 +216,8 @@ class Database:
             for field, content in value.fields.items():
                 self._drop_field(value.kind, key, field, content)
         if journal := self._journal_for(key):
-            journal.drop("expiry" if isinstance(value, Collection) else "string", key.decode("latin-1"))
+            journal_kind = "expiry" if isinstance(value, Collection) else "string"
+            journal.drop(journal_kind, key.decode("latin-1"))
 
     def _drop_field(self, kind: Kind, key: bytes, field: bytes, value: Any) -> None:
         self.memory_bytes -= _field_size(kind, field, value)
@@ -226,21 +237,22 @@ class Database:
 
     # -- Expiry
 
-    def expire(self, key: bytes, at: float) -> None:
+    def expire(self, key: bytes, expires: float) -> None:
         """Set the expiry time of an existing key."""
         value = self.get(key)
         if isinstance(value, bytes):
-            self.set_string(key, value, at)
+            self.set_string(key, value, expires)
             return
-        self._schedule(key, at)
+        self._schedule(key, expires)
         if journal := self._journal_for(key):
-            journal.put("expiry", key.decode("latin-1"), repr(at).encode())
+            journal.put("expiry", key.decode("latin-1"), repr(expires).encode())
 
     def persist(self, key: bytes) -> bool:
         """Remove the expiry time of a key, and return whether it had one."""
         if not self.exists(key) or key not in self.expiries:
             return False
-        if isinstance(value := self.get(key), bytes):
+        value = self.get(key)
+        if isinstance(value, bytes):
             self.set_string(key, value, None)
             return True
         del self.expiries[key]
@@ -248,26 +260,28 @@ class Database:
             journal.drop("expiry", key.decode("latin-1"))
         return True
 
-    def _schedule(self, key: bytes, at: float) -> None:
-        self.expiries[key] = at
-        heapq.heappush(self._expiry_heap, (at, key))
+    def _schedule(self, key: bytes, expires: float) -> None:
+        self.expiries[key] = expires
+        heapq.heappush(self._expiry_heap, (expires, key))
         # Renewing or deleting a key leaves a stale heap entry. Rebuilding the heap occasionally is cheaper than
         # removing the stale entries one by one.
-        if len(self._expiry_heap) > 2 * len(self.expiries) + 1000:
-            self._expiry_heap = sorted((due, each) for each, due in self.expiries.items())
+        if len(self._expiry_heap) > 2 * len(self.expiries) + MAX_STALE_EXPIRIES:
+            self._expiry_heap = sorted((due, name) for name, due in self.expiries.items())
 
     def sweep(self) -> None:
         """Delete a batch of expired keys."""
         for _ in range(SWEEP_BATCH):
             if not self._expiry_heap or self._expiry_heap[0][0] > self.now:
                 return
-            self.exists(heapq.heappop(self._expiry_heap)[1])
+            _, key = heapq.heappop(self._expiry_heap)
+            self.exists(key)  # This deletes the key, unless it has been renewed.
 
     # -- Stream entries
 
     def add_chunk(self, key: bytes, chunk: bytes) -> int:
         """Store the content of a stream entry and return its chunk number. The chunk stays in memory until saved."""
-        number = self._last_chunk = self._last_chunk + 1
+        self._last_chunk += 1
+        number = self._last_chunk
         if journal := self._journal_for(key):
             # Reject the write, or unsaved chunks would accumulate in memory while the disk is full or stalled.
             if journal.last_error or self._saving_chunks >= MAX_UNSAVED_CHUNKS:
@@ -275,9 +289,14 @@ class Database:
 
             def evict(error: str) -> None:
                 self._saving_chunks -= 1
+                if error:
+                    return
                 # Commits are ordered, so the chunks of a commit that failed earlier are now saved too.
-                while not error and (first := next(iter(self._unsaved_chunks), math.inf)) <= number:
-                    self.memory_bytes -= len(self._unsaved_chunks.pop(int(first)))
+                while self._unsaved_chunks:
+                    oldest = next(iter(self._unsaved_chunks))
+                    if oldest > number:
+                        break
+                    self.memory_bytes -= len(self._unsaved_chunks.pop(oldest))
 
             self._saving_chunks += 1
             journal.put_chunk(number, chunk)
@@ -293,4 +312,7 @@ class Database:
 
 
 def _field_size(kind: Kind, field: bytes, value: Any) -> int:
-    return FIELD_BYTES[kind] + len(field) + (len(value) if isinstance(value, bytes) else 0)
+    size = FIELD_BYTES[kind] + len(field)
+    if isinstance(value, bytes):
+        size += len(value)
+    return size

@@ -129,12 +129,17 @@ class Keyspace:
             must_save = durable and database.writes > writes
 
         def finish(error: str) -> None:
-            self._unsaved -= must_save
+            if must_save:
+                self._unsaved -= 1
             for channel, payload in notifications:
                 self.publish(channel, payload)
-            respond(StoreUnavailable(error) if error and must_save else response)
+            if error and must_save:
+                respond(StoreUnavailable(error))
+            else:
+                respond(response)
 
-        self._unsaved += must_save
+        if must_save:
+            self._unsaved += 1
         if durable and self._unsaved and database.journal is not None:
             database.journal.on_saved(finish)
         else:
@@ -163,10 +168,15 @@ class Keyspace:
             self._wall_clock = True
             try:
                 name, *args = to_bytes(command)
-                reply = self._run_script(*args) if name == b"EVALSHA" else self._dispatch(name, args)
+                if name == b"EVALSHA":
+                    reply = self._run_script(*args)
+                else:
+                    reply = self._dispatch(name, args)
             except ReplyError as error:
-                text = str(error).removeprefix("OOM ")
-                raise (StoreUnavailable if text == str(error) else StoreFull)(text) from error
+                text = str(error)
+                if text.startswith("OOM "):
+                    raise StoreFull(text.removeprefix("OOM ")) from error
+                raise StoreUnavailable(text) from error
             except NotImplementedError as error:
                 raise StoreRejected(str(error)) from error
             except (TypeError, ValueError, LookupError, OverflowError) as error:
@@ -188,15 +198,16 @@ class Keyspace:
 
     def _dispatch(self, name: bytes, args: Sequence[bytes]) -> Any:
         name = name.upper()
-        if found := COMMANDS.get(name):
-            function, effect = found
+        if name in COMMANDS:
+            function, effect = COMMANDS[name]
             # Like Redis, check the memory limit only before the first write.
             if effect == "allocates" and not self._has_written:
                 self._check_memory()
-            self._has_written |= effect != "reads"
+            if effect != "reads":
+                self._has_written = True
             return function(self.database, *args)
         if name == b"PUBLISH":
-            channel, payload = (each.decode(errors="replace") for each in args)
+            channel, payload = (arg.decode(errors="replace") for arg in args)
             self._outbox.append((channel, payload))
             return len(self._subscribers.get(channel, ()))
         if name == b"TIME":
@@ -222,7 +233,8 @@ class Keyspace:
             now += epochs.offset
         elif self._wall_clock:
             now = unix_time()
-        return [*(b"%d" % part for part in divmod(round(now * 1e6), 1_000_000)), *extra]
+        seconds, microseconds = divmod(round(now * 1e6), 1_000_000)
+        return [b"%d" % seconds, b"%d" % microseconds, *extra]
 
     def memory(self) -> tuple[int, int]:
         """Return the used memory and the limit, in bytes.
@@ -231,7 +243,8 @@ class Keyspace:
         """
         database = self.database
         used = max(1, database.memory_bytes, database.disk_bytes // DISK_RATIO)
-        return used, 1 if self.full else self.max_memory
+        limit = 1 if self.full else self.max_memory
+        return used, limit
 
     def _check_memory(self) -> None:
         used, limit = self.memory()

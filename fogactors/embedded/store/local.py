@@ -26,7 +26,8 @@ class LocalTransport(Transport):
     Redis clients.
     """
 
-    is_embedded = is_local = True
+    is_embedded = True
+    is_local = True
 
     def __init__(self, keyspace: Keyspace, clock: Clock) -> None:
         super().__init__(clock)

@@ -66,7 +66,8 @@ class LuaSandbox:
             raise ReplyError(f"ERR {error}") from error
 
     def _call(self, name: bytes, *args: Any) -> Any:
-        return self._from_reply(self._dispatch(name, [arg if type(arg) is bytes else _number(arg) for arg in args]))
+        words = [arg if type(arg) is bytes else _number(arg) for arg in args]
+        return self._from_reply(self._dispatch(name, words))
 
     def _protected_call(self, name: bytes, *args: Any) -> Any:
         try:
@@ -78,7 +79,7 @@ class LuaSandbox:
         if isinstance(reply, str):
             return self._table({b"ok": reply.encode()})
         if isinstance(reply, list):
-            return self._table([self._from_reply(each) for each in cast("list[Any]", reply)])
+            return self._table([self._from_reply(item) for item in cast("list[Any]", reply)])
         return False if reply is None else reply
 
     def _to_reply(self, value: Any) -> Any:
@@ -110,11 +111,13 @@ class LuaSandbox:
             if isinstance(value, str):
                 parent[key] = value.encode()
             elif isinstance(value, dict):
-                parent[key] = table = self._table()
-                pending += [(table, name.encode(), each) for name, each in cast("dict[str, Any]", value).items()]
+                table = self._table()
+                parent[key] = table
+                pending += [(table, name.encode(), item) for name, item in cast("dict[str, Any]", value).items()]
             elif isinstance(value, list):
-                parent[key] = table = self._table()
-                pending += [(table, index, each) for index, each in enumerate(cast("list[Any]", value), 1)]
+                table = self._table()
+                parent[key] = table
+                pending += [(table, index, item) for index, item in enumerate(cast("list[Any]", value), 1)]
             else:
                 parent[key] = _JSON_NULL if value is None else value
         return root[1]

@@ -37,6 +37,7 @@ from fogactors.util.latency import RoundTrip
 REPLY_TIMEOUT_S: Final = 5.0
 RESTART_INTERVAL_S: Final = 0.1
 """The minimum time between timeout restarts. Each restart updates every pending request, and there can be thousands."""
+_RECEIVE_BYTES: Final = 65_536
 
 
 class RemoteTransport(Transport):
@@ -159,7 +160,8 @@ class _StoreClientProtocol(asyncio.Protocol):
         return self.send(request.id, data)
 
     def update_subscriptions(self) -> asyncio.Future[StoreReply]:
-        return self.request([], durable=False, channels=[each for inbox in self.inboxes for each in inbox.channels])
+        channels = [channel for inbox in self.inboxes for channel in inbox.channels]
+        return self.request([], durable=False, channels=channels)
 
     def send(self, request_id: int, data: bytes) -> asyncio.Future[StoreReply]:
         future: asyncio.Future[StoreReply] = self._loop.create_future()
@@ -263,7 +265,8 @@ def _exchange(sock: socket.socket, request: bytes) -> StoreReply:
     sock.sendall(request)
     buffer = bytearray()
     while (body := pop_frame(buffer)) is None:
-        if not (data := sock.recv(65_536)):
+        data = sock.recv(_RECEIVE_BYTES)
+        if not data:
             raise ConnectionError("the connection was closed")
         buffer += data
     return cast("StoreReply", decode_reply(body))
@@ -274,12 +277,16 @@ def _login(hosts: Hosts) -> bytes:
 
 
 def _values(operation: str, reply: StoreReply, *, is_lost: bool = False) -> list[Any]:
+    if not reply.error and not reply.is_full:
+        return reply.values
+    text = f"{operation}: {reply.error}"
     if reply.is_full:
-        raise StoreFull(f"{operation}: {reply.error}")
-    if reply.error:
-        kind = StoreRejected if reply.is_rejected else StoreUnreachable if is_lost else StoreUnavailable
-        raise kind(f"{operation}: {reply.error}")
-    return reply.values
+        raise StoreFull(text)
+    if reply.is_rejected:
+        raise StoreRejected(text)
+    if is_lost:
+        raise StoreUnreachable(text)
+    raise StoreUnavailable(text)
 
 
 def _unreachable(operation: str, error: Exception) -> StoreUnreachable:

@@ -72,9 +72,8 @@ def site_accounts(keyspace: Keyspace) -> Generator[SiteAccounts]:
 
     def update() -> None:
         with suppress(StoreError):
-            accounts.update(
-                {name: it.password_sha256 for name, it in decode_sites(keyspace.execute("HGETALL", SITES)).items()}
-            )
+            sites = decode_sites(keyspace.execute("HGETALL", SITES))
+            accounts.update({name: site.password_sha256 for name, site in sites.items()})
 
     def changed(*_: str) -> None:
         loop.call_soon(update)  # The keyspace may be in the middle of a transaction.
@@ -125,19 +124,22 @@ class StoreServerProtocol(asyncio.Protocol):
         while self._is_logged_in and not self._is_paused and not self._transport.is_closing():
             if int.from_bytes(self._buffer[:4]) > MAX_REQUEST_BYTES:
                 self._transport.abort()
-            elif (body := pop_frame(self._buffer)) is not None:
-                self._handle(body)
-            else:
                 break
+            body = pop_frame(self._buffer)
+            if body is None:
+                break
+            self._handle(body)
 
     def _log_in(self) -> None:
         header = self._buffer[: len(HEADER)]
         rest = self._buffer[len(HEADER) :]
         if not HEADER.startswith(header):
             self._reject("unknown store protocol; run the same version of fogactors in `fogactors up` and its clients")
-        elif (password := pop_frame(rest)) is None:
             return
-        elif hmac.compare_digest(password, self._password):
+        password = pop_frame(rest)
+        if password is None:
+            return
+        if hmac.compare_digest(password, self._password):
             self._is_logged_in = True
             self._buffer = rest
             self._on_login()

@@ -29,7 +29,7 @@ from fogactors.embedded.broker.server.messages import header_of, read_message
 from fogactors.errors import AccessRefused, BusError, QueueFull, QueueMissing, TopologyMismatch, Unroutable
 from fogactors.wire.definitions import policy_from_arguments
 from fogactors.wire.sites import ingress, reply_queue, site_login
-from fogactors.wire.topology import Binding, Exchange, Policy, Queue, Topology
+from fogactors.wire.topology import Binding, Exchange, Policy, Queue, QueueType, Topology
 
 if TYPE_CHECKING:
     from fogactors.embedded.broker.server.connection import ServerConnection
@@ -42,6 +42,7 @@ DELIVERY_BATCH: Final = 100
 """The maximum number of deliveries to a `no_ack` consumer per event loop iteration."""
 READ_S: Final = 0.002
 """The polling interval while `basic.get` waits for a message to be read from disk."""
+_REPLY_TEXT_MAX: Final = 255
 
 F = TypeVar("F", bound=Frame)
 
@@ -62,6 +63,11 @@ _CancelOk: Final = _unchecked(commands.Basic.CancelOk)
 _GetOk: Final = _unchecked(commands.Basic.GetOk)
 _Return: Final = _unchecked(commands.Basic.Return)
 _DeclareOk: Final = _unchecked(commands.Queue.DeclareOk)
+
+
+def reply_text(text: str) -> str:
+    """Truncate an error message to the size of an AMQP short string."""
+    return text.encode()[:_REPLY_TEXT_MAX].decode(errors="ignore")
 
 
 class ProtocolError(Exception):
@@ -86,6 +92,7 @@ class ServerChannel:
         self._number = number
         self._is_closing = False
         self._is_closed = False
+
         self._prefetch = UNLIMITED
         self._tags = count(1)
         self._consumers: dict[str, MemoryConsumer] = {}
@@ -93,6 +100,7 @@ class ServerChannel:
         """All subscriptions, including cancelled ones that still have unsettled deliveries."""
         self._unsettled: dict[int, MemoryDelivery] = {}
         self._last_tag = 0
+
         self._transaction: list[Callable[[], bool | None]] | None = None
         """The publishes and settlements that await a commit, or `None` if the channel is not transactional."""
         self._confirms = False
@@ -102,6 +110,7 @@ class ServerChannel:
         self._confirmed = 0
         self._journaled = 0
         """The sequence number of the last published message that was added to the journal."""
+
         # These fields hold the message that is currently being received.
         self._publishing: tuple[str, str, bool] | None = None
         self._header = b""
@@ -127,8 +136,7 @@ class ServerChannel:
             if self._is_closed:  # The client closed the channel in the meantime.
                 return
             self._is_closed = True
-            text = rejected.text.encode()[:255].decode(errors="ignore")
-            self.send(commands.Channel.Close(rejected.code, text, 0, 0))
+            self.send(commands.Channel.Close(rejected.code, reply_text(rejected.text), 0, 0))
 
         self._when_saved(terminate)
 
@@ -140,7 +148,8 @@ class ServerChannel:
 
     def _when_saved(self, callback: Callable[[str], None], *, sync: bool = True) -> None:
         """Call `callback` once all earlier publishes are saved. If saving fails, it receives the error message."""
-        if (journal := self._broker.journal) is None:
+        journal = self._broker.journal
+        if journal is None:
             callback("")
         else:
             journal.on_saved(callback, sync=sync)
@@ -148,36 +157,34 @@ class ServerChannel:
     def close(self) -> None:
         """Stop the consumers and requeue all unsettled messages."""
         self._unsettled.clear()
-        for each in (*self._subscriptions,):
-            each.stop()
-        for each in (*self._subscriptions,):
-            each.terminate()
+        for subscription in tuple(self._subscriptions):
+            subscription.stop()
+        for subscription in tuple(self._subscriptions):
+            subscription.terminate()
         self._subscriptions.clear()
         self._consumers.clear()
 
     # -- incoming frames
 
     def on_method(self, payload: bytes) -> None:
-        if not self._is_closing:
-            if self._publishing is not None:
-                raise ProtocolError(505, "UNEXPECTED_FRAME - received a method before the message content was complete")
-            # Publishes and acks take a fast path, because they are by far the most frequent methods.
-            if payload.startswith(_PUBLISH):
-                self._publishing = read_publish(payload)
-                return None
-            if payload.startswith(_ACK):
-                tag, multiple = TAG_AND_FLAG.unpack_from(payload, 4)
-                return self._settle(tag, Settlement.ACK, multiple=bool(multiple))
-        method = read_method(payload)
         if self._is_closing:
-            if isinstance(method, commands.Channel.Close) and self._is_closed:  # Both sides closed simultaneously.
-                self.send(commands.Channel.CloseOk())
-            elif isinstance(method, commands.Channel.Close):
-                self._close_by_client()
-            elif isinstance(method, commands.Channel.CloseOk):
-                self._connection.remove(self._number)
-            return None
-        if (site := self._connection.site) and not _is_allowed(site, method):
+            self._handle_while_closing(read_method(payload))
+            return
+        if self._publishing is not None:
+            raise ProtocolError(505, "UNEXPECTED_FRAME - received a method before the message content was complete")
+
+        # Publishes and acks take a fast path, because they are by far the most frequent methods.
+        if payload.startswith(_PUBLISH):
+            self._publishing = read_publish(payload)
+            return
+        if payload.startswith(_ACK):
+            tag, multiple = TAG_AND_FLAG.unpack_from(payload, len(_ACK))
+            self._settle(tag, Settlement.ACK, multiple=bool(multiple))
+            return
+
+        method = read_method(payload)
+        site = self._connection.site
+        if site and not _is_allowed(site, method):
             raise ProtocolError(403, f"ACCESS_REFUSED - {method.name} is not permitted for user '{site_login(site)}'")
         try:
             self._handle(method)
@@ -190,12 +197,21 @@ class ServerChannel:
         except BusError as error:
             raise ProtocolError(540, f"NOT_IMPLEMENTED - {error}") from error
 
+    def _handle_while_closing(self, method: Frame) -> None:
+        if isinstance(method, commands.Channel.Close) and self._is_closed:  # Both sides closed simultaneously.
+            self.send(commands.Channel.CloseOk())
+        elif isinstance(method, commands.Channel.Close):
+            self._close_by_client()
+        elif isinstance(method, commands.Channel.CloseOk):
+            self._connection.remove(self._number)
+
     def on_header(self, payload: bytes) -> None:
         if self._is_closing:
             return
         if self._publishing is None:
             raise ProtocolError(505, "UNEXPECTED_FRAME - received a content header without basic.publish")
-        self._header, self._missing = payload, read_body_size(payload)
+        self._header = payload
+        self._missing = read_body_size(payload)
         if self._missing > BODY_MAX:
             raise ProtocolError(
                 406, f"PRECONDITION_FAILED - message size {self._missing} is larger than configured max size {BODY_MAX}"
@@ -217,26 +233,31 @@ class ServerChannel:
 
     def _publish(self, body: bytes) -> bool:
         """Publish the received message. Return false if a full queue rejected it."""
-        exchange, key, mandatory = publishing = cast("tuple[str, str, bool]", self._publishing)
+        publishing = cast("tuple[str, str, bool]", self._publishing)
+        exchange, key, mandatory = publishing
         header = self._header
         self._publishing = None
         self._parts.clear()
-        if (site := self._connection.site) and exchange != ingress(site):
+
+        site = self._connection.site
+        if site and exchange != ingress(site):
             raise ProtocolError(403, f"ACCESS_REFUSED - write access to exchange '{exchange}' refused")
         if exchange and self._exchange(exchange).is_internal:
             raise ProtocolError(403, f"ACCESS_REFUSED - cannot publish to internal exchange '{exchange}' in vhost '/'")
         if self._transaction is not None:
             self._transaction.append(partial(self._retry_publish, publishing, header, body))
             return True
+
         try:
             message = read_message(header, body)
         except ValueError as error:
             raise ProtocolError(406, f"PRECONDITION_FAILED - invalid expiration: {error}") from error
         if site and message.user_id not in (None, site_login(site)):
             raise ProtocolError(406, "PRECONDITION_FAILED - the user_id property differs from the authenticated user")
+
         journal = self._broker.journal
         taken = True
-        last_id = journal and journal.last_id
+        last_id = None if journal is None else journal.last_id
         try:
             self._broker.publish(exchange, key, message, mandatory=mandatory)
         except Unroutable:
@@ -244,6 +265,7 @@ class ServerChannel:
             self._write_content(header, body)
         except QueueFull:
             taken = False
+
         if self._confirms:
             self._published += 1
             if journal and journal.last_id != last_id:
@@ -263,7 +285,8 @@ class ServerChannel:
         """Apply the publishes and settlements in the transaction. The journal saves them atomically."""
         work = self._transaction or []
         self._transaction = None
-        if False in [each() for each in work]:
+        outcomes = [operation() for operation in work]
+        if False in outcomes:
             raise ProtocolError(406, "PRECONDITION_FAILED - partial tx completion")
         self._transaction = []
 
@@ -285,7 +308,10 @@ class ServerChannel:
         if self._is_closed or upto <= self._confirmed:
             return
         self._confirmed = upto
-        self.send(commands.Basic.Nack(upto, multiple=True) if error else commands.Basic.Ack(upto, multiple=True))
+        if error:
+            self.send(commands.Basic.Nack(upto, multiple=True))
+        else:
+            self.send(commands.Basic.Ack(upto, multiple=True))
 
     def _write_content(self, header: bytes, body: bytes, method: bytes = b"") -> None:
         frames = method + frame_of(HEADER, self._number, header)
@@ -301,9 +327,10 @@ class ServerChannel:
         if tag in self._consumers:
             raise ProtocolError(530, f"NOT_ALLOWED - attempt to reuse consumer tag '{tag}'")
         queue = broker.queue(name, link)
-        alone = queue.exclusive_consumer
-        if (alone is not None and alone.active) or (method.exclusive and queue.info().consumers):
+        has_exclusive_consumer = queue.exclusive_consumer is not None and queue.exclusive_consumer.active
+        if has_exclusive_consumer or (method.exclusive and queue.info().consumers):
             raise ProtocolError(403, f"ACCESS_REFUSED - queue '{name}' in vhost '/' in exclusive use")
+
         arguments = cast("dict[str, Any]", method.arguments or {})
         offset = _offset(arguments.get("x-stream-offset")) if queue.is_stream else None
         self._reply(method, _ConsumeOk(tag))  # The reply must precede the first delivery.
@@ -354,22 +381,25 @@ class ServerChannel:
         except QueueMissing:  # The queue was deleted in the meantime.
             self.send(commands.Basic.GetEmpty())
 
-    def _get(self, method: commands.Basic.Get) -> object:
+    def _get(self, method: commands.Basic.Get) -> None:
         name = method.queue or ""
         delivery = self._broker.get(self._connection.link, name)
-        if delivery is None and self._broker.queue(name).is_reading:
-            return self._connection.loop.call_later(READ_S, self._retry_get, method)
         if delivery is None:
-            return self.send(commands.Basic.GetEmpty())
+            if self._broker.queue(name).is_reading:
+                self._connection.loop.call_later(READ_S, self._retry_get, method)
+            else:
+                self.send(commands.Basic.GetEmpty())
+            return
+
         self._subscriptions.add(delivery.subscription)
         tag = self._hold(delivery, no_ack=bool(method.no_ack))
         ready = self._broker.queue(name).info().ready
         self.send(_GetOk(tag, delivery.redelivered, delivery.exchange, delivery.routing_key, ready))
-        return self._write_content(header_of(delivery), delivery.body)
+        self._write_content(header_of(delivery), delivery.body)
 
     def _settle(self, tag: int, outcome: Settlement, *, multiple: bool = False) -> None:
         if multiple:
-            tags = list(takewhile(lambda each: not tag or each <= tag, self._unsettled))
+            tags = list(takewhile(lambda unsettled: not tag or unsettled <= tag, self._unsettled))
         else:
             tags = [tag] if tag in self._unsettled else []
         if not tags and tag:
@@ -380,8 +410,9 @@ class ServerChannel:
             self._transaction.append(partial(self._settle_all, tags, outcome))
 
     def _settle_all(self, tags: Iterable[int], outcome: Settlement) -> None:
-        for each in tags:
-            if (delivery := self._unsettled.pop(each, None)) is not None:
+        for tag in tags:
+            delivery = self._unsettled.pop(tag, None)
+            if delivery is not None:
                 self._settle_delivery(delivery, outcome)
 
     def _settle_delivery(self, delivery: MemoryDelivery, outcome: Settlement) -> None:
@@ -396,18 +427,30 @@ class ServerChannel:
     # -- other methods
 
     def _handle(self, method: Frame) -> None:
-        broker = self._broker
-        link = self._connection.link
+        """Dispatch a method by its AMQP class."""
+        match method.name.partition(".")[0]:
+            case "Basic":
+                self._handle_basic(method)
+            case "Exchange":
+                self._handle_exchange(method)
+            case "Queue":
+                self._handle_queue(method)
+            case _:
+                self._handle_channel(method)
+
+    def _handle_basic(self, method: Frame) -> None:
         match method:
             case commands.Basic.Nack():
                 outcome = Settlement.RELEASE if method.requeue else Settlement.REJECT
                 self._settle(method.delivery_tag, outcome, multiple=method.multiple)
             case commands.Basic.Reject():
-                self._settle(method.delivery_tag or 0, Settlement.REQUEUE if method.requeue else Settlement.REJECT)
+                outcome = Settlement.REQUEUE if method.requeue else Settlement.REJECT
+                self._settle(method.delivery_tag or 0, outcome)
             case commands.Basic.Consume():
                 self._consume(method)
             case commands.Basic.Cancel():
-                if (subscription := self._consumers.pop(method.consumer_tag or "", None)) is not None:
+                subscription = self._consumers.pop(method.consumer_tag or "", None)
+                if subscription is not None:
                     subscription.stop()
                     self._remove_if_closed(subscription)
                 self._reply(method, _CancelOk(method.consumer_tag))
@@ -421,6 +464,12 @@ class ServerChannel:
                 self._settle_all(tuple(self._unsettled), Settlement.REQUEUE)  # This bypasses any open transaction.
                 if isinstance(method, commands.Basic.Recover):
                     self.send(commands.Basic.RecoverOk())
+            case _:
+                raise _not_implemented(method)
+
+    def _handle_channel(self, method: Frame) -> None:
+        """Handle the methods that close the channel or change its mode, including transactions and confirms."""
+        match method:
             case commands.Channel.Flow(active=True):
                 self.send(commands.Channel.FlowOk(active=True))
             case commands.Tx.Select():
@@ -443,6 +492,11 @@ class ServerChannel:
             case commands.Channel.Close():
                 self.close()
                 self._close_by_client()
+            case _:
+                raise _not_implemented(method)
+
+    def _handle_exchange(self, method: Frame) -> None:
+        match method:
             case commands.Exchange.Declare():
                 self._declare_exchange(method)
             case commands.Exchange.Delete():
@@ -450,28 +504,33 @@ class ServerChannel:
             case commands.Exchange.Bind():
                 self._exchange(method.source or "")
                 self._exchange(method.destination or "")
-                broker.declare(Topology(bindings=(self._binding(method),)))
+                self._broker.declare(Topology(bindings=(self._binding(method),)))
                 self._reply(method, commands.Exchange.BindOk())
             case commands.Exchange.Unbind():
-                broker.unbind(self._binding(method))
+                self._broker.unbind(self._binding(method))
                 self._reply(method, commands.Exchange.UnbindOk())
+            case _:
+                raise _not_implemented(method)
+
+    def _handle_queue(self, method: Frame) -> None:
+        match method:
             case commands.Queue.Declare():
                 self._declare_queue(method)
             case commands.Queue.Bind():
-                broker.queue(method.queue or "", link)
+                self._broker.queue(method.queue or "", self._connection.link)
                 self._exchange(method.exchange or "")
-                broker.declare(Topology(bindings=(self._binding(method),)))
+                self._broker.declare(Topology(bindings=(self._binding(method),)))
                 self._reply(method, commands.Queue.BindOk())
             case commands.Queue.Unbind():
-                broker.unbind(self._binding(method))
+                self._broker.unbind(self._binding(method))
                 self.send(commands.Queue.UnbindOk())
             case commands.Queue.Purge():
-                purged = broker.queue(method.queue or "", link).purge()
+                purged = self._broker.queue(method.queue or "", self._connection.link).purge()
                 self._reply(method, commands.Queue.PurgeOk(purged))
             case commands.Queue.Delete():
                 self._delete_queue(method)
             case _:
-                raise ProtocolError(540, f"NOT_IMPLEMENTED - {method.name}")
+                raise _not_implemented(method)
 
     def _exchange(self, name: str) -> Router:
         if not name:
@@ -485,7 +544,12 @@ class ServerChannel:
         self, method: commands.Queue.Bind | commands.Queue.Unbind | commands.Exchange.Bind | commands.Exchange.Unbind
     ) -> Binding:
         to_exchange = isinstance(method, commands.Exchange.Bind | commands.Exchange.Unbind)
-        source, target = (method.source, method.destination) if to_exchange else (method.exchange, method.queue)
+        if to_exchange:
+            source = method.source
+            target = method.destination
+        else:
+            source = method.exchange
+            target = method.queue
         key = method.routing_key or ""
         exchange = self._broker.exchange(source or "")
         if exchange is not None and exchange.type == "headers":
@@ -536,7 +600,7 @@ class ServerChannel:
             with suppress(QueueMissing):
                 if broker.queue(name, link).exclusive_to is not None:
                     raise AccessRefused(f"queue {name!r} already exists as an exclusive queue")
-            kind: Literal["quorum", "stream"] = "stream" if arguments.get("x-queue-type") == "stream" else "quorum"
+            kind: QueueType = "stream" if arguments.get("x-queue-type") == "stream" else "quorum"
             if kind == "stream" and method.auto_delete:
                 raise ProtocolError(406, "PRECONDITION_FAILED - invalid property 'auto-delete' for a stream")
             queue = Queue(name, kind, _policy(arguments))
@@ -558,6 +622,10 @@ class ServerChannel:
             self._broker.delete_queue(info.name)
             count = info.ready
         self._reply(method, commands.Queue.DeleteOk(count))
+
+
+def _not_implemented(method: Frame) -> ProtocolError:
+    return ProtocolError(540, f"NOT_IMPLEMENTED - {method.name}")
 
 
 def _is_allowed(site: str, method: Frame) -> bool:

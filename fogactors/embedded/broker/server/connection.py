@@ -31,7 +31,7 @@ from fogactors.bus.base import BusStats
 from fogactors.core.timers import resolve
 from fogactors.embedded.broker.broker import MemoryBroker
 from fogactors.embedded.broker.channel import MemoryConnection as BrokerConnection
-from fogactors.embedded.broker.server.channel import ProtocolError, ServerChannel
+from fogactors.embedded.broker.server.channel import ProtocolError, ServerChannel, reply_text
 from fogactors.errors import BusError
 from fogactors.util.listener import Alternatives, Listener, bind
 from fogactors.wire.sites import SITE_LOGIN_PREFIX
@@ -71,7 +71,7 @@ class SiteAccounts:
 
     def __init__(self) -> None:
         self._hashes: Mapping[str, str] = {}
-        self.connections = WeakKeyDictionary["ServerConnection", tuple[str, str]]()
+        self.connections: WeakKeyDictionary[ServerConnection, tuple[str, str]] = WeakKeyDictionary()
 
     def update(self, hashes: Mapping[str, str]) -> None:
         """Set the SHA-256 hash of each site's password, and disconnect the sites whose passwords are now invalid."""
@@ -125,12 +125,13 @@ async def serve(
             async with listener.accepting(sock):
                 yield sock.getsockname()[:2]
     finally:
-        for each in tuple(connections):
-            each.fail(320, "CONNECTION_FORCED - the broker is shutting down")
-        if closing := [each.closed for each in connections]:
+        for connection in tuple(connections):
+            connection.fail(320, "CONNECTION_FORCED - the broker is shutting down")
+        closing = [connection.closed for connection in connections]
+        if closing:
             await asyncio.wait(closing, timeout=CLOSE_S)
-        for each in tuple(connections):
-            each.abort()
+        for connection in tuple(connections):
+            connection.abort()
 
 
 class ServerConnection(asyncio.Protocol):
@@ -150,32 +151,35 @@ class ServerConnection(asyncio.Protocol):
     ) -> None:
         self.site = ""
         """The name of the edge site that has logged in, or an empty string for a client with full access."""
-        self._sites = sites or SiteAccounts()
         self.loop = asyncio.get_running_loop()
         self.broker = broker
         self.link: BrokerConnection
         """The connection to the embedded broker. It is set after login."""
         self.closed: asyncio.Future[None] = self.loop.create_future()
-        self._password = password
+        self.frame_max = FRAME_MAX
         self._connections = connections
+        self._channels: dict[int, ServerChannel] = {}
+        self._is_closing = False
+
+        self._password = password
+        self._sites = sites or SiteAccounts()
         self._on_login = on_login
-        self._transport: asyncio.Transport
         self._greeting = b""
         self._is_greeted = False
         self._is_logged_in = False
         self._name = "client"
+
+        self._transport: asyncio.Transport
         self._reader = FrameReader()
         self._reader.frame_max = FRAME_MIN
-        self._channels: dict[int, ServerChannel] = {}
         self._unwritten: list[bytes] = []
         self._unwritten_bytes = 0
         self._is_unread = False
-        self._is_closing = False
+
         self._silent_ticks = 0
         self._timer: asyncio.TimerHandle | None = None
         self._heartbeat_s = 0
         self._watch: asyncio.Task[None] | None = None
-        self.frame_max = FRAME_MAX
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._connections.add(self)
@@ -203,9 +207,11 @@ class ServerConnection(asyncio.Protocol):
                 self._transport.write(PROTOCOL_HEADER)  # Tell the client which protocol the server supports.
                 self._transport.close()
                 return
-            self._is_greeted, data = True, self._greeting[len(PROTOCOL_HEADER) :]
+            self._is_greeted = True
+            data = self._greeting[len(PROTOCOL_HEADER) :]
             properties: Any = {"product": "fogactors", "version": "4.3.0", "capabilities": CAPABILITIES}
             self.send(0, commands.Connection.Start(0, 9, properties, "PLAIN", "en_US"))
+
         used: dict[ServerChannel, None] = {}
         try:
             for kind, number, payload in self._reader.feed(data):
@@ -228,14 +234,8 @@ class ServerConnection(asyncio.Protocol):
     def _on_frame(self, kind: int, number: int, payload: bytes, used: dict[ServerChannel, None]) -> None:
         channel = self._channels.get(number)
         if channel is None:
-            method = read_method(payload) if kind == METHOD else None
-            if not isinstance(method, commands.Channel.Open):
-                raise ProtocolError(504, f"CHANNEL_ERROR - expected 'channel.open' on channel {number}")
-            if (opened := len(self._channels)) >= (limit := SITE_CHANNELS if self.site else CHANNEL_MAX):
-                text = f"number of channels opened ({opened}) has reached the negotiated channel_max ({limit})"
-                raise ProtocolError(530, f"NOT_ALLOWED - {text}")
-            self._channels[number] = ServerChannel(self, number)
-            return self.send(number, commands.Channel.OpenOk())
+            self._open_channel(kind, number, payload)
+            return
         used[channel] = None
         try:
             if kind == METHOD:
@@ -248,7 +248,17 @@ class ServerConnection(asyncio.Protocol):
             if rejected.closes_connection:
                 raise
             channel.fail(rejected)
-        return None
+
+    def _open_channel(self, kind: int, number: int, payload: bytes) -> None:
+        if kind != METHOD or not isinstance(read_method(payload), commands.Channel.Open):
+            raise ProtocolError(504, f"CHANNEL_ERROR - expected 'channel.open' on channel {number}")
+        opened = len(self._channels)
+        limit = SITE_CHANNELS if self.site else CHANNEL_MAX
+        if opened >= limit:
+            text = f"number of channels opened ({opened}) has reached the negotiated channel_max ({limit})"
+            raise ProtocolError(530, f"NOT_ALLOWED - {text}")
+        self._channels[number] = ServerChannel(self, number)
+        self.send(number, commands.Channel.OpenOk())
 
     def remove(self, number: int) -> None:
         self._channels.pop(number, None)
@@ -281,16 +291,17 @@ class ServerConnection(asyncio.Protocol):
             return
         if (kind, number, int.from_bytes(payload[:4])) != (METHOD, 0, commands.Connection.StartOk.index):
             raise ProtocolError(503, "COMMAND_INVALID - expected 'connection.start-ok'")
+
         # Skip the client properties until the password is verified, because an attacker could make them slow to decode.
         credentials = payload[8 + int.from_bytes(payload[4:8]) :]
         start = commands.Connection.StartOk()
         start.unmarshal(bytes(4) + credentials)
         *_, user, password = f"\0{start.response!s}".split("\0")
         self.site = self._sites.log_in(self, user, password)
-        if start.mechanism != "PLAIN" or not (
-            self.site or hmac.compare_digest(password.encode(), self._password.encode())
-        ):
+        is_authenticated = self.site or hmac.compare_digest(password.encode(), self._password.encode())
+        if start.mechanism != "PLAIN" or not is_authenticated:
             raise ProtocolError(403, "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN")
+
         start.unmarshal(payload[4:])
         client = start.client_properties or {}
         self._name = str(client.get("connection_name") or "client")
@@ -299,6 +310,7 @@ class ServerConnection(asyncio.Protocol):
             # Reject incompatible workers. They cannot use the store, so every task that they consume would fail.
             text = "this client needs the same fogactors version as `fogactors up`"
             raise ProtocolError(540, f"NOT_IMPLEMENTED - {text}")
+
         self._is_logged_in = True
         self._reader.frame_max = FRAME_MAX
         self._timer = self.loop.call_later(OPEN_S, self.abort)
@@ -329,11 +341,11 @@ class ServerConnection(asyncio.Protocol):
     def _heartbeat_tick(self) -> None:
         """Send a heartbeat, or abort the connection if the client is unresponsive."""
         if self._silent_ticks >= SILENT_TICKS:
-            return self.abort()
+            self.abort()
+            return
         self._silent_ticks += 1
         self.write(HEARTBEAT)
         self._timer = self.loop.call_later(self._heartbeat_s / 2, self._heartbeat_tick)
-        return None
 
     # -- writing and closing
 
@@ -373,7 +385,7 @@ class ServerConnection(asyncio.Protocol):
         if not self._is_closing:
             self._is_closing = True
             self._release()
-            self.send(0, commands.Connection.Close(code, text.encode()[:255].decode(errors="ignore"), 0, 0))
+            self.send(0, commands.Connection.Close(code, reply_text(text), 0, 0))
             self.loop.call_later(CLOSE_S, self.abort)
 
     def abort(self) -> None:

@@ -15,6 +15,8 @@ _CONTENT: Final = Struct(">HHQ")
 """The start of a content header: class ID, weight (unused) and body size. The properties follow."""
 
 _FLAGS: Final = commands.Basic.Properties.flags
+_TRANSIENT: Final = 1
+_PERSISTENT: Final = 2
 
 
 def read_message(header: bytes, body: bytes) -> WireMessage:
@@ -30,7 +32,7 @@ def read_message(header: bytes, body: bytes) -> WireMessage:
         reply_to=properties.get("reply_to"),
         priority=properties.get("priority"),
         expiration=None if expiration is None else int(expiration) / 1000,
-        persistent=properties.get("delivery_mode") == 2,
+        persistent=properties.get("delivery_mode") == _PERSISTENT,
         user_id=properties.get("user_id"),
         header=header,
     )
@@ -50,19 +52,19 @@ def _with_headers(header: bytes, added: dict[str, Any]) -> bytes:
     """Add entries to the `headers` table, leaving everything else exactly as the publisher encoded it."""
     start = _CONTENT.size
     flags = int.from_bytes(header[start : start + 2])
-    at = start + 2
+    offset = start + 2
     for before in (_FLAGS["content_type"], _FLAGS["content_encoding"]):
         if flags & before:
-            at += 1 + header[at]
+            offset += 1 + header[offset]
     table = b""
-    rest = header[at:]
+    rest = header[offset:]
     if flags & _FLAGS["headers"]:
         size = int.from_bytes(rest[:4])
         table = rest[4 : 4 + size]
         rest = rest[4 + size :]
     table += encode.field_table(added)[4:]
     flags |= _FLAGS["headers"]
-    return header[:start] + flags.to_bytes(2) + header[start + 2 : at] + len(table).to_bytes(4) + table + rest
+    return header[:start] + flags.to_bytes(2) + header[start + 2 : offset] + len(table).to_bytes(4) + table + rest
 
 
 def _added(delivery: MemoryDelivery) -> dict[str, Any]:
@@ -74,15 +76,16 @@ def _added(delivery: MemoryDelivery) -> dict[str, Any]:
     if deaths := delivery.stored.deaths:
         entries: list[dict[str, Any]] = [
             {
-                "queue": each.queue,
-                "reason": each.reason,
-                "count": each.count,
-                "exchange": each.exchange,
-                "routing-keys": [each.key],
+                "queue": death.queue,
+                "reason": death.reason,
+                "count": death.count,
+                "exchange": death.exchange,
+                "routing-keys": [death.key],
             }
-            for each in deaths
+            for death in deaths
         ]
-        if (expiration := delivery.stored.message.expiration) is not None:
+        expiration = delivery.stored.message.expiration
+        if expiration is not None:
             entries[-1]["original-expiration"] = str(round(expiration * 1000))
         headers["x-death"] = entries
     return headers
@@ -91,13 +94,15 @@ def _added(delivery: MemoryDelivery) -> dict[str, Any]:
 def _own_properties(delivery: MemoryDelivery) -> commands.Basic.Properties:
     """Return the properties of a message that this process has published."""
     message = delivery.stored.message
+    correlation_id = message.correlation_id if fits_property(message.correlation_id or "") else None
+    expiration = None if message.expiration is None else str(int(message.expiration * 1000))
     return commands.Basic.Properties(
         content_type=message.content_type,
-        delivery_mode=2 if message.persistent else 1,
+        delivery_mode=_PERSISTENT if message.persistent else _TRANSIENT,
         priority=message.priority,
-        correlation_id=message.correlation_id if fits_property(message.correlation_id or "") else None,
+        correlation_id=correlation_id,
         reply_to=message.reply_to,
-        expiration=None if message.expiration is None else str(int(message.expiration * 1000)),
+        expiration=expiration,
         message_id=delivery.message_id,
         message_type=message.type,
         user_id=message.user_id,
