@@ -113,7 +113,8 @@ class ActorContext(Generic[M]):
         """
         delay_s = to_seconds(delay_s)
         timer = self.system.timers.call_at(self.now() + delay_s, lambda: self._put(message))
-        self._timers = [*(each for each in self._timers if each.pending), timer]
+        self._timers = [earlier for earlier in self._timers if earlier.pending]
+        self._timers.append(timer)
         return timer
 
     def send_every(self, period_s: Duration, message: M) -> Timer:

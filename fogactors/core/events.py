@@ -1,6 +1,6 @@
 """Immutable events that describe what happens in a supervision tree.
 
-The `core` package does not write logs. Instead, the `observe` package derives log lines and metrics from these events.
+The `core` package does not write logs. Instead, the `runtime.observe` package derives log lines and metrics from these events.
 Each event's `level` attribute is its log level.
 """
 
@@ -32,7 +32,9 @@ class Exit(Struct, frozen=True):
         return self.kind in ("failed", "killed")
 
     def __str__(self) -> str:
-        return f"failed: {type(self.error).__name__}: {self.error}" if self.error is not None else self.kind
+        if self.error is None:
+            return self.kind
+        return f"failed: {type(self.error).__name__}: {self.error}"
 
 
 class ActorEvent(Struct, frozen=True, kw_only=True):
@@ -190,7 +192,7 @@ class Events:
     def __init__(self) -> None:
         self._subscribers: dict[Callable[[object], None], Callable[[type], bool]] = {}
         # Cache the subscribers for each event type. There are only a few types, and events are emitted frequently.
-        self._of_type: dict[type, tuple[Callable[[object], None], ...]] = {}
+        self._subscribers_by_type: dict[type, tuple[Callable[[object], None], ...]] = {}
 
     def subscribe(
         self, subscriber: Callable[[object], None], wants: Callable[[type], bool] = lambda _: True
@@ -206,12 +208,12 @@ class Events:
             A function that cancels the subscription.
         """
         self._subscribers[subscriber] = wants
-        self._of_type.clear()
+        self._subscribers_by_type.clear()
         return lambda: self._remove(subscriber)
 
     def _remove(self, subscriber: Callable[[object], None]) -> None:
         self._subscribers.pop(subscriber, None)
-        self._of_type.clear()
+        self._subscribers_by_type.clear()
 
     def emit(self, event: object) -> None:
         """Deliver an event to every subscriber whose filter accepts its type.
@@ -220,10 +222,10 @@ class Events:
             event: The event, which can be any object.
         """
         kind = type(event)
-        subscribers = self._of_type.get(kind)
+        subscribers = self._subscribers_by_type.get(kind)
         if subscribers is None:
-            subscribers = tuple(each for each, wants in self._subscribers.items() if wants(kind))
-            self._of_type[kind] = subscribers
+            subscribers = tuple(subscriber for subscriber, wants in self._subscribers.items() if wants(kind))
+            self._subscribers_by_type[kind] = subscribers
         for subscriber in subscribers:
             try:
                 subscriber(event)

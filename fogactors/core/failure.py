@@ -24,7 +24,8 @@ def failure_of(error: BaseException) -> BaseException | None:
     if isinstance(error, GeneratorExit):
         # `close()` raises a new `GeneratorExit` in each coroutine, so the traceback of such an exception contains only
         # the caller's frame. A longer traceback means that user code raised the exception.
-        return error if error.__traceback__ and error.__traceback__.tb_next else None
+        is_from_user_code = error.__traceback__ is not None and error.__traceback__.tb_next is not None
+        return error if is_from_user_code else None
     causes = leaves(error)
     if any(isinstance(cause, KeyboardInterrupt) for cause in causes):
         return None

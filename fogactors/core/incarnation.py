@@ -96,10 +96,10 @@ class Incarnation:
         longer. A worker that is still starting is cancelled immediately. A supervisor that is still starting is given
         time to abort the pending start and stop its running children.
         """
-        timeout_s = self.spec.shutdown_s if self.is_up or self.spec.kind == "supervisor" else 0.0
-        if timeout_s > 0:
+        is_graceful = self.is_up or self.spec.kind == "supervisor"
+        if is_graceful and self.spec.shutdown_s > 0:
             self.request_stop()
-            with anyio.move_on_after(timeout_s):
+            with anyio.move_on_after(self.spec.shutdown_s):
                 await self.done.wait()
         if not self.done.is_set():
             self.kill()
@@ -113,7 +113,8 @@ class Incarnation:
     async def _run_actor(self, started: Callable[[], None]) -> Exit:
         outcome = Exit("returned")
         try:
-            actor = self.actor = self.factory()
+            actor = self.factory()
+            self.actor = actor
             if not isinstance(cast("object", actor), Actor):
                 raise StartFailed(f"the factory for {self.ref.path} returned {actor!r}, which is not an Actor")
             actor.ctx = self.context
@@ -132,13 +133,15 @@ class Incarnation:
                 raise
         if not self.is_up or self.actor is None:
             return outcome
+
         # Close the mailbox first, so that pending `ask` calls do not have to wait for a slow cleanup.
         self.context.close_mailbox("stopping")
         try:
             # If the actor was killed, its scope is already cancelled, so `on_stop` must be shielded in order to run.
             # Otherwise, `on_stop` is not shielded, so that `kill` can interrupt it.
             killed = outcome.kind == "killed"
-            with anyio.move_on_after(KILLED_CLEANUP_S if killed else self.spec.shutdown_s, shield=killed):
+            timeout_s = KILLED_CLEANUP_S if killed else self.spec.shutdown_s
+            with anyio.move_on_after(timeout_s, shield=killed):
                 await self.actor.on_stop(outcome)
         except BaseException as error:
             failure = failure_of(error)
@@ -151,7 +154,7 @@ class Incarnation:
     def _finalize(self, outcome: Exit) -> None:
         self.exit = outcome
         self.context.cancel_timers()
-        self.context.close_mailbox("stopped" if outcome.kind in ("returned", "stopped") else "down")
+        self.context.close_mailbox("down" if outcome.is_failure else "stopped")
         if self.is_up:
             self._emit(ActorExited, incarnation=self.number, exit=outcome)
         self.start_finished.set()
@@ -159,12 +162,9 @@ class Incarnation:
 
     def _overflowed(self, dropped: Any, total: int) -> None:
         if type(dropped) is Ask:
-            dropped.fail(
-                MailboxFull(
-                    f"{self.ref.path}: the mailbox is full; this request was the oldest and was dropped", code="dropped"
-                )
-            )
-        if total & (total - 1) == 0:  # To avoid a flood of events, emit one only when `total` is a power of two.
+            text = f"{self.ref.path}: the mailbox is full; this request was the oldest and was dropped"
+            dropped.fail(MailboxFull(text, code="dropped"))
+        if total.bit_count() == 1:  # To avoid a flood of events, emit one only when `total` is a power of two.
             self._emit(MailboxOverflow, policy=self.spec.overflow, total=total)
 
     def _emit(self, event: Callable[..., Any], **fields: Any) -> None:

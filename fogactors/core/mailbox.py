@@ -112,7 +112,8 @@ class Mailbox:
             await waiter
             while len(self.items) >= self.capacity and not self.closed:
                 # A `put_nowait` call took the free slot. Stay first in line, because only the first sender is woken.
-                waiter = self.senders[0] = self._new_waiter()
+                waiter = self._new_waiter()
+                self.senders[0] = waiter
                 await waiter
         except BaseException:
             self.senders.remove(waiter)
@@ -145,9 +146,9 @@ class Mailbox:
                     self._wake_sender()
                 return item
             self._taken = 0
-            self.reader = waiter = self._new_waiter()
+            self.reader = self._new_waiter()
             try:
-                await waiter
+                await self.reader
             finally:
                 self.reader = None
 

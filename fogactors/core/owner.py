@@ -15,7 +15,7 @@ from typing import Final
 import anyio
 from anyio.abc import TaskGroup
 
-_owners: Final = set[asyncio.Task[None]]()
+_owners: Final[set[asyncio.Task[None]]] = set()
 """Strong references to the owner tasks.
 
 The event loop holds only weak references to tasks, so the owners could otherwise be garbage collected.
@@ -103,7 +103,8 @@ class OwnedTaskGroup:
         if self._is_closing:
             return
         if self._tasks.cancel_scope.cancel_called:
-            self._has_cancelled_opener = self._opener is not None and self._opener.cancel(self._cancel_message)
+            if self._opener is not None:
+                self._has_cancelled_opener = self._opener.cancel(self._cancel_message)
         else:
             text = f"the event loop stopped before the {self._name} was closed; exit its `async with` block first"
             warnings.warn(text, ResourceWarning, source=self, stacklevel=1)

@@ -40,37 +40,38 @@ class _Handlers:
         self.is_loop_receiving = False
         self.masks: dict[int, set[int]] = {}
         """The original signal mask of each thread that is forking, by thread ID."""
-        self._before: dict[int, Any] = {}
-        self._in_main = 0
-        self._signaled: float | None = None
+        self._original_handlers: dict[int, Any] = {}
+        self._main_thread_calls = 0
+        self._signaled_at: float | None = None
 
     def install(self) -> None:
-        self._in_main += 1
-        if self._in_main == 1:
-            self._signaled = None
+        self._main_thread_calls += 1
+        if self._main_thread_calls == 1:
+            self._signaled_at = None
             for number in SIGNALS:
-                if _is_default(before := signal.getsignal(number)):
-                    self._before[number] = before
+                handler = signal.getsignal(number)
+                if _is_default(handler):
+                    self._original_handlers[number] = handler
                     signal.signal(number, self._on_signal)
 
     def remove(self) -> None:
-        self._in_main -= 1
-        if self._in_main == 0:
+        self._main_thread_calls -= 1
+        if self._main_thread_calls == 0:
             self.restore()
 
     def restore(self) -> None:
-        for number, before in self._before.items():
+        for number, handler in self._original_handlers.items():
             if signal.getsignal(number) == self._on_signal:  # The application may have replaced our handler.
-                signal.signal(number, before)
-        self._before.clear()
+                signal.signal(number, handler)
+        self._original_handlers.clear()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if self._signaled is None:
-            self._signaled = now
+        if self._signaled_at is None:
+            self._signaled_at = now
             for stop in tuple(self.stops.values()):
                 stop(f"{signal.Signals(number).name}; send it again to stop immediately")
-        elif now - self._signaled >= REPEAT_S:
+        elif now - self._signaled_at >= REPEAT_S:
             os.write(2, b"fogactors: stopped immediately by a second signal; unfinished work will be redelivered\n")
             os._exit(128 + number)
 
@@ -85,7 +86,8 @@ def _block_before_fork() -> None:
 
 
 def _unblock_after_fork() -> None:
-    if (mask := _handlers.masks.pop(threading.get_ident(), None)) is not None:
+    mask = _handlers.masks.pop(threading.get_ident(), None)
+    if mask is not None:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 

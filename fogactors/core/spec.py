@@ -239,10 +239,10 @@ def validate(spec: ChildSpec | SupervisorSpec, path: str = "") -> None:
     """
     if not isinstance(spec, (ChildSpec, SupervisorSpec)):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise SpecError(f"expected a ChildSpec or a SupervisorSpec, got {spec!r}; use ChildSpec(id=..., factory=...)")
-    for where, each in walk(spec, path):
-        problem = _problem(each)
+    for descendant_path, descendant in walk(spec, path):
+        problem = _problem(descendant)
         if problem:
-            raise SpecError(f"{where}: {problem}")
+            raise SpecError(f"{descendant_path}: {problem}")
 
 
 def _problem(spec: ChildSpec | SupervisorSpec) -> str | None:
@@ -257,11 +257,14 @@ def _problem(spec: ChildSpec | SupervisorSpec) -> str | None:
     if isinstance(spec, SupervisorSpec):
         children = cast("Any", spec.children)  # Callers without a type checker may pass anything.
         kinds = (ChildSpec, SupervisorSpec)
-        if not isinstance(children, tuple) or not all(isinstance(each, kinds) for each in cast("Any", children)):
+        if not isinstance(children, tuple) or not all(isinstance(child, kinds) for child in cast("Any", children)):
             return f"children must be a tuple of ChildSpec and SupervisorSpec, got {children!r}"
         ids = [child.id for child in spec.children]
-        duplicates = next((id_ for id_ in ids if ids.count(id_) > 1), None)
-        return f"two children have the id {duplicates!r}" if duplicates else None
+        for id_ in ids:
+            if id_ and ids.count(id_) > 1:
+                return f"two children have the id {id_!r}"
+        return None
+
     if not callable(spec.factory):
         return "factory must be a function that returns an actor"
     if not spec.start_s > 0:

@@ -230,8 +230,7 @@ class Supervisor(Actor[Any]):
                 case _Exited(incarnation):
                     await self._handle_exit(incarnation)
                 case _RestartDue(child, after_pause):
-                    if child.state == "restarting" and self.children.get(child.spec.id) is child:
-                        await (self._restart(child) if after_pause else self._restart_within_intensity(child))
+                    await self._handle_restart_due(child, after_pause=after_pause)
                 case _RemovalStuck(child, incarnation, waited_s):
                     if child.incarnation is incarnation and child.state == "stopping":
                         self._report_stuck(child, waited_s)
@@ -269,6 +268,14 @@ class Supervisor(Actor[Any]):
         elif not was_stuck and (child.spec.restart == "permanent" or failed):
             await self._restart_within_intensity(child)
 
+    async def _handle_restart_due(self, child: _Child, *, after_pause: bool) -> None:
+        if child.state != "restarting" or self.children.get(child.spec.id) is not child:
+            return
+        if after_pause:
+            await self._restart(child)
+        else:
+            await self._restart_within_intensity(child)
+
     async def _restart_within_intensity(self, child: _Child) -> None:
         """Restart a child. If the restart limit has been exceeded, escalate or pause instead."""
         now = self.ctx.now()
@@ -285,12 +292,12 @@ class Supervisor(Actor[Any]):
     async def _restart(self, child: _Child) -> None:
         affected = self._affected(child)
         await self._stop_all(affected)
-        for each in affected:
-            if each.is_removed:
+        for member in affected:
+            if member.is_removed:
                 continue  # The child has exited and was deleted.
-            if each.spec.restart == "temporary":
-                self._delete(each)  # A temporary child is never restarted, even when its siblings are.
-            elif not await self._start_or_retry(each):
+            if member.spec.restart == "temporary":
+                self._delete(member)  # A temporary child is never restarted, even when its siblings are.
+            elif not await self._start_or_retry(member):
                 return
 
     def _affected(self, child: _Child) -> list[_Child]:
@@ -299,31 +306,40 @@ class Supervisor(Actor[Any]):
             case "one_for_one":
                 return [child]
             case "rest_for_one":
-                return list(dropwhile(lambda each: each is not child, self.children.values()))
+                return list(dropwhile(lambda sibling: sibling is not child, self.children.values()))
             case "one_for_all":
                 return list(self.children.values())
 
     def _escalate(self, child: _Child) -> None:
         limit = self.spec.intensity
-        path = self.ctx.path
-        id_ = child.spec.id
-        max_restarts = limit.max_restarts
-        period_s = limit.period_s
         self.ctx.emit(
-            SupervisorEscalated(path=path, at=self.ctx.now(), child=id_, restarts=max_restarts, period_s=period_s)
+            SupervisorEscalated(
+                path=self.ctx.path,
+                at=self.ctx.now(),
+                child=child.spec.id,
+                restarts=limit.max_restarts,
+                period_s=limit.period_s,
+            )
         )
-        raise RestartIntensityExceeded(f"{path}: {id_} exceeded the limit of {max_restarts} restarts in {period_s:g} s")
+        raise RestartIntensityExceeded(
+            f"{self.ctx.path}: {child.spec.id} exceeded the limit of "
+            f"{limit.max_restarts} restarts in {limit.period_s:g} s"
+        )
 
     async def _pause(self, child: _Child) -> None:
         """Stop the child and any affected siblings, and schedule their restart. Other children keep running."""
         # A child supervisor's `backoff` is ignored here, because that setting applies only to its own children.
-        own = child.spec.backoff if isinstance(child.spec, ChildSpec) and not child.failed_slowly else None
-        delay_s = (own or self.spec.backoff).delay(child.pauses, self.ctx.system.rng)
+        backoff = self.spec.backoff
+        if isinstance(child.spec, ChildSpec) and child.spec.backoff is not None and not child.failed_slowly:
+            backoff = child.spec.backoff
+        delay_s = backoff.delay(child.pauses, self.ctx.system.rng)
         child.pauses += 1
+
         affected = self._affected(child)
         await self._stop_all(affected)
-        for each in affected:
-            each.ref.unbind(f"down; its supervisor will retry in {delay_s:.1f} s")
+        for member in affected:
+            member.ref.unbind(f"down; its supervisor will retry in {delay_s:.1f} s")
+
         path = self.ctx.path
         now = self.ctx.now()
         self.ctx.emit(SupervisorPaused(path=path, at=now, child=child.spec.id, delay_s=delay_s, pauses=child.pauses))
@@ -382,9 +398,8 @@ class Supervisor(Actor[Any]):
         """
         if self.ctx.stop_requested:
             raise StopRequested
-        incarnation = child.incarnation = next_incarnation(
-            child.spec, child.ref, self.ctx.system, is_restart=is_restart
-        )
+        incarnation = next_incarnation(child.spec, child.ref, self.ctx.system, is_restart=is_restart)
+        child.incarnation = incarnation
         child.state = "starting"
         child.up_since = None
         child.ref.unbind("starting")
@@ -392,6 +407,7 @@ class Supervisor(Actor[Any]):
         with anyio.move_on_after(child.spec.start_s) as self._pending_start:
             await incarnation.start_finished.wait()
         self._pending_start = None
+
         if incarnation.is_up:
             child.state = "running"
             child.failed_slowly = False
@@ -500,7 +516,8 @@ class Supervisor(Actor[Any]):
         validate(spec, self.ctx.path)
         if spec.id in self.children:
             raise SpecError(f"{self.ctx.path} already has a child with ID {spec.id!r}", code="duplicate")
-        child = self.children[spec.id] = self._new_child(spec)
+        child = self._new_child(spec)
+        self.children[spec.id] = child
         try:
             await self._start(child)
         except StartFailed:
@@ -534,8 +551,8 @@ class Supervisor(Actor[Any]):
     def _child(self, id_: str) -> _Child:
         if id_ in self.children:
             return self.children[id_]
-        known = ", ".join(self.children) or "none"
-        raise NoSuchChild(f"{self.ctx.path} has no child {id_!r}; its children are: {known}")
+        ids = ", ".join(self.children) or "none"
+        raise NoSuchChild(f"{self.ctx.path} has no child {id_!r}; its children are: {ids}")
 
     def _stopped_child(self, id_: str) -> _Child:
         child = self._child(id_)
@@ -546,8 +563,8 @@ class Supervisor(Actor[Any]):
     def which_children(self) -> tuple[ChildInfo, ...]:
         """Return the children in start order."""
         return tuple(
-            ChildInfo(each.spec.id, each.spec.kind, each.state, max(each.restarts, 0), each.ref)
-            for each in self.children.values()
+            ChildInfo(child.spec.id, child.spec.kind, child.state, max(child.restarts, 0), child.ref)
+            for child in self.children.values()
         )
 
 
@@ -555,7 +572,8 @@ def next_incarnation(
     spec: ChildSpec | SupervisorSpec, ref: Ref[Any], system: ActorSystem, *, is_restart: bool = False
 ) -> Incarnation:
     """Create the next incarnation of the worker or supervisor that `ref` points to."""
-    number = system.incarnations[ref.path] = system.incarnations.get(ref.path, 0) + 1
+    number = system.incarnations.get(ref.path, 0) + 1
+    system.incarnations[ref.path] = number
     factory = spec.factory if isinstance(spec, ChildSpec) else partial(Supervisor, spec)
     return Incarnation(spec, factory, ref, number, system, is_restart=is_restart)
 

@@ -125,6 +125,7 @@ class ActorSystem:
         ref = self.ref(spec.id)
         if any(root.ref is ref for root in self._roots):  # This includes roots that are starting, stopping or stuck.
             raise StartFailed(f"{spec.id} is already running", code="duplicate")
+
         root = next_incarnation(spec, ref, self)
         self._roots.append(root)
         context = copy_context() if context is None else context
@@ -136,6 +137,7 @@ class ActorSystem:
             with anyio.CancelScope(shield=True):
                 await self._stop(root)  # The root runs in the system's task group, so it must be stopped explicitly.
             raise
+
         if root.is_up:
             return ref
         if not root.done.is_set():
@@ -164,7 +166,7 @@ class ActorSystem:
         """
         with stop_signal() as stopped:
             ref = await self.start(spec)
-            root = next((each for each in self._roots if each.ref is ref), None)
+            root = next((root for root in self._roots if root.ref is ref), None)
             if root is None:
                 return  # The root has already exited.
 
@@ -203,7 +205,8 @@ class ActorSystem:
         """
         ref = self._refs.get(path)
         if ref is None:
-            ref = self._refs[path] = Ref(path, self.timers, self.new_waiter)
+            ref = Ref[Any](path, self.timers, self.new_waiter)
+            self._refs[path] = ref
         return ref
 
     def tree(self) -> tuple[ActorNode, ...]:
@@ -221,7 +224,9 @@ class ActorSystem:
     def _node(self, info: ChildInfo) -> ActorNode:
         path = info.ref.path
         supervisor = self.supervisors.get(path)
-        children = () if supervisor is None else tuple(self._node(child) for child in supervisor.which_children())
+        children: tuple[ActorNode, ...] = ()
+        if supervisor is not None:
+            children = tuple(self._node(child) for child in supervisor.which_children())
         return ActorNode(info.id, path, info.kind, info.state, info.restarts, info.ref.queued, children)
 
     async def _run_timers(self) -> None:

@@ -89,7 +89,7 @@ class _Bucket(Timer):
 
     def __init__(self, call: Callable[[], None]) -> None:
         super().__init__(call)
-        self.waiters = set[Waiter]()
+        self.waiters: set[Waiter] = set()
 
     @property
     def is_needed(self) -> bool:
@@ -133,18 +133,19 @@ class Timers:
         number = int(when * _BUCKETS_PER_S) + 1
         bucket = self._buckets.get(number)
         if bucket is None:
-            bucket = self._buckets[number] = _Bucket(lambda: self._expire(number))
-            bucket.waiters.add(waiter)
+            bucket = _Bucket(lambda: self._expire(number))
+            self._buckets[number] = bucket
+            bucket.waiters.add(waiter)  # Do this first, because `_push` may sweep the empty buckets.
             self._push(number / _BUCKETS_PER_S, bucket)
         else:
             bucket.waiters.add(waiter)
         return number
 
-    def forget(self, bucket: int, waiter: Waiter) -> None:
+    def forget(self, bucket_number: int, waiter: Waiter) -> None:
         """Cancel a waiter's timeout."""
-        found = self._buckets.get(bucket)
-        if found is not None:
-            found.waiters.discard(waiter)
+        bucket = self._buckets.get(bucket_number)
+        if bucket is not None:
+            bucket.waiters.discard(waiter)
 
     async def run(self) -> None:
         """Fire due timers until cancelled."""
@@ -152,8 +153,10 @@ class Timers:
             now = self.clock()  # Read the clock once, so that a fast periodic timer cannot keep this loop busy.
             while self._heap and self._heap[0][0] <= now:
                 heapq.heappop(self._heap)[2].fire()
+
             self._wake = anyio.Event()
-            with anyio.move_on_after(max(0.0, self._heap[0][0] - self.clock()) if self._heap else None):
+            delay_s = max(0.0, self._heap[0][0] - self.clock()) if self._heap else None
+            with anyio.move_on_after(delay_s):
                 await self._wake.wait()
 
     def wake(self) -> None:
@@ -177,7 +180,8 @@ class Timers:
         self._buckets = {number: bucket for number, bucket in self._buckets.items() if bucket.waiters}
         self._sweep_at = max(_MIN_SWEEP_SIZE, 2 * len(self._heap))
 
-    def _expire(self, bucket: int) -> None:
-        found = self._buckets.pop(bucket, None)
-        for waiter in () if found is None else found.waiters:
-            resolve(waiter, TIMED_OUT)
+    def _expire(self, bucket_number: int) -> None:
+        bucket = self._buckets.pop(bucket_number, None)
+        if bucket is not None:
+            for waiter in bucket.waiters:
+                resolve(waiter, TIMED_OUT)
