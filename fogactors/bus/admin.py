@@ -116,13 +116,14 @@ class BrokerAdmin:
         """Return a description of each exchange and queue in the topology that is missing from the broker."""
         missing: list[str] = []
         for kind, entities in (("exchange", topology.exchanges), ("queue", topology.queues)):
-            for each in entities:
+            for entity in entities:
                 try:
                     async with self._channel() as channel:  # A failed check closes the channel.
-                        with self._operation(f"check {kind} {each.name}"):
-                            await (channel.get_exchange if kind == "exchange" else channel.get_queue)(each.name)
+                        with self._operation(f"check {kind} {entity.name}"):
+                            get = channel.get_exchange if kind == "exchange" else channel.get_queue
+                            await get(entity.name)
                 except QueueMissing:
-                    missing.append(f"{kind} {each.name} is missing")
+                    missing.append(f"{kind} {entity.name} is missing")
         return missing
 
     async def has_default_dead_letter_prefetch(self, prefix: str) -> bool:
@@ -150,7 +151,8 @@ class BrokerAdmin:
             try:
                 with self._operation(purpose):
                     target = await channel.declare_queue(f"{name}.target", exclusive=True)
-                    await target.bind(await channel.declare_exchange(f"{name}.out", auto_delete=True), "routable")
+                    dead_letter_exchange = await channel.declare_exchange(f"{name}.out", auto_delete=True)
+                    await target.bind(dead_letter_exchange, "routable")
                     await target.consume(on_arrival, no_ack=True)
                     source = await channel.declare_queue(name, durable=True, arguments=arguments)
                     entrance = await channel.declare_exchange(f"{name}.in", "fanout", auto_delete=True)
@@ -192,7 +194,8 @@ class BrokerAdmin:
             async with self._channel() as channel:
                 with self._operation(f"forward to {queue}"):
                     exchange = await channel.declare_exchange(name, "fanout", auto_delete=True)
-                    await (await channel.get_queue(queue, ensure=False)).bind(exchange)
+                    target = await channel.get_queue(queue, ensure=False)
+                    await target.bind(exchange)
                 yield partial(forward, exchange)
         finally:
             await _clean_up(delete_exchange)
@@ -232,21 +235,24 @@ async def _connect(hosts: Hosts, name: str, index: int, timeout: float) -> Abstr
             text = f"{address} rejected the handshake; check the port, and access to the virtual host {hosts.vhost!r}"
             raise AccessRefused(text) from error
         except OSError as error:
-            raise socket_error(address, error.__cause__ if isinstance(error.__cause__, OSError) else error) from error
+            cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
+            raise socket_error(address, cause) from error
 
 
 def _outgoing(message: Message) -> aio_pika.Message:
     """Convert a message for aio-pika. The user ID is dropped, because it must match the connection's user."""
     foreign: dict[str, Any] = message.properties if isinstance(message, WireMessage) else {}
+    correlation_id = message.correlation_id if fits_property(message.correlation_id or "") else None
+    delivery_mode = aio_pika.DeliveryMode.PERSISTENT if message.persistent else aio_pika.DeliveryMode.NOT_PERSISTENT
     outgoing = aio_pika.Message(
         message.body,
         type=message.type,
         message_id=message.message_id,
         content_type=message.content_type,
-        correlation_id=message.correlation_id if fits_property(message.correlation_id or "") else None,
+        correlation_id=correlation_id,
         reply_to=message.reply_to,
         expiration=message.expiration,
-        delivery_mode=2 if message.persistent else 1,
+        delivery_mode=delivery_mode,
         headers=foreign.get("headers"),
         content_encoding=foreign.get("content_encoding"),
         app_id=foreign.get("app_id"),

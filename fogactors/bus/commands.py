@@ -115,6 +115,7 @@ class CommandClient:
         with anyio.move_on_after(BUS_TIMEOUT_S):
             await self._bus.wait_open()
         await self._replies.open()
+
         id_ = self._replies.new_id()
         key = self._replies.key
         exchange = command_exchange(command)
@@ -130,7 +131,9 @@ class CommandClient:
             reply_to=key,
         )
         message = Message(encode(control), type="control", reply_to=key, correlation_id=id_, persistent=False)
-        asked = self._replies.pending[id_] = _PendingCommand(enough)
+        pending = _PendingCommand(enough)
+        self._replies.pending[id_] = pending
+
         rejection: QueueFull | None = None
         try:
             try:
@@ -138,14 +141,14 @@ class CommandClient:
             except BusUnavailable:
                 # RabbitMQ withholds the publisher confirm while any role's queue is on an unresponsive node. A reply
                 # proves that the command was delivered through the other nodes.
-                if not asked.replies:
+                if not pending.replies:
                     raise
             except QueueFull as error:
                 # While that node is down, RabbitMQ sends a nack instead, which can arrive before the replies.
                 rejection = error
             with anyio.move_on_after(wait_s):
-                await asked.done.wait()
-            if rejection is not None and not asked.replies:
+                await pending.done.wait()
+            if rejection is not None and not pending.replies:
                 raise rejection
         except AccessRefused as error:
             needs = "operator" if exchange == CONTROL else "submitter"
@@ -153,9 +156,10 @@ class CommandClient:
             raise AccessRefused(text, unsent=message) from error
         finally:
             del self._replies.pending[id_]
-        if not self._replies.is_open and not asked.has_enough:
+
+        if not self._replies.is_open and not pending.has_enough:
             raise BusUnavailable(f"{command}: the connection was lost while waiting for replies", unsent=message)
-        return sorted(asked.replies, key=lambda reply: (reply.node, reply.role))
+        return sorted(pending.replies, key=lambda reply: (reply.node, reply.role))
 
     async def close(self) -> None:
         """Stop listening for replies. The broker deletes the reply queue when the connection closes."""
@@ -241,13 +245,16 @@ class ControlActor(ConsumerActor):
         handler = self._handlers.get(control.command)
         if handler is None or delivery.exchange != command_exchange(control.command) or not self._is_addressed(control):
             return
+
         reply = ControlReply(id=control.id, command=control.command, node=self._node, role=self._role, at=utc_now())
         try:
-            reply.data = Raw(msgspec.json.encode(await handler(self, control)))
+            data = await handler(self, control)
+            reply.data = Raw(msgspec.json.encode(data))
         except ActorError as error:
             reply.error = str(error)
         except Exception as error:  # A failed command must not crash this actor.
             reply.error = brief(error_info(error))
+
         if control.reply_to:
             message = Message(encode(reply), type="control_reply", correlation_id=control.id, persistent=False)
             with suppress(BusError):  # If the reply cannot be sent, the client times out.

@@ -91,7 +91,8 @@ class ConsumerActor(Actor[Any]):
             self.has_lost_consumer = True
             self.ctx.mailbox.put_system(ConsumerLost(queue, reason))
 
-        self.consumers.append(await self.bus.consume(queue, take, prefetch=prefetch, on_lost=on_lost))
+        consumer = await self.bus.consume(queue, take, prefetch=prefetch, on_lost=on_lost)
+        self.consumers.append(consumer)
 
     def put(self, message: object) -> None:
         """Put a message into the mailbox. If the actor is stopping, drop the message; the broker will redeliver it."""

@@ -48,10 +48,13 @@ class Hosts:
         spread across the remaining ones. The host that was just `lost` comes last: if its machine is down, trying it
         first would waste a connection timeout.
         """
-        rest = [index for index in range(len(self.hosts)) if index not in (last_good, lost)]
-        rng.shuffle(rest)
-        first = [] if last_good in (None, lost) else [last_good]
-        return [*first, *rest, *([] if lost is None else [lost])]
+        order = [index for index in range(len(self.hosts)) if index not in (last_good, lost)]
+        rng.shuffle(order)
+        if last_good is not None and last_good != lost:
+            order.insert(0, last_good)
+        if lost is not None:
+            order.append(lost)
+        return order
 
 
 def parse_hosts(url: str) -> Hosts:
@@ -64,22 +67,32 @@ def parse_hosts(url: str) -> Hosts:
     scheme, separator, rest = with_quoted_login(url).partition("://")
     if not separator or scheme not in _PORTS:
         raise ConfigError("the broker URL must start with amqp:// or amqps://")
+
     rest, _, query = rest.partition("?")
     options = tuple(parse_qsl(query, keep_blank_values=True))
     if any(key not in _OPTIONS + _TOKEN_OPTIONS for key, _ in options):
         raise ConfigError(f"the broker URL has an unknown option; supported options are {', '.join(_OPTIONS)}")
+
     netloc, _, path = rest.partition("/")
-    login, at, hosts = netloc.rpartition("@")
-    user, _, password = login.partition(":") if at else ("guest", "", "guest")
-    found: list[tuple[str, int]] = []
-    for part in hosts.split(","):
-        bracket = part.rpartition("]")[2] if part.startswith("[") else part
-        host = part[1 : part.index("]")] if part.startswith("[") and "]" in part else part.partition(":")[0]
-        port = bracket.partition(":")[2]
-        if not host or (port and not (port.isdecimal() and 0 < int(port) < 65_536)):
-            raise ConfigError("the broker URL has an invalid host or port; use the form amqp://user:password@host:port")
-        found.append((host, int(port) if port else _PORTS[scheme]))
-    return Hosts(scheme, unquote(user), unquote(password), tuple(found), unquote(path) or "/", options)
+    login, at_sign, addresses = netloc.rpartition("@")
+    if not at_sign:
+        login = "guest:guest"
+    user, _, password = login.partition(":")
+    hosts = tuple(_parse_address(address, _PORTS[scheme]) for address in addresses.split(","))
+    return Hosts(scheme, unquote(user), unquote(password), hosts, unquote(path) or "/", options)
+
+
+def _parse_address(address: str, default_port: int) -> tuple[str, int]:
+    """Parse `host`, `host:port` or an IPv6 address in brackets. Raises `ConfigError`."""
+    if address.startswith("[") and "]" in address:
+        host = address[1 : address.index("]")]
+        port = address.rpartition("]")[2].partition(":")[2]
+    else:
+        host, _, port = address.partition(":")
+    port = port or str(default_port)
+    if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
+        raise ConfigError("the broker URL has an invalid host or port; use the form amqp://user:password@host:port")
+    return host, int(port)
 
 
 def default_management_urls(broker_url: str) -> dict[str, str]:
@@ -88,5 +101,8 @@ def default_management_urls(broker_url: str) -> dict[str, str]:
     scheme, port = ("https", 15671) if broker.scheme == "amqps" else ("http", 15672)
     login = f"{quote(broker.user, safe='')}:{quote(broker.password, safe='')}"
     query = f"?{urlencode(broker.options)}" if broker.options else ""
-    addresses = {host: f"[{host}]" if ":" in host else host for host, _ in broker.hosts}
-    return {host: f"{scheme}://{login}@{address}:{port}{query}" for host, address in addresses.items()}
+    urls: dict[str, str] = {}
+    for host, _ in broker.hosts:
+        address = f"[{host}]" if ":" in host else host
+        urls[host] = f"{scheme}://{login}@{address}:{port}{query}"
+    return urls

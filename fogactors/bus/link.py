@@ -62,10 +62,9 @@ def link_spec(bus: Bus, reconnect: Backoff, state: LinkState | None = None) -> C
 
     After a rejected login, the link uses its supervisor's slower backoff to avoid flooding the broker's log.
     """
-    known = state or LinkState()
     return ChildSpec(
         id="link",
-        factory=partial(BusLink, bus, known),
+        factory=partial(BusLink, bus, state or LinkState()),
         start_s=OPEN_TIMEOUT_S + 5.0,
         backoff=reconnect,
         slow_after=(AccessRefused,),

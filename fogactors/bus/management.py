@@ -27,6 +27,8 @@ SITE_LIMITS: Final = {"max-connections": 100, "max-channels": 1000}
 """The limits of a site's user. A site needs one connection, but the broker keeps lost connections for a while."""
 REPLACE: Final = "the broker cannot change this (PRECONDITION_FAILED): empty and delete it, then apply the topology"
 UNBIND: Final = "this binding also routes messages to the queue: unbind it, or add it to the bindings"
+_QUOTED_CHARS: Final = 200
+"""The maximum length of the part of a response that an error message quotes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +57,7 @@ class Difference:
         return f"{self.what}: wanted {self.wanted}, found {self.found}"
 
     def __str__(self) -> str:
-        return self.summary + (f"; {self.todo}" if self.todo else "")
+        return f"{self.summary}; {self.todo}" if self.todo else self.summary
 
 
 class Management:
@@ -98,7 +100,8 @@ class Management:
 
     async def version(self) -> str:
         """Return the RabbitMQ version of the node that serves the API."""
-        return (await self._call("GET", "/api/overview?columns=rabbitmq_version")).get("rabbitmq_version", "")
+        overview = await self._call("GET", "/api/overview?columns=rabbitmq_version")
+        return overview.get("rabbitmq_version", "")
 
     async def nodes(self) -> list[dict[str, Any]]:
         """Return the cluster's nodes, including those that are down. The user must have the `monitoring` tag."""
@@ -132,12 +135,12 @@ class Management:
     async def put_site_user(self, site: str, password: str) -> None:
         """Create a site's user or change its password, and close its connections."""
         user = quote(site_login(site), safe="")
-        may = site_permissions(site)
+        permissions = site_permissions(site)
         call = partial(self._call, needs="the administrator tag")
         await call("PUT", f"/api/users/{user}", json={"password": password, "tags": SITE_TAG})
         for limit, value in SITE_LIMITS.items():
             await call("PUT", f"/api/user-limits/{user}/{limit}", json={"value": value})
-        patterns = {"configure": may.configure, "write": may.write, "read": may.read}
+        patterns = {"configure": permissions.configure, "write": permissions.write, "read": permissions.read}
         await call("PUT", f"/api/permissions/{self._vhost}/{user}", json=patterns)
         await call("DELETE", f"/api/connections/username/{user}")
 
@@ -153,30 +156,28 @@ class Management:
 
     async def diff(self, topology: Topology) -> list[Difference]:
         """Return the differences between the broker and a topology. Skip other applications' exchanges and queues."""
-        found: list[Difference] = []
-        exchanges = {each["name"]: each for each in await self._list("exchanges")}
+        differences: list[Difference] = []
+        exchanges = {row["name"]: row for row in await self._list("exchanges")}
         for exchange in topology.exchanges:
-            found.extend(_entity_differences("exchange", exchange.name, exchange.type, exchanges.get(exchange.name)))
-        queues = {each["name"]: each for each in await self._list("queues")}
+            differences.extend(
+                _entity_differences("exchange", exchange.name, exchange.type, exchanges.get(exchange.name))
+            )
+
+        queues = {row["name"]: row for row in await self._list("queues")}
         policies = await self._list("policies")
         for queue in topology.queues:
-            found.extend(_entity_differences("queue", queue.name, queue.type, queues.get(queue.name)))
-            found.extend(_policy_differences(queue, policies))
+            differences.extend(_entity_differences("queue", queue.name, queue.type, queues.get(queue.name)))
+            differences.extend(_policy_differences(queue, policies))
         for family in topology.families:
-            found.extend(_policy_differences(family.queue, policies))
+            differences.extend(_policy_differences(family.queue, policies))
         for name, actual in queues.items():
-            if (queue := _wanted(topology, name)) is not None:
-                found.extend(_operator_differences(queue, actual, policies))
-        bound = {(each["source"], each["routing_key"], each["destination"]) for each in await self._list("bindings")}
-        for binding in topology.bindings:
-            if (binding.exchange, binding.key, binding.queue) not in bound:
-                found.append(Difference(f"binding of {binding.queue} to {binding.exchange}", repr(binding.key), "none"))
-        ours = {(each.exchange, each.key, each.queue) for each in topology.bindings}
-        names = {queue.name for queue in topology.queues}
-        for source, key, name in sorted(bound - ours):
-            if source and name in names:  # Skip the default exchange, to which every queue is bound.
-                found.append(Difference(f"binding of {name} to {source}", "none", repr(key), UNBIND))
-        return found
+            queue = _wanted(topology, name)
+            if queue is not None:
+                differences.extend(_operator_differences(queue, actual, policies))
+
+        bindings = await self._list("bindings")
+        differences.extend(_binding_differences(topology, bindings))
+        return differences
 
     async def queues(self) -> list[dict[str, Any]]:
         """Return the queues reported by the management API. Their message counts may be up to 5 s old."""
@@ -191,11 +192,12 @@ class Management:
         """Return the queue name and connection name of each consumer in the broker's statistics."""
         rows = await self._call("GET", f"/api/vhosts/{self._vhost}/connections?columns=name,user_provided_name")
         names: dict[str, str] = {row["name"]: row.get("user_provided_name") or row["name"] for row in rows}
-        return [
-            (each["queue"]["name"], names[channel["connection_name"]])
-            for each in await self._list("consumers")
-            if (channel := each.get("channel_details")) and channel.get("connection_name") in names
-        ]
+        consumers: list[tuple[str, str]] = []
+        for consumer in await self._list("consumers"):
+            channel = consumer.get("channel_details")
+            if channel and channel.get("connection_name") in names:
+                consumers.append((consumer["queue"]["name"], names[channel["connection_name"]]))
+        return consumers
 
     async def create_vhost(self) -> None:
         """Create the virtual host if it does not exist."""
@@ -225,7 +227,8 @@ class Management:
             if "CERTIFICATE_VERIFY_FAILED" in reason:
                 raise AccessRefused(f"{where} presented an untrusted certificate: {reason}") from error
             raise BusUnavailable(f"{where} cannot be reached: {reason}; check [bus] management_url") from error
-        text = response.text.strip()[:200]
+
+        text = response.text.strip()[:_QUOTED_CHARS]
         if path == "/api/whoami" and response.status_code < 500 and not _is_api_response(response):
             raise AccessRefused(f"{where} is not RabbitMQ's (HTTP {response.status_code}); check [bus] management_url")
         if response.status_code == 400 and "Validation failed" in text:
@@ -235,7 +238,8 @@ class Management:
         if response.status_code == 404 and method == "GET":
             raise AccessRefused(f"{where} has no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
         if 400 <= response.status_code < 500:
-            needs = needs or ("a valid password and the management tag" if method == "GET" else "the policymaker tag")
+            if not needs:
+                needs = "a valid password and the management tag" if method == "GET" else "the policymaker tag"
             raise AccessRefused(
                 f"{where} rejected {method} {path}: user {self._user!r} needs {needs} (response: {text})"
             )
@@ -254,7 +258,8 @@ def _parsed(url: str) -> tuple[str, str, str]:
     """Return the base URL, user and password of a management URL."""
     try:
         parts = urlsplit(url)
-        port = parts.port or (15671 if parts.scheme == "https" else 15672)
+        default_port = 15671 if parts.scheme == "https" else 15672
+        port = parts.port or default_port
     except ValueError:
         parts = urlsplit("")
         port = 0
@@ -301,10 +306,24 @@ def _entity_differences(what: str, name: str, kind: str, actual: dict[str, Any] 
             yield Difference(f"{what} {name} argument {key}", "none", str(value), REPLACE, fatal=True)
 
 
+def _binding_differences(topology: Topology, actual: list[dict[str, Any]]) -> Iterator[Difference]:
+    """Yield the missing bindings, and then the unexpected bindings of the topology's queues."""
+    bound = {(row["source"], row["routing_key"], row["destination"]) for row in actual}
+    for binding in topology.bindings:
+        if (binding.exchange, binding.key, binding.queue) not in bound:
+            yield Difference(f"binding of {binding.queue} to {binding.exchange}", repr(binding.key), "none")
+
+    ours = {(binding.exchange, binding.key, binding.queue) for binding in topology.bindings}
+    names = {queue.name for queue in topology.queues}
+    for source, key, name in sorted(bound - ours):
+        if source and name in names:  # Skip the default exchange, to which every queue is bound.
+            yield Difference(f"binding of {name} to {source}", "none", repr(key), UNBIND)
+
+
 def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterator[Difference]:
     name = policy_name(queue.name)
     wanted = policy_definition(queue)
-    ours = next((each for each in policies if each["name"] == name), None)
+    ours = next((policy for policy in policies if policy["name"] == name), None)
     if ours is None:
         if wanted:
             yield Difference(f"policy {name}", ", ".join(f"{key} {value}" for key, value in wanted.items()), "none")
@@ -313,16 +332,18 @@ def _policy_differences(queue: Queue, policies: list[dict[str, Any]]) -> Iterato
     for key in sorted(wanted.keys() | actual.keys()):
         if wanted.get(key) != actual.get(key):
             yield Difference(f"policy {name} {key}", _format(wanted.get(key)), _format(actual.get(key)))
+
     # Only one policy applies to a queue, so a policy with a higher priority than ours disables all of our limits.
     in_force = max(
-        (each for each in policies if _applies(each, queue)),
-        key=lambda each: (each["priority"], each is not ours),  # The broker breaks ties arbitrarily; assume the worst.
+        (policy for policy in policies if _applies(policy, queue)),
+        # The broker breaks ties arbitrarily, so assume the worst.
+        key=lambda policy: (policy["priority"], policy is not ours),
         default=None,
     )
     if in_force is not ours:
-        other = in_force["name"] if in_force else ""
-        foreign = "" if other.startswith(policy_name("")) else other
-        yield Difference(f"policy in force for queue {queue.name}", name, other or "none", policy=foreign)
+        winner = in_force["name"] if in_force else ""
+        foreign = "" if winner.startswith(policy_name("")) else winner
+        yield Difference(f"policy in force for queue {queue.name}", name, winner or "none", policy=foreign)
 
 
 def _wanted(topology: Topology, name: str) -> Queue | None:
@@ -338,7 +359,7 @@ def _wanted(topology: Topology, name: str) -> Queue | None:
 
 
 def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
-    """Yield a `Difference` for each queue limit that is lowered or added by an operator policy.
+    """Yield a `Difference` for policy queue limit that is lowered or added by an operator policy.
 
     `actual` holds the queue's details, as returned by the management API.
     """
@@ -348,7 +369,7 @@ def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[d
     in_force = actual["effective_policy_definition"]
     todo = f"the operator policy {actual['operator_policy']} sets this: ask the broker's administrator to change it"
     # If the queue's regular policy has the same value, the operator policy is not the cause.
-    ordinary = next((each["definition"] for each in policies if each["name"] == actual.get("policy")), wanted)
+    ordinary = next((policy["definition"] for policy in policies if policy["name"] == actual.get("policy")), wanted)
     for key in sorted(in_force):
         if in_force[key] not in (wanted.get(key), ordinary.get(key)):
             what = f"{key} in force for queue {queue.name}"

@@ -43,7 +43,8 @@ class ReplyQueue(Generic[R]):
     """
 
     def __init__(self, bus: Bus, label: str) -> None:
-        self.name = self.key = ""
+        self.name = ""
+        self.key = ""
         self.pending: dict[str, R] = {}
         self._consumer: Consumer | None = None
         self._bus = bus
@@ -92,7 +93,8 @@ class ReplyQueue(Generic[R]):
         if not self._unacked:
             self._acking = asyncio.create_task(self._ack())  # No task group is needed, because acks never block.
         self._unacked.append(delivery)
-        if (request := self.pending.get(delivery.correlation_id or "")) is not None:
+        request = self.pending.get(delivery.correlation_id or "")
+        if request is not None:
             request.on_reply(delivery)
 
     async def _ack(self) -> None:

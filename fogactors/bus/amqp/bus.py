@@ -81,7 +81,8 @@ class AmqpBus:
         self._exclusive_queues: set[str] = set()
         self._publisher: Publisher | None = None
         self._sender: UnconfirmedChannel | None = None
-        self._message_ids = (f"{prefix}-{number:x}" for prefix in [random_hex(8)] for number in count(1))
+        id_prefix = random_hex(8)
+        self._message_ids = (f"{id_prefix}-{number:x}" for number in count(1))
         self._opening: set[anyio.CancelScope] = set()
         self._open_lock = anyio.Lock()
         self._opened = anyio.Event()
@@ -112,14 +113,16 @@ class AmqpBus:
             try:
                 async with self._open_lock:
                     if not self.is_open:
-                        self._attach(await self._connector.connect(timeout))
+                        pair = await self._connector.connect(timeout)
+                        self._attach(pair)
             finally:
                 self._opening.discard(scope)
         if scope.cancelled_caught:
             raise BusUnavailable("the client was closed while connecting")
 
     def _attach(self, pair: ConnectionPair) -> None:
-        self._pair, self._lost = pair, anyio.Event()
+        self._pair = pair
+        self._lost = anyio.Event()
         pair.users.append(self._detach)
         self.version = pair.publishing.version
         self.stats.connections += 1
@@ -128,8 +131,11 @@ class AmqpBus:
         opened.set()
 
     def _detach(self, reason: str) -> None:
-        self._pair = self._publisher = self._sender = None
-        self._channels, self._exclusive_queues = WeakSet(), set()
+        self._pair = None
+        self._publisher = None
+        self._sender = None
+        self._channels = WeakSet()
+        self._exclusive_queues = set()
         self._reason = reason
         self._lost.set()
 
@@ -147,12 +153,17 @@ class AmqpBus:
         for scope in self._opening:
             scope.cancel()
         async with self._open_lock:
-            if (pair := self._pair) is not None:
-                channels = list(self._channels)
-                queues = self._exclusive_queues
-                pair.users.remove(self._detach)
-                self._detach(BY_CLIENT.text)
-                await (_release(pair.consuming, channels, queues) if pair.users else pair.close())
+            pair = self._pair
+            if pair is None:
+                return
+            channels = list(self._channels)
+            queues = self._exclusive_queues
+            pair.users.remove(self._detach)
+            self._detach(BY_CLIENT.text)
+            if pair.users:
+                await _release(pair.consuming, channels, queues)
+            else:
+                await pair.close()
 
     def _owned(self, channel: C) -> C:
         """Register a new channel, so that it is closed with this bus."""
@@ -166,8 +177,8 @@ class AmqpBus:
     ) -> None:
         check_publish(exchange, key, message, self._max_body, self._max_payload)
         message_id = message.message_id or next(self._message_ids)
-        now = (self._publisher.connection.loop if self._publisher else asyncio.get_running_loop()).time()
-        pending = Publish(exchange, key, message, message_id, mandatory, now, timeout)
+        loop = self._publisher.connection.loop if self._publisher else asyncio.get_running_loop()
+        pending = Publish(exchange, key, message, message_id, mandatory, loop.time(), timeout)
         try:
             while True:
                 publisher = self._publisher
@@ -213,7 +224,9 @@ class AmqpBus:
             return "there was no connection to the broker"
         if self.is_blocked:
             return "the broker has a memory or disk alarm and accepted no messages"
-        return "the broker did not confirm the message" if pending.sent else "the message could not be sent"
+        if pending.sent:
+            return "the broker did not confirm the message"
+        return "the message could not be sent"
 
     async def _open_publisher(self, pending: Publish) -> Publisher:
         """Wait for a connection and return the publishing channel.
@@ -275,7 +288,8 @@ class AmqpBus:
 
     async def purge(self, queue: str) -> int:
         async with self._channel(f"purge {queue}") as channel:
-            return (await channel.call(commands.Queue.Purge(queue=queue))).message_count
+            reply = await channel.call(commands.Queue.Purge(queue=queue))
+            return reply.message_count
 
     async def delete(self, queue: str) -> None:
         async with self._channel(f"delete {queue}") as channel:
@@ -289,8 +303,8 @@ class AmqpBus:
 
     async def check(self, topology: Topology) -> list[str]:
         declare = {"exchange": commands.Exchange.Declare, "queue": commands.Queue.Declare}
-        unchecked = deque(("exchange", each.name) for each in topology.exchanges)
-        unchecked.extend(("queue", each.name) for each in topology.queues)
+        unchecked = deque(("exchange", exchange.name) for exchange in topology.exchanges)
+        unchecked.extend(("queue", queue.name) for queue in topology.queues)
         missing: list[str] = []
         while unchecked:  # A missing item closes the channel, so the remaining items need another round trip.
             try:
@@ -310,7 +324,8 @@ class AmqpBus:
         if max_length is not None:
             arguments = {"x-max-length": max_length, "x-overflow": "drop-head"}
         async with self._channel(f"open the exclusive queue {name}") as channel:
-            queue = (await channel.call(commands.Queue.Declare(queue=name, exclusive=True, arguments=arguments))).queue
+            reply = await channel.call(commands.Queue.Declare(queue=name, exclusive=True, arguments=arguments))
+            queue = reply.queue
             self._exclusive_queues.add(queue)
             await channel.call_all(commands.Queue.Bind(0, queue, exchange, key) for exchange, key in bindings)
             return queue
@@ -334,13 +349,15 @@ def _declarations(topology: Topology, policies_as_arguments: bool) -> Generator[
 async def _release(consuming: AmqpConnection, channels: list[AmqpChannel], exclusive_queues: set[str]) -> None:
     """Close a bus's channels and delete its exclusive queues, as the broker would if the connections were closed."""
     for queue in exclusive_queues:
-        channels.append(channel := AmqpChannel(consuming, f"delete {queue}"))
+        channel = AmqpChannel(consuming, f"delete {queue}")
+        channels.append(channel)
         channel.pipeline(commands.Channel.Open())
         channel.pipeline(commands.Queue.Delete(queue=queue))
     for channel in channels:
         channel.start_closing()
     # Do not wait for the publishing connection, because the broker does not read from it during an alarm.
-    if closing := [channel.closed for channel in channels if channel.connection is consuming]:
+    closing = [channel.closed for channel in channels if channel.connection is consuming]
+    if closing:
         await asyncio.wait(closing, timeout=CLOSE_S)
 
 

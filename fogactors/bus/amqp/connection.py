@@ -63,6 +63,9 @@ KEEPALIVE_INTERVAL_S: Final = 1
 The probes let the kernel detect a dead host even when the connection is idle. With AMQP heartbeats alone, detection
 takes over a minute.
 """
+_DEFAULT_FRAME_MAX: Final = 131_072
+_DEFAULT_CHANNEL_MAX: Final = 65_535
+_DESCRIPTION_CHARS: Final = 200
 
 T = TypeVar("T")
 
@@ -286,12 +289,16 @@ class AmqpConnection(asyncio.Protocol):
         self._set_tcp_timeouts(TCP_USER_TIMEOUT_MS)
 
     def _set_tcp_timeouts(self, user_timeout_ms: int) -> None:
-        sock = self._transport.get_extra_info("socket") if self._transport and not self.close_reason else None
+        if self._transport is None or self.close_reason is not None:
+            return
+        sock = self._transport.get_extra_info("socket")
         if sock is not None and hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, self._keepalive_idle_s)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, self._keepalive_interval_s)
-            extended_ms = user_timeout_ms and round(1000 * self.round_trip.extend(user_timeout_ms / 1000))
+            extended_ms = 0  # This disables the timeout.
+            if user_timeout_ms:
+                extended_ms = round(1000 * self.round_trip.extend(user_timeout_ms / 1000))
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, extended_ms)
 
     def set_keepalive(self, idle_s: int, interval_s: int) -> None:
@@ -302,8 +309,9 @@ class AmqpConnection(asyncio.Protocol):
 
     def tune(self, frame_max: int, channel_max: int, heartbeat_s: int) -> None:
         """Apply the negotiated limits. A value of 0 means no limit."""
-        self.frame_max = self._reader.frame_max = frame_max or 131_072
-        self._channel_max = channel_max or 65_535
+        self.frame_max = frame_max or _DEFAULT_FRAME_MAX
+        self._reader.frame_max = self.frame_max
+        self._channel_max = channel_max or _DEFAULT_CHANNEL_MAX
         self._set_tcp_timeouts(TCP_USER_TIMEOUT_MS)  # The round trip was measured during login.
         if heartbeat_s:
             self._heartbeat_tick(heartbeat_s / 2)
@@ -320,7 +328,8 @@ class AmqpConnection(asyncio.Protocol):
             raise BusUnavailable(f"{channel.purpose}: all {self._channel_max} channels of the connection are in use")
         number = 0
         while number in self._channels:
-            number = self._last_number = self._last_number % self._channel_max + 1
+            number = self._last_number % self._channel_max + 1
+            self._last_number = number
         self._channels[number] = channel
         return number
 
@@ -426,7 +435,8 @@ class AmqpConnection(asyncio.Protocol):
             self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._mark_closed(CloseReason("the broker closed the connection" if exc is None else describe(exc)))
+        text = "the broker closed the connection" if exc is None else describe(exc)
+        self._mark_closed(CloseReason(text))
         resolve(self.closed, None)
 
     def _mark_closed(self, reason: CloseReason) -> None:
@@ -505,4 +515,4 @@ def describe(error: Exception) -> str:
         return f"TLS: {error.reason}"
     if isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)
-    return " ".join(str(error).split())[:200] or type(error).__name__
+    return " ".join(str(error).split())[:_DESCRIPTION_CHARS] or type(error).__name__

@@ -69,7 +69,8 @@ class ConnectionPair:
         self.users: list[Callable[[str], None]] = []
         self.is_open = True
         self.is_lost = False
-        publishing.on_closed = consuming.on_closed = self._on_closed
+        publishing.on_closed = self._on_closed
+        consuming.on_closed = self._on_closed
 
     async def close(self) -> None:
         """Close both connections within `CLOSE_S` seconds."""
@@ -145,8 +146,10 @@ class Connector:
     async def _replace(self, old: ConnectionPair | None, deadline: float) -> ConnectionPair:
         if old is not None and old.publishing.has_confirmed:
             self._dropped_unresponsive = False
-        self._awaits_first_confirm = was_lost = old is not None and old.is_lost
-        order = self.hosts.order(self._last_host, self._rng, lost=self._last_host if was_lost else None)
+        was_lost = old is not None and old.is_lost
+        self._awaits_first_confirm = was_lost
+        lost_host = self._last_host if was_lost else None
+        order = self.hosts.order(self._last_host, self._rng, lost=lost_host)
         pair = await connect_any(self.hosts, order, deadline, self._open_host)
         if self._is_metered:
             for connection in (pair.publishing, pair.consuming):
@@ -159,9 +162,11 @@ class Connector:
         try:
             for purpose in self._purposes:
                 name = f"{self._name} ({purpose})"
-                rest = max(0.0, deadline - loop_time())
-                opened.append(await connect(self.hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=rest))
-            if (reason := opened[0].close_reason) is not None:
+                left_s = max(0.0, deadline - loop_time())
+                connection = await connect(self.hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=left_s)
+                opened.append(connection)
+            reason = opened[0].close_reason
+            if reason is not None:
                 raise reason.error(opened[0].control.purpose)
         except BaseException:
             for connection in opened:
@@ -186,7 +191,8 @@ class Connector:
         def check_confirmed() -> None:
             if connection.has_confirmed or connection.is_blocked or connection.close_reason:
                 return
-            if (due := upload.progressed_at(first.checkpoint) + FIRST_CONFIRM_S) > connection.loop.time():
+            due = upload.progressed_at(first.checkpoint) + FIRST_CONFIRM_S
+            if due > connection.loop.time():
                 start_timeout(due, check_confirmed)
             else:
                 self._dropped_unresponsive = True

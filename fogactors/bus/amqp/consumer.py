@@ -78,13 +78,15 @@ class AmqpConsumer(AmqpChannel):
         self._prefetch = 0
         self._unsettled = 0
         """The number of deliveries that the broker considers unsettled."""
-        self._settled_at = deque[float](maxlen=COMMANDS_IN_FLIGHT)
+        self._settled_at: deque[float] = deque(maxlen=COMMANDS_IN_FLIGHT)
         """The times at which the most recent ack and rejection frames were sent."""
 
     async def start(
         self, prefetch: int, priority: int, offset: int | Literal["first", "next"] | None, timeout_s: float | None
     ) -> None:
-        arguments: dict[str, Any] = {"x-priority": priority} if priority else {}
+        arguments: dict[str, Any] = {}
+        if priority:
+            arguments["x-priority"] = priority
         if offset is not None:
             arguments["x-stream-offset"] = offset
         if timeout_s is not None:
@@ -201,7 +203,8 @@ class AmqpConsumer(AmqpChannel):
         self._acks.take()
         self._on_delivery = None
         if self._is_subscribed and self._on_lost is not None and not reason.by_client:
-            self._run(self._on_lost, f"the channel was closed: {reason.text}" if reason.code else reason.text)
+            text = f"the channel was closed: {reason.text}" if reason.code else reason.text
+            self._run(self._on_lost, text)
         self._is_subscribed = False
 
     def _run(self, handler: Callable[[Any], None], argument: Any) -> None:
@@ -240,7 +243,9 @@ class AmqpDelivery:
 
     @property
     def content_type(self) -> str:
-        return JSON if is_json(self._header) else self._properties.get("content_type", "")
+        if is_json(self._header):  # This avoids decoding the properties.
+            return JSON
+        return self._properties.get("content_type", "")
 
     @property
     def correlation_id(self) -> str | None:
@@ -286,7 +291,9 @@ class AmqpDelivery:
     @property
     def death(self) -> Death | None:
         deaths = self._headers.get("x-death")
-        for entry in cast("list[Any]", deaths) if isinstance(deaths, list) else ():
+        if not isinstance(deaths, list):
+            return None
+        for entry in cast("list[Any]", deaths):
             # Publishers can set this header to any value, so each entry must be validated.
             match entry:
                 case {
@@ -365,4 +372,6 @@ class Acks:
         self._acked = []
         below = [tag for tag in acked if tag < self._lowest]
         single = [(tag, False) for tag in acked if tag >= self._lowest]
-        return [(max(below), len(below) > 1), *single] if below else single
+        if not below:
+            return single
+        return [(max(below), len(below) > 1), *single]

@@ -50,22 +50,22 @@ class FrameReader:
     def feed(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
         """Yield `(type, channel, payload)` for each complete frame. Raises `FrameError` if the data is invalid."""
         buffer = self._rest + data if self._rest else data
-        at = 0
+        offset = 0
         size = len(buffer)
         unpack = _HEAD.unpack_from
-        while size - at >= 7:  # The buffer holds the next frame's type, channel and size.
-            kind, channel, length = unpack(buffer, at)
-            start = at + 7
+        while size - offset >= 7:  # The buffer holds the next frame's type, channel and size.
+            kind, channel, length = unpack(buffer, offset)
+            start = offset + 7
             end = start + length
             if end >= size:
                 if length > self.frame_max:  # The size is implausible, so the peer probably sent HTTP or a TLS alert.
-                    raise FrameError(f"received an invalid frame header {buffer[at : at + 8]!r}")
+                    raise FrameError(f"received an invalid frame header {buffer[offset : offset + 8]!r}")
                 break
             if buffer[end] != _END[0]:
                 raise FrameError(f"received a frame with the invalid end marker {buffer[end]}")
             yield kind, channel, buffer[start:end]
-            at = end + 1
-        self._rest = buffer[at:]
+            offset = end + 1
+        self._rest = buffer[offset:]
 
 
 # -- methods
@@ -187,29 +187,29 @@ def read_properties(header: bytes) -> dict[str, Any]:
     The broker does not validate properties, so they may contain invalid UTF-8 or values of unknown types. Timestamps
     are skipped because nothing uses them, and some publishers send microseconds, which overflow `datetime`.
     """
-    found: dict[str, Any] = {}
-    at = _CONTENT.size
+    properties: dict[str, Any] = {}
+    offset = _CONTENT.size
     for name, kind in _present(_CONTENT.unpack_from(header)[3]):
         if kind == "shortstr":
-            start = at + 1
-            at = start + header[at]
+            start = offset + 1
+            offset = start + header[offset]
             try:
-                found[name] = str(header[start:at], "utf-8")
+                properties[name] = str(header[start:offset], "utf-8")
             except UnicodeDecodeError:
                 continue
         elif kind == "octet":
-            found[name] = header[at]
-            at += 1
+            properties[name] = header[offset]
+            offset += 1
         elif kind == "timestamp":
-            at += 8
+            offset += 8
         else:
-            start = at
-            at = at + 4 + int.from_bytes(header[at : at + 4])
+            start = offset
+            offset = offset + 4 + int.from_bytes(header[offset : offset + 4])
             try:
-                found[name] = decode.field_table(header[start:at])[1]
+                properties[name] = decode.field_table(header[start:offset])[1]
             except Exception:  # noqa: S112 - a malformed table can raise many exception types
                 continue
-    return found
+    return properties
 
 
 @lru_cache

@@ -50,18 +50,23 @@ async def connect_any(
     """
     failures: list[BusUnavailable | AccessRefused] = []
     for tried, index in enumerate(order):
-        left = len(order) - tried
-        rest = deadline - loop_time()
+        hosts_left = len(order) - tried
+        timeout_s = deadline - loop_time()
+        if hosts_left > 1:
+            timeout_s = min(HOST_TIMEOUT_S, timeout_s / hosts_left)
         try:
-            return await attempt(index, rest if left == 1 else min(HOST_TIMEOUT_S, rest / left))
+            return await attempt(index, timeout_s)
         except (BusUnavailable, AccessRefused) as error:
             failures.append(error)
+
     if len(failures) == 1:
         raise failures[0]
     text = f"cannot connect to any broker in {hosts}: {'; '.join(map(str, failures))}"
     if all(isinstance(error, BrokerUnsupported) for error in failures):
         raise BrokerUnsupported(text)
-    raise AccessRefused(text) if all(isinstance(error, AccessRefused) for error in failures) else BusUnavailable(text)
+    if all(isinstance(error, AccessRefused) for error in failures):
+        raise AccessRefused(text)
+    raise BusUnavailable(text)
 
 
 async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, timeout: float) -> AmqpConnection:
@@ -79,12 +84,12 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
     host, port = hosts.hosts[index]
     address = f"{host}:{port}"
     connection = AmqpConnection(address)
-    late = "did not respond"
+    timeout_reason = "did not respond"
     with anyio.CancelScope() as scope:
         timer = start_timeout(connection.loop.time() + timeout, scope.cancel)
         try:
             await _open_socket(connection, hosts, host, port)
-            late = "may not be a broker: it accepted the connection but did not complete the AMQP handshake"
+            timeout_reason = "may not be a broker: it accepted the connection but did not complete the AMQP handshake"
             await _handshake(connection, hosts, name, heartbeat_s)
             return connection
         except BaseException as error:
@@ -95,17 +100,18 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
             raise
         finally:
             timer.cancel()
-    raise BusUnavailable(f"{address}: {late} within {round(timeout, 2):g} s")
+    raise BusUnavailable(f"{address}: {timeout_reason} within {round(timeout, 2):g} s")
 
 
 async def _open_socket(connection: AmqpConnection, hosts: Hosts, host: str, port: int) -> None:
     address = connection.control.purpose
     tls = tls_context(hosts, address)
-    name: dict[str, Any] = (
-        {"server_hostname": wanted} if tls and (wanted := dict(hosts.options).get("server_name")) else {}
-    )
+    server_name = dict(hosts.options).get("server_name")
+    options: dict[str, Any] = {}
+    if tls and server_name:
+        options["server_hostname"] = server_name
     try:
-        await connection.loop.create_connection(lambda: connection, host, port, ssl=tls, **name)
+        await connection.loop.create_connection(lambda: connection, host, port, ssl=tls, **options)
     except OSError as error:
         raise socket_error(address, error) from error
 
@@ -121,7 +127,9 @@ def socket_error(address: str, error: OSError) -> BusError:
 
 def login_mechanism(hosts: Hosts) -> str:
     """Return the SASL mechanism. Without a password, the client certificate identifies the user."""
-    return "EXTERNAL" if "certfile" in dict(hosts.options) and not hosts.password else "PLAIN"
+    if "certfile" in dict(hosts.options) and not hosts.password:
+        return "EXTERNAL"
+    return "PLAIN"
 
 
 def tls_context(hosts: Hosts, address: str) -> ssl.SSLContext | None:
@@ -155,6 +163,7 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
     connection.is_rabbitmq = start.server_properties.get("product") == "RabbitMQ"
     if connection.is_rabbitmq:
         require_supported(control.purpose, version)
+
     mechanism = login_mechanism(hosts)
     if mechanism not in start.mechanisms.split():
         raise AccessRefused(f"{control.purpose} does not support {mechanism} login; it supports {start.mechanisms}")
@@ -163,6 +172,7 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
     sent_at = connection.loop.time()
     tune = await control.call(commands.Connection.StartOk(properties, mechanism, response))
     connection.round_trip.record(sent_at, connection.loop.time())
+
     control.send(commands.Connection.TuneOk(tune.channel_max, tune.frame_max, heartbeat_s))
     connection.tune(tune.frame_max, tune.channel_max, heartbeat_s)
     await control.call(commands.Connection.Open(hosts.vhost))
@@ -170,8 +180,10 @@ async def _handshake(connection: AmqpConnection, hosts: Hosts, name: str, heartb
 
 def parse_version(text: str) -> tuple[int, int]:
     """Return the major and minor version, or `(0, 0)` if the text is not a version."""
-    found = re.match(r"(\d+)\.(\d+)", text)
-    return (int(found[1]), int(found[2])) if found else (0, 0)
+    match = re.match(r"(\d+)\.(\d+)", text)
+    if match is None:
+        return 0, 0
+    return int(match[1]), int(match[2])
 
 
 def require_supported(address: str, version: str) -> None:

@@ -79,8 +79,8 @@ class Publisher(AmqpChannel):
         self.pipeline(commands.Channel.Open())
         self.pipeline(commands.Confirm.Select())
 
-    async def publish(self, it: Publish) -> bool:
-        """Publish a message, and return true once the broker has confirmed it.
+    async def publish(self, pending: Publish) -> bool:
+        """Publish a message, and return true once the broker has confirmed pending.
 
         Return false if an error in another publish closed the channel. The caller should then retry on a new channel.
         Raises `BusError`, or `TimeoutError` at the deadline.
@@ -88,66 +88,70 @@ class Publisher(AmqpChannel):
         if self.close_reason is not None:  # Sending a frame on a closed channel would close the connection.
             return False
         try:
-            it.frames = publish_frames(self.number, it.exchange, it.key, it.message, it.message_id, it.mandatory)
+            pending.frames = publish_frames(
+                self.number, pending.exchange, pending.key, pending.message, pending.message_id, pending.mandatory
+            )
         except (ValueError, OverflowError) as error:
-            text = f"{it}: cannot be encoded as AMQP, which limits names and properties to 255 bytes: {error}"
-            raise Unroutable(text, unsent=it.message) from error
-        it.tag = 0
-        it.checkpoint = None
-        it.outcome = outcome = self.connection.loop.create_future()
+            text = f"{pending}: cannot be encoded as AMQP, which limits names and properties to 255 bytes: {error}"
+            raise Unroutable(text, unsent=pending.message) from error
+        pending.tag = 0
+        pending.checkpoint = None
+        outcome = self.connection.loop.create_future()
+        pending.outcome = outcome
         if self._waiting or not self._may_send():
-            self._waiting[it] = None
+            self._waiting[pending] = None
         else:
-            self._send(it)
-        self._timeouts.start(it, it.started_at + it.timeout)
+            self._send(pending)
+        self._timeouts.start(pending, pending.started_at + pending.timeout)
         try:
             result = await outcome
         finally:
-            self._timeouts.remove(it)
-            self._waiting.pop(it, None)
-            self._unconfirmed.pop(it.tag, None)
+            self._timeouts.remove(pending)
+            self._waiting.pop(pending, None)
+            self._unconfirmed.pop(pending.tag, None)
         if result is None:
             raise TimeoutError
         if isinstance(result, BusError):
             raise result
         return result
 
-    def _on_due(self, it: Publish) -> None:
-        """Fail a publish, unless the broker has recently read a part of the message or of the data ahead of it."""
-        due = self.upload.progressed_at(it.checkpoint) + it.timeout
-        if it.message.expiration is not None:  # For example, a remote call must fail within its own timeout.
-            due = min(due, it.started_at + it.message.expiration)
+    def _on_due(self, pending: Publish) -> None:
+        """Fail a publish, unless the broker has recently read a part of the message or of the data ahead of pending."""
+        due = self.upload.progressed_at(pending.checkpoint) + pending.timeout
+        if pending.message.expiration is not None:  # For example, a remote call must fail within its own timeout.
+            due = min(due, pending.started_at + pending.message.expiration)
         if due > self.connection.loop.time():
-            self._timeouts.start(it, due)
+            self._timeouts.start(pending, due)
         else:
-            resolve(it.outcome, None)
+            resolve(pending.outcome, None)
 
     def _may_send(self) -> bool:
         return not self._replies and self.connection.is_writable and len(self._unconfirmed) < UNCONFIRMED_MAX
 
     def _send_waiting(self) -> None:
         while self._waiting and self._may_send():
-            it = next(iter(self._waiting))
-            del self._waiting[it]
-            self._send(it)
+            pending = next(iter(self._waiting))
+            del self._waiting[pending]
+            self._send(pending)
 
-    def _send(self, it: Publish) -> None:
-        it.sent = True
-        self._last_tag = it.tag = self._last_tag + 1
-        self._unconfirmed[it.tag] = it
-        self.upload.write(self.number, it.frames, it.message.body)
-        it.checkpoint = self.upload.last_checkpoint
+    def _send(self, pending: Publish) -> None:
+        pending.sent = True
+        self._last_tag += 1
+        pending.tag = self._last_tag
+        self._unconfirmed[pending.tag] = pending
+        self.upload.write(self.number, pending.frames, pending.message.body)
+        pending.checkpoint = self.upload.last_checkpoint
 
     # -- replies from the broker
 
     def on_method(self, payload: bytes) -> None:
         if payload.startswith(_ACK):
-            for it in self._take_confirmed(payload):
-                resolve(it.outcome, True)
+            for pending in self._take_confirmed(payload):
+                resolve(pending.outcome, True)
         elif payload.startswith(_NACK):
-            for it in self._take_confirmed(payload):
-                text = f"{it}: the broker rejected the message because the queue is full or unavailable"
-                resolve(it.outcome, QueueFull(text, unsent=it.message))
+            for pending in self._take_confirmed(payload):
+                text = f"{pending}: the broker rejected the message because the queue is full or unavailable"
+                resolve(pending.outcome, QueueFull(text, unsent=pending.message))
         elif payload.startswith(_RETURN):
             self._method = payload
         else:
@@ -157,24 +161,29 @@ class Publisher(AmqpChannel):
     def _take_confirmed(self, payload: bytes) -> list[Publish]:
         """Remove and return the pending publishes that the broker has just acked or nacked."""
         self.connection.has_confirmed = True
-        tag, multiple = TAG_AND_FLAG.unpack_from(payload, 4)
-        tags = list(takewhile(tag.__ge__, self._unconfirmed)) if multiple else (tag,)
-        taken = [self._unconfirmed.pop(each) for each in tags if each in self._unconfirmed]
+        last, multiple = TAG_AND_FLAG.unpack_from(payload, 4)
+        tags = [last]
+        if multiple:
+            tags = list(takewhile(lambda tag: tag <= last, self._unconfirmed))
+        taken = [self._unconfirmed.pop(tag) for tag in tags if tag in self._unconfirmed]
         self._send_waiting()
         return taken
 
     def on_message(self, method: bytes, header: bytes, body: bytes) -> None:
         """Handle a message that the broker returned as unroutable.
 
-        The broker returns the message before it sends the ack. A returned message has no delivery tag, so it is matched
+        The broker returns the message before pending sends the ack. A returned message has no delivery tag, so pending is matched
         to its publish by exchange, routing key and message ID.
         """
         returned: Any = read_method(method)
-        what = (returned.exchange, returned.routing_key, read_properties(header).get("message_id"))
-        for tag, it in self._unconfirmed.items():
-            if it.mandatory and (it.exchange, it.key, it.message_id) == what:
+        identity = (returned.exchange, returned.routing_key, read_properties(header).get("message_id"))
+        for tag, pending in self._unconfirmed.items():
+            if pending.mandatory and (pending.exchange, pending.key, pending.message_id) == identity:
                 del self._unconfirmed[tag]
-                resolve(it.outcome, Unroutable(f"{it}: no queue is bound for this routing key", unsent=it.message))
+                resolve(
+                    pending.outcome,
+                    Unroutable(f"{pending}: no queue is bound for this routing key", unsent=pending.message),
+                )
                 return
 
     def on_closed(self, reason: CloseReason) -> None:
@@ -183,11 +192,11 @@ class Publisher(AmqpChannel):
         # shows that the connection is responsive, just as a confirm does.
         if reason.code:
             self.connection.has_confirmed = True
-        pending = (*self._unconfirmed.values(), *self._waiting)
+        failed = (*self._unconfirmed.values(), *self._waiting)
         self._unconfirmed.clear()
         self._waiting.clear()  # Otherwise, the waiting publishes would be sent on the closed channel.
-        for it in pending:
-            resolve(it.outcome, _closure_error(it, reason))
+        for pending in failed:
+            resolve(pending.outcome, _closure_error(pending, reason))
 
 
 class UnconfirmedChannel(AmqpChannel):
@@ -218,7 +227,7 @@ class UnconfirmedChannel(AmqpChannel):
         return True
 
 
-def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
+def _closure_error(pending: Publish, reason: CloseReason) -> BusError | bool:
     """Return the error for a publish whose channel closed, or `False` if a different publish caused the closure.
 
     Only the broker's reply text indicates which publish caused the channel to close. If the text does not identify a
@@ -226,20 +235,24 @@ def _closure_error(it: Publish, reason: CloseReason) -> BusError | bool:
     forever and close the shared channel each time.
     """
     text = reason.text
-    message = it.message
+    message = pending.message
     size = _SIZE.search(reason.text)
     match reason.code:
         case 0:
-            return it.unavailable(f"the connection was lost: {text}")
-        case _ if not it.tag:
+            return pending.unavailable(f"the connection was lost: {text}")
+        case _ if not pending.tag:
             return False
         case 406 if size is not None:
-            return int(size[1]) == len(message.body) and MessageTooLarge(f"{it}: {text}", unsent=message)
+            if int(size[1]) != len(message.body):
+                return False
+            return MessageTooLarge(f"{pending}: {text}", unsent=message)
         case 403 | 404:
-            if f"exchange '{it.exchange}'" not in text or ("topic '" in text and f"topic '{it.key}'" not in text):
+            if f"exchange '{pending.exchange}'" not in text or (
+                "topic '" in text and f"topic '{pending.key}'" not in text
+            ):
                 return False
             if reason.code == 403:
-                return AccessRefused(f"{it}: {text}", unsent=message)
-            return Unroutable(f"{it}: the exchange does not exist", unsent=message)
+                return AccessRefused(f"{pending}: {text}", unsent=message)
+            return Unroutable(f"{pending}: the exchange does not exist", unsent=message)
         case _:
-            return it.unavailable(text)
+            return pending.unavailable(text)

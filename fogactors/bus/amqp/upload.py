@@ -73,6 +73,7 @@ class Upload(AmqpChannel):
 
     def on_method(self, payload: bytes) -> None:
         if payload.startswith(_QOS_OK):
-            self._progressed_at = self._pending.popleft().reached_at = self.connection.loop.time()
+            self._progressed_at = self.connection.loop.time()
+            self._pending.popleft().reached_at = self._progressed_at
         else:
             super().on_method(payload)
