@@ -359,9 +359,11 @@ class User:
 
         If the user has no password, this is an empty string.
         """
+        if not self.password:
+            return self.password_sha256
         # Redis uses no salt and one round, so an attacker with the hash can try billions of passwords per second. That
         # is acceptable only for the random 192-bit passwords that `make secrets` creates.
-        return hashlib.sha256(self.password.encode()).hexdigest() if self.password else self.password_sha256
+        return hashlib.sha256(self.password.encode()).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -406,20 +408,26 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
     grants = user.grants
     if any(grant.everything for grant in grants):
         return Permissions("^.*$", "^.*$", "^.*$", dict.fromkeys((REPLIES, TASK_QUEUES, RPC), "^.*$"))
-    own = _quoted(control_queue(user.name, "")) + ".*"
-    control = [own] if any(grant.control for grant in grants) else []
+
+    declared: list[str] = []
+    if any(grant.control for grant in grants):
+        declared.append(_quoted(control_queue(user.name, "")) + ".*")
+    declared += [_family(prefix, user.services) for grant in grants for prefix in grant.declares]
+    declared += _labeled(user)
+
     reads = [_quoted(name) for grant in grants for name in grant.read]
     if any(grant.tasks for grant in grants):
         reads += [_quoted(name) for name in _task_queues(user.tiers or tuple(tiers), tuple(tiers))]
     reads += [_quoted(name) for name in user.reads]
-    writes = [_quoted(name) for names in (*(grant.write for grant in grants), user.writes) for name in names]
-    declared = control + [_family(prefix, user.services) for grant in grants for prefix in grant.declares]
-    declared += _labeled(user)
     reads += [_family(SITE_INGRESS_PREFIX) for grant in grants if grant.sites]
-    seen = [_family(prefix) for grant in grants for prefix in grant.inspects]
+
+    writes = [_family(prefix) for grant in grants for prefix in grant.inspects]
+    writes += [_quoted(name) for grant in grants for name in grant.write]
+    writes += [_quoted(name) for name in user.writes]
+
     read = _anchored(declared + reads)
     binds = {exchange: keys for exchange, keys in _binds(user).items() if re.search(read, exchange)}
-    return Permissions(_anchored(declared), _anchored(declared + seen + writes), read, binds)
+    return Permissions(_anchored(declared), _anchored(declared + writes), read, binds)
 
 
 def _binds(user: User) -> dict[str, str]:
@@ -430,21 +438,27 @@ def _binds(user: User) -> dict[str, str]:
     """
     if any(_ALL in grant.read for grant in user.grants):
         return dict.fromkeys((REPLIES, TASK_QUEUES, RPC), "^.*$")
-    served = [_family(prefix, user.services) for prefix in _WORKER_PREFIXES]
+    task_keys = _labeled(user)
+    if "task-worker" in user.roles or not task_keys:
+        task_keys = [_family(prefix, user.services) for prefix in _WORKER_PREFIXES]
     return {
         REPLIES: _anchored([_quoted(reply_key(user.name, "")) + ".+"]),
-        TASK_QUEUES: _anchored(served if "task-worker" in user.roles else _labeled(user) or served),
+        TASK_QUEUES: _anchored(task_keys),
         RPC: _anchored([_named(user.services)]),
     }
 
 
 def _labeled(user: User) -> list[str]:
     """Return the patterns for the queues of the tasks that have a label, if the user relays such tasks to sites."""
-    return [f"{_family(prefix)}@.+" for grant in user.grants if grant.sites for prefix in _WORK_PREFIXES]
+    if not any(grant.sites for grant in user.grants):
+        return []
+    return [f"{_family(prefix)}@.+" for prefix in _WORK_PREFIXES]
 
 
 def _quoted(name: str) -> str:
-    return name if name == _ALL else re.escape(name).replace(r"\-", "-")  # Unescaped hyphens are easier to read.
+    if name == _ALL:
+        return name
+    return re.escape(name).replace(r"\-", "-")  # Unescaped hyphens are easier to read.
 
 
 def _family(prefix: str, services: tuple[str, ...] = ()) -> str:
@@ -453,8 +467,12 @@ def _family(prefix: str, services: tuple[str, ...] = ()) -> str:
     The pattern excludes the `events.topic` exchange, because RabbitMQ permissions do not distinguish between exchange
     names and queue names.
     """
-    other = f"(?!{_quoted(EVENTS.removeprefix(prefix))}$)" if EVENTS.startswith(prefix) else ""
-    return f"{_quoted(prefix)}{other}{_named(services if prefix != LIVE_PREFIX else ())}"
+    pattern = _quoted(prefix)
+    if EVENTS.startswith(prefix):
+        pattern += f"(?!{_quoted(EVENTS.removeprefix(prefix))}$)"
+    if prefix == LIVE_PREFIX:
+        return pattern + _named(())
+    return pattern + _named(services)
 
 
 def _named(services: tuple[str, ...]) -> str:
@@ -462,7 +480,9 @@ def _named(services: tuple[str, ...]) -> str:
 
     If `services` is empty, the pattern matches any name.
     """
-    return f"({'|'.join(map(_quoted, services))})(\\..+)?" if services else ".+"
+    if not services:
+        return ".+"
+    return f"({'|'.join(map(_quoted, services))})(\\..+)?"
 
 
 def _task_queues(served: tuple[str, ...], tiers: tuple[str, ...]) -> list[str]:
@@ -491,9 +511,9 @@ def topology_for_roles(
         tiers: All tiers, from lightest to heaviest.
         served: The tiers that this process serves.
     """
-    may = permissions(User("-", tuple(roles), tuple(served)), tiers)
-    exchanges = tuple(each for each in topology.exchanges if may.may_inspect(each.name))
-    queues = tuple(each for each in topology.queues if may.may_inspect(each.name))
+    allowed = permissions(User("-", tuple(roles), tuple(served)), tiers)
+    exchanges = tuple(exchange for exchange in topology.exchanges if allowed.may_inspect(exchange.name))
+    queues = tuple(queue for queue in topology.queues if allowed.may_inspect(queue.name))
     return Topology(exchanges, queues)
 
 
@@ -502,28 +522,28 @@ def user_definitions(users: Iterable[User], tiers: Sequence[str], vhost: str) ->
 
     Each salt is derived from the user's name and password, so the same users always produce the same definitions.
     """
-    known = [user for user in users if user.password and is_on_broker(user)]
-    return {
-        "users": [
+    accounts: list[dict[str, Any]] = []
+    vhost_permissions: list[dict[str, str]] = []
+    topic_permissions: list[dict[str, str]] = []
+    for user in users:
+        if not user.password or not is_on_broker(user):
+            continue
+        accounts.append(
             {
                 "name": user.name,
                 "password_hash": _broker_hash(user),
                 "hashing_algorithm": "rabbit_password_hashing_sha256",
                 "tags": [TAG, *tags(user)],
             }
-            for user in known
-        ],
-        "permissions": [
-            {"user": user.name, "vhost": vhost, "configure": may.configure, "write": may.write, "read": may.read}
-            for user in known
-            for may in [permissions(user, tiers)]
-        ],
-        "topic_permissions": [
-            {"user": user.name, "vhost": vhost, "exchange": exchange, "write": ".*", "read": keys}
-            for user in known
-            for exchange, keys in permissions(user, tiers).binds.items()
-        ],
-    }
+        )
+        allowed = permissions(user, tiers)
+        scope = {"user": user.name, "vhost": vhost}
+        vhost_permissions.append(
+            {**scope, "configure": allowed.configure, "write": allowed.write, "read": allowed.read}
+        )
+        for exchange, keys in allowed.binds.items():
+            topic_permissions.append({**scope, "exchange": exchange, "write": ".*", "read": keys})
+    return {"users": accounts, "permissions": vhost_permissions, "topic_permissions": topic_permissions}
 
 
 def _broker_hash(user: User) -> str:

@@ -11,9 +11,10 @@ def is_array(annotation: Any) -> bool:
     """Return whether a type is `numpy.ndarray`, or an alias of it such as `NDArray[float32]`."""
     kind = get_origin(annotation) or annotation
     kind = getattr(kind, "__value__", kind)
-    return "numpy" in sys.modules and (get_origin(kind) or kind) is getattr(
-        sys.modules["numpy"], "ndarray", NotImplemented
-    )
+    if "numpy" not in sys.modules:
+        return False
+    ndarray = getattr(sys.modules["numpy"], "ndarray", NotImplemented)
+    return (get_origin(kind) or kind) is ndarray
 
 
 def is_scalar(value: object) -> bool:
@@ -26,7 +27,8 @@ def array_to_bytes(array: Any) -> memoryview:
     """Encode an array. Raises `ValueError` if it contains Python objects."""
     if array.dtype.hasobject:
         raise ValueError("an array of Python objects cannot be sent; convert it to a numeric or fixed-width type")
-    sys.modules["numpy"].save(stream := BytesIO(), array, allow_pickle=False)
+    stream = BytesIO()
+    sys.modules["numpy"].save(stream, array, allow_pickle=False)
     return stream.getbuffer()
 
 

@@ -67,16 +67,16 @@ def _members(kind: types.Type) -> list[tuple[_Path, types.Type]]:
         case types.CustomType() if is_array(kind.cls):
             return [((), types.BytesType())]
         case types.UnionType():
-            return [((), each) for each in kind.types]
+            return [((), variant) for variant in kind.types]
         case types.CollectionType():
             return [(("*",), kind.item_type)]
         case types.DictType():
             return [(("*",), kind.value_type)]
         case types.TupleType():
-            return [((str(at),), each) for at, each in enumerate(kind.item_types)]
+            return [((str(index),), item) for index, item in enumerate(kind.item_types)]
         case types.NamedTupleType() | types.StructType(array_like=True):
-            first = int(getattr(kind, "tag", None) is not None)
-            return [((str(at),), field.type) for at, field in enumerate(kind.fields, first)]
+            first = 0 if getattr(kind, "tag", None) is None else 1  # The tag is the first item.
+            return [((str(index),), field.type) for index, field in enumerate(kind.fields, first)]
         case types.StructType() | types.DataclassType() | types.TypedDictType():
             return [((field.encode_name,), field.type) for field in kind.fields]
         case _:
@@ -85,7 +85,8 @@ def _members(kind: types.Type) -> list[tuple[_Path, types.Type]]:
 
 def with_sizes(raw: bytes, paths: Sequence[str], *, is_result: bool = False) -> bytes:
     """Return JSON arguments or a JSON result with a placeholder such as `(binary, 1.5 KiB)` for each binary value."""
-    if raw and (wanted := _split_paths(paths, is_result)):
+    wanted = _split_paths(paths, is_result=is_result)
+    if raw and wanted:
         with suppress(*BAD_VALUE):
             return _rewritten(raw, b"null", wanted, lambda value, _: _placeholder(value))
     return raw
@@ -95,32 +96,45 @@ def with_values(edited: bytes, old: bytes, paths: Sequence[str]) -> bytes:
     """Replace each placeholder in edited arguments with its value from the old arguments. Raises `BAD_VALUE`."""
 
     def restore(value: bytes, before: bytes) -> bytes:
-        if value.startswith(_PLACEHOLDER) and value != _placeholder(before):
+        if not value.startswith(_PLACEHOLDER):
+            return value
+        if value != _placeholder(before):
             raise ValueError(
                 f"{value.decode()} does not match the original value at this position; enter the value as base64, "
                 "or keep the keys and list items that contain it in place"
             )
-        return before if value.startswith(_PLACEHOLDER) else value
+        return before
 
-    return _rewritten(edited, old, _split_paths(paths, False), restore)
+    return _rewritten(edited, old, _split_paths(paths, is_result=False), restore)
 
 
-def _split_paths(paths: Sequence[str], is_result: bool) -> list[list[str]]:
-    split = [path.split(".") if path else [] for path in paths[:MAX_PATHS]]
-    return [keys[is_result:] for keys in split if (keys[:1] == [RESULT]) == is_result and len(keys) <= MAX_DEPTH]
+def _split_paths(paths: Sequence[str], *, is_result: bool) -> list[list[str]]:
+    """Return the keys of each path in the result, or of each path in the arguments."""
+    selected: list[list[str]] = []
+    for path in paths[:MAX_PATHS]:
+        keys = path.split(".") if path else []
+        is_in_result = keys[:1] == [RESULT]
+        if is_in_result == is_result and len(keys) <= MAX_DEPTH:
+            selected.append(keys[1:] if is_result else keys)
+    return selected
 
 
 def _rewritten(raw: bytes, old: bytes, paths: list[list[str]], change: Callable[[bytes, bytes], bytes]) -> bytes:
     """Apply `change` to each string at one of the paths, and to the value at the same position in `old`."""
     if raw.startswith(b'"'):
         return change(raw, old) if [] in paths else raw
-    if not any(paths) or not (parts := split_json(raw)):
+    if not any(paths):
         return raw
+    parts = split_json(raw)
+    if not parts:
+        return raw
+
     before = split_json(old)
     if 0 in parts and len(parts) != len(before):  # List items can be identified only by their position.
         before = {}
     for key, part in parts.items():
-        if inner := [keys[1:] for keys in paths if keys and keys[0] in ("*", str(key))]:
+        inner = [keys[1:] for keys in paths if keys and keys[0] in ("*", str(key))]
+        if inner:
             parts[key] = _rewritten(part, before.get(key, b"null"), inner, change)
     return join_json(parts, raw)
 
@@ -139,7 +153,7 @@ def format_size(size: int) -> str:
     for unit, scale in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
         if size >= scale:
             return f"{size / scale:.1f} {unit}"
-    return f"{size} byte{'' if size == 1 else 's'}"
+    return "1 byte" if size == 1 else f"{size} bytes"
 
 
 def split_json(raw: bytes) -> dict[str | int, bytes]:
@@ -151,7 +165,7 @@ def split_json(raw: bytes) -> dict[str | int, bytes]:
         case b"{":
             return {key: bytes(part) for key, part in msgspec.json.decode(raw, type=dict[str, Raw]).items()}
         case b"[":
-            return {at: bytes(part) for at, part in enumerate(msgspec.json.decode(raw, type=list[Raw]))}
+            return {index: bytes(part) for index, part in enumerate(msgspec.json.decode(raw, type=list[Raw]))}
         case _:
             msgspec.json.decode(raw, type=Raw)  # This raises an error for invalid JSON.
             return {}
@@ -183,4 +197,6 @@ def _is_same_value(first: bytes, second: bytes) -> bool:
 
 def _join(parts: dict[str | int, bytes], unset: set[str]) -> bytes:
     raws = {key: Raw(part) for key, part in parts.items()}
-    return msgspec.json.encode(list(raws.values())) if 0 in raws else encode_object(raws, unset)
+    if 0 in raws:  # The parts are the items of an array.
+        return msgspec.json.encode(list(raws.values()))
+    return encode_object(raws, unset)

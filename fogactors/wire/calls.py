@@ -59,7 +59,10 @@ def to_json(value: Any) -> bytes:
     """
     raw = _encode_with_marks(value)
     # msgspec encodes NaN as null. Most messages contain no null, so they can skip the search for NaN.
-    if b"null" in raw and value is not None and (path := _find_nan(value)) is not None:
+    if b"null" not in raw or value is None:
+        return raw
+    path = _find_nan(value)
+    if path is not None:
         where = f" - at `${path}`" if path else ""
         raise ValueError(f"NaN and infinity are not valid JSON; send None or a string instead{where}")
     return raw
@@ -102,17 +105,20 @@ def _canonical(value: Any) -> Any:
     if isinstance(value, Struct):
         return [value.__struct_config__.tag, _canonical(msgspec.structs.asdict(value))]
     if is_dataclass(kind):
-        return _canonical({each.name: getattr(value, each.name) for each in fields(kind)})
+        return _canonical({field.name: getattr(value, field.name) for field in fields(kind)})
     if _is_model(kind):
         try:
             return Raw(_encode(_canonical(value.model_dump())))
         except TypeError:  # A field has a type that only pydantic can encode.
             return _canonical(_to_wire(value))
     if issubclass(kind, dict):
-        return dict(sorted((_encode(key).decode(), _canonical(it)) for key, it in value.items() if it is not UNSET))
+        items = [(_encode(key).decode(), _canonical(item)) for key, item in value.items() if item is not UNSET]
+        return dict(sorted(items))
     if issubclass(kind, (set, frozenset)):
         return sorted(map(_canonical, value), key=_encode)
-    return list(map(_canonical, value)) if issubclass(kind, (list, tuple)) else value
+    if issubclass(kind, (list, tuple)):
+        return list(map(_canonical, value))
+    return value
 
 
 def reason(error: BaseException) -> str:
@@ -141,8 +147,10 @@ def _to_wire(value: Any) -> Any:
         return array_to_bytes(value)
     if is_scalar(value):
         return value.item()
-    advice = "; pass File(path) or File.from_bytes(data, name)" if isinstance(value, IOBase) else ""
-    raise TypeError(f"{kind.__qualname__} is not JSON serializable{advice}")
+    text = f"{kind.__qualname__} is not JSON serializable"
+    if isinstance(value, IOBase):
+        text += "; pass File(path) or File.from_bytes(data, name)"
+    raise TypeError(text)
 
 
 def _to_wire_with_marks(value: Any) -> Any:
@@ -158,9 +166,7 @@ def _from_wire(kind: type[Any], value: Any) -> Any:
             return cast("Any", kind).model_validate_json(_encode(value), **_validation_options(kind))
         except ValueError as error:  # Pydantic's own message spans multiple lines.
             problems: list[dict[str, Any]] = cast("Any", error).errors()
-            text = "; ".join(
-                ": ".join(filter(None, (".".join(map(str, each["loc"])), each["msg"]))) for each in problems
-            )
+            text = "; ".join(_describe_problem(problem) for problem in problems)
             raise ValueError(f"invalid {kind.__name__}: {text}") from error
     if _is_file(kind):
         return cast("Any", kind)._from_wire(value)
@@ -171,13 +177,21 @@ def _from_wire(kind: type[Any], value: Any) -> Any:
     return kind(value)
 
 
+def _describe_problem(problem: dict[str, Any]) -> str:
+    """Format one item of a pydantic validation error."""
+    location = ".".join(map(str, problem["loc"]))
+    return ": ".join(part for part in (location, problem["msg"]) if part)
+
+
 @lru_cache(maxsize=1024)
 def _validation_options(model: Any) -> dict[str, bool]:
     """Return the options that make pydantic 2.11+ accept field names as well as aliases.
 
     These options are needed because models are encoded with their field names.
     """
-    return {"by_name": True} if "by_name" in inspect.signature(model.model_validate_json).parameters else {}
+    if "by_name" in inspect.signature(model.model_validate_json).parameters:
+        return {"by_name": True}
+    return {}
 
 
 def _is_model(kind: type[Any]) -> bool:
@@ -202,9 +216,14 @@ def _find_nan(value: Any) -> str | None:
     with suppress(OverflowError):  # MessagePack does not support integers wider than 64 bits.
         if not _MAYBE_NAN.search(_pack(value)):
             return None
+    return _nan_path(msgspec.to_builtins(value, enc_hook=_to_wire_without_raw))
+
+
+def _to_wire_without_raw(value: Any) -> Any:
     # Skip `Raw` values. They are already encoded as JSON, and `to_builtins` does not support them.
-    plain = msgspec.to_builtins(value, enc_hook=lambda each: None if isinstance(each, Raw) else _to_wire(each))
-    return _nan_path(plain)
+    if isinstance(value, Raw):
+        return None
+    return _to_wire(value)
 
 
 def _nan_path(value: Any) -> str | None:
@@ -214,9 +233,16 @@ def _nan_path(value: Any) -> str | None:
     elif isinstance(value, (list, tuple, set, frozenset)):
         step = "[{}]"
         items = enumerate(cast("list[Any]", value))
+    elif isinstance(value, float) and not math.isfinite(value):
+        return ""
     else:
-        return "" if isinstance(value, float) and not math.isfinite(value) else None
-    return next((step.format(key) + rest for key, item in items if (rest := _nan_path(item)) is not None), None)
+        return None
+
+    for key, item in items:
+        rest = _nan_path(item)
+        if rest is not None:
+            return step.format(key) + rest
+    return None
 
 
 # -- functions ---------------------------------------------------------------------------------------------------------
@@ -264,12 +290,14 @@ class Function:
             called = cast("partial[Any]", called).func
         if not inspect.isroutine(called) and not isinstance(called, type):
             called = getattr(called, "__call__", called)  # noqa: B004 - an object that is callable
+
         self.fn = fn
         self.name: str = getattr(called, "__qualname__", repr(called))
         self.subject = subject or self.name
         self.is_async = inspect.iscoroutinefunction(called)
         self.allows_files = True
         self._error = error
+
         if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
             raise self.definition_error("generator functions are not supported; return the values as a list")
         try:
@@ -277,17 +305,22 @@ class Function:
         except (TypeError, ValueError) as problem:
             raise self.definition_error(str(problem)) from problem
         self.parameters: Mapping[str, inspect.Parameter] = {
-            name: each for name, each in signature.parameters.items() if name not in filled
+            name: parameter for name, parameter in signature.parameters.items() if name not in filled
         }
         self.returns = signature.return_annotation
+
         inner = inspect.unwrap(called)
         module = sys.modules.get(getattr(inner, "__module__", None) or "")
         self._globals: dict[str, Any] = getattr(inner, "__globals__", None) or vars(module or object)
 
     def pop_injected(self, kind: type[T]) -> dict[str, T]:
-        """Remove each parameter whose default is an instance of `kind`, and return the defaults by parameter name."""
-        taken = {name: each.default for name, each in self.parameters.items() if isinstance(each.default, kind)}
-        self.parameters = {name: each for name, each in self.parameters.items() if name not in taken}
+        """Remove parameter parameter whose default is an instance of `kind`, and return the defaults by parameter name."""
+        taken = {
+            name: parameter.default
+            for name, parameter in self.parameters.items()
+            if isinstance(parameter.default, kind)
+        }
+        self.parameters = {name: parameter for name, parameter in self.parameters.items() if name not in taken}
         return taken
 
     def definition_error(self, detail: str) -> ConfigError:
@@ -350,9 +383,11 @@ class Function:
                 return self.typed(f"the data of its {kind}", data_type)
             parameter = next(iter(self.parameters.values()))
             hint = self.hint(parameter.annotation)
-            for each in typing.get_args(hint) if typing.get_origin(hint) in (Union, UnionType) else (hint,):
-                if typing.get_origin(each) is envelope:
-                    return self.typed(f"the data of its {kind}", typing.get_args(each)[0])
+            is_union = typing.get_origin(hint) in (Union, UnionType)
+            variants = typing.get_args(hint) if is_union else (hint,)
+            for variant in variants:
+                if typing.get_origin(variant) is envelope:
+                    return self.typed(f"the data of its {kind}", typing.get_args(variant)[0])
             if hint is not Any and isinstance(hint, type) and hint not in envelope.__mro__:
                 name = cast("type[Any]", hint).__name__
                 raise self.definition_error(
@@ -457,15 +492,15 @@ class Arguments:
 
     def __init__(self, function: Function) -> None:
         parameters = function.parameters.values()
-        for each in parameters:
-            if each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
+        for param in parameters:
+            if param.kind in (param.VAR_POSITIONAL, param.VAR_KEYWORD):
                 raise function.definition_error(
-                    f"variadic parameter {each} is not supported; declare each parameter explicitly, or use "
+                    f"variadic parameter {param} is not supported; declare each parameter explicitly, or use "
                     "functools.wraps if this function is a decorator's wrapper"
                 )
         self._function = function
-        self._positional = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_ONLY)
-        self._defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
+        self._positional = tuple(param.name for param in parameters if param.kind is param.POSITIONAL_ONLY)
+        self._defaults = {param.name: param.default for param in parameters if param.default is not param.empty}
         self._struct: type[Struct] | None = None
         self.parameters: Mapping[str, Parameter] = {}
         self._decoder = Decoder(function, self._build)
@@ -505,15 +540,17 @@ class Arguments:
     def decode(self, raw: Raw | bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Decode the positional and keyword arguments of a call. Raises `ValueError` if they are invalid."""
         try:
-            given = self._decoder.decode(raw)
+            decoded = self._decoder.decode(raw)
         except BAD_VALUE as error:
             raise ValueError(_explain(error)) from error
-        values = msgspec.structs.asdict(given)
+        values = msgspec.structs.asdict(decoded)
         if self._defaults:
             values = {name: value for name, value in values.items() if value is not UNSET}
         if not self._positional:
             return (), values
-        return tuple(values.pop(name) if name in values else self._defaults[name] for name in self._positional), values
+        # Only a parameter that has a default can be missing.
+        args = tuple(values.pop(name, self._defaults.get(name)) for name in self._positional)
+        return args, values
 
     def by_name(self, raw: Raw | bytes) -> dict[str, Any]:
         """Return the value of every parameter, including defaults. Raises `ValueError` for invalid arguments."""
@@ -534,19 +571,22 @@ class Arguments:
     def _build(self) -> type[Struct]:
         function = self._function
         parameters = function.parameters.values()
-        types = {
-            each.name: function.typed(f"parameter {each.name!r}", function.hint(each.annotation)) for each in parameters
-        }
+        types: dict[str, Any] = {}
+        for param in parameters:
+            types[param.name] = function.typed(f"parameter {param.name!r}", function.hint(param.annotation))
         self.parameters = {name: Parameter(kind, name not in self._defaults) for name, kind in types.items()}
-        named_only = [each.name for each in parameters if each.kind is each.KEYWORD_ONLY]
-        base = defstruct(
-            "NamedOnly", [self._field(n, types.pop(n)) for n in named_only], kw_only=True, forbid_unknown_fields=True
-        )
-        self._struct = defstruct("Arguments", [self._field(n, t) for n, t in types.items()], bases=(base,))
+
+        named_only = [param.name for param in parameters if param.kind is param.KEYWORD_ONLY]
+        named_fields = [self._field(name, types[name]) for name in named_only]
+        other_fields = [self._field(name, kind) for name, kind in types.items() if name not in named_only]
+        base = defstruct("NamedOnly", named_fields, kw_only=True, forbid_unknown_fields=True)
+        self._struct = defstruct("Arguments", other_fields, bases=(base,))
         return self._struct
 
     def _field(self, name: str, wire_type: Any) -> Any:
-        return (name, wire_type | UnsetType, UNSET) if name in self._defaults else (name, wire_type)
+        if name in self._defaults:
+            return name, wire_type | UnsetType, UNSET
+        return name, wire_type
 
 
 _AT_ARGUMENT: Final = re.compile(
@@ -558,9 +598,9 @@ def _explain(error: Exception) -> str:
     text = reason(error)
     if type(error) is msgspec.DecodeError or isinstance(error, UnicodeDecodeError):
         return f"the arguments are not JSON: {text}"
-    if found := _AT_ARGUMENT.match(text):
-        inner = f" at {found['inner'].lstrip('.')}" if found["inner"] else ""
-        return f"argument {found['argument']!r}{inner}: {found['reason']}"
+    if match := _AT_ARGUMENT.match(text):
+        inner = f" at {match['inner'].lstrip('.')}" if match["inner"] else ""
+        return f"argument {match['argument']!r}{inner}: {match['reason']}"
     text = text.replace("Object missing required field", "missing argument")
     return text.replace("Object contains unknown field", "unknown argument")
 
@@ -600,7 +640,9 @@ def error_info(error: BaseException) -> ErrorInfo:
     traceback is omitted. The traceback of a `StrayCancellation` is kept even in that case.
     """
     is_ours = isinstance(error, FogError) and not isinstance(error, StrayCancellation)
-    trace = None if is_ours and _user_frames(error.__traceback__) is None else _traceback(error)
+    trace = None
+    if not is_ours or _user_frames(error.__traceback__) is not None:
+        trace = _traceback(error)
     if isinstance(error, TimeLimitExceeded) and error.stack:
         trace = f"Traceback (most recent call last):\n{error.stack}TimeLimitExceeded: {error}\n"
         trace = _escape_surrogates(trace[-TRACEBACK_LIMIT:])

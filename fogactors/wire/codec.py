@@ -25,6 +25,8 @@ _BAD_INPUT: Final = (msgspec.MsgspecError, ValueError, TypeError, ArithmeticErro
 
 _QUOTED: Final = 400
 """The maximum number of characters to quote from a msgspec error."""
+_QUOTED_SCHEMA: Final = 40
+"""The maximum number of characters to quote from an unexpected schema."""
 
 M = TypeVar("M", bound=Struct)
 
@@ -45,21 +47,26 @@ class _Plan:
         self.label = message_type.__name__.removesuffix("Message")
         self.from_json: msgspec.json.Decoder[Any] = msgspec.json.Decoder(message_type)
         self.from_msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(message_type)
-        self.raws: tuple[tuple[str, Any], ...] = tuple((f.name, f.default) for f in fields if _mentions(f.type, Raw))
-        self.times = tuple(f.name for f in fields if _mentions(f.type, datetime))
+        self.raws: tuple[tuple[str, Any], ...] = tuple(
+            (field.name, field.default) for field in fields if _mentions(field.type, Raw)
+        )
+        self.times = tuple(field.name for field in fields if _mentions(field.type, datetime))
         # Nested types such as `ErrorInfo` and `TierLoad` have no schema field.
-        self.schema = schema_of(message_type) if any(f.name == "schema" for f in fields) else ""
+        has_schema = any(field.name == "schema" for field in fields)
+        self.schema = schema_of(message_type) if has_schema else ""
         self.name = self.schema.partition("/")[0]
 
-    def check_schema(self, found: str) -> None:
+    def check_schema(self, schema: str) -> None:
         """Check a schema string. Raises `WireError` if it names a different message type or has no valid version."""
-        name, _, version = found.partition("/")
+        name, _, version = schema.partition("/")
         if name != self.name:
+            quoted = name[:_QUOTED_SCHEMA]
             raise WireError(
-                f"{self.label}: expected schema {self.schema!r}, but the body has type {name[:40]!r} - at `$.schema`"
+                f"{self.label}: expected schema {self.schema!r}, but the body has type {quoted!r} - at `$.schema`"
             )
         if not (version.isascii() and version.isdecimal() and version.strip("0")):
-            raise WireError(f"{self.label}: the schema {found[:40]!r} has no valid version - at `$.schema`")
+            quoted = schema[:_QUOTED_SCHEMA]
+            raise WireError(f"{self.label}: the schema {quoted!r} has no valid version - at `$.schema`")
 
 
 def _mentions(annotation: Any, wanted: type) -> bool:
@@ -69,7 +76,7 @@ def _mentions(annotation: Any, wanted: type) -> bool:
     """
     if annotation is wanted:
         return True
-    return get_origin(annotation) not in (list, tuple) and any(_mentions(each, wanted) for each in get_args(annotation))
+    return get_origin(annotation) not in (list, tuple) and any(_mentions(arg, wanted) for arg in get_args(annotation))
 
 
 @cache
@@ -109,25 +116,27 @@ def decode(body: bytes | bytearray | memoryview, type: type[M], content_type: st
     """
     plan = _plan(type)
     try:
-        # Nearly all messages have exactly this content type, so it takes the fast path.
-        fast = content_type == JSON
-        message: Any = plan.from_json.decode(body) if fast else _decode_other(body, plan, content_type)
+        if content_type == JSON:
+            # Nearly all messages have exactly this content type, so it takes the fast path.
+            message: Any = plan.from_json.decode(body)
+        else:
+            message = _decode_other(body, plan, content_type)
     except _BAD_INPUT as error:
         raise WireError(_explain(body, plan, content_type, error)) from error
     if plan.schema and message.schema != plan.schema:
         plan.check_schema(message.schema)
     for name in plan.times:
-        at: datetime | None = getattr(message, name)
-        if at is not None and at.tzinfo is not UTC:
+        moment: datetime | None = getattr(message, name)
+        if moment is not None and moment.tzinfo is not UTC:
             # Convert to UTC now to detect out-of-range times. For example, a time in year 1 with a UTC offset decodes
             # successfully, but cannot be encoded or compared later.
-            msgspec.structs.force_setattr(message, name, _utc(at, plan, name))
+            msgspec.structs.force_setattr(message, name, _utc(moment, plan, name))
     return message
 
 
-def _utc(at: datetime, plan: _Plan, name: str) -> datetime:
+def _utc(moment: datetime, plan: _Plan, name: str) -> datetime:
     try:
-        return at.astimezone(UTC)
+        return moment.astimezone(UTC)
     except OverflowError as error:
         raise WireError(f"{plan.label}: cannot convert the datetime to UTC: {error} - at `$.{name}`") from error
 
@@ -148,12 +157,12 @@ def _media_type(content_type: str) -> str:
 def _in_utc(message: M, plan: _Plan) -> M:
     changed: dict[str, datetime] = {}
     for name in plan.times:
-        at: datetime | None = getattr(message, name)
-        if at is None or at.tzinfo is UTC:
+        moment: datetime | None = getattr(message, name)
+        if moment is None or moment.tzinfo is UTC:
             continue
-        if at.utcoffset() is None:
+        if moment.utcoffset() is None:
             raise ValueError(f"the datetime has no UTC offset - at `$.{name}`")
-        changed[name] = at.astimezone(UTC)
+        changed[name] = moment.astimezone(UTC)
     return msgspec.structs.replace(message, **changed) if changed else message
 
 
@@ -184,14 +193,14 @@ def _explain(body: bytes | bytearray | memoryview, plan: _Plan, content_type: st
     if isinstance(error, msgspec.ValidationError) and plan.schema:
         decoder = msgspec.msgpack if _media_type(content_type) == MSGPACK else msgspec.json
         try:
-            found = decoder.decode(body, type=_Head).schema
+            schema = decoder.decode(body, type=_Head).schema
         except _BAD_INPUT:
-            found = ""
-        if found:
+            schema = ""
+        if schema:
             try:
-                plan.check_schema(found)
-            except WireError as other:
-                return str(other)
+                plan.check_schema(schema)
+            except WireError as mismatch:
+                return str(mismatch)
     return f"{plan.label}: {_one_line(error)}"
 
 

@@ -38,6 +38,10 @@ _IGNORED: Final = {
     "x-stream-max-segment-size-bytes",
     "x-max-priority",
 }
+_QUEUE_PRIORITY: Final = 10
+_FAMILY_PRIORITY: Final = 5
+_STREAM_SEGMENTS: Final = 8
+
 # The embedded broker implements no consumer timeouts, and no size limits that drop messages.
 _ARGUMENTS: Final = {f"x-{theirs}": ours for ours, theirs in _KEYS if ours not in ("consumer_timeout_ms", "max_bytes")}
 _ARGUMENTS["x-single-active-consumer"] = "single_active_consumer"
@@ -50,17 +54,17 @@ def policy_name(queue: str) -> str:
 def policy_definition(queue: Queue) -> dict[str, Any]:
     """Return the definition of a queue's policy."""
     policy = queue.policy
-    found: dict[str, Any] = {
+    definition: dict[str, Any] = {
         theirs: getattr(policy, ours) for ours, theirs in _KEYS if getattr(policy, ours) is not None
     }
     if queue.type == "stream":
-        del found["delivery-limit"]
+        del definition["delivery-limit"]
     if policy.max_age_s is not None:
-        found["max-age"] = f"{policy.max_age_s}s"
+        definition["max-age"] = f"{policy.max_age_s}s"
     if queue.type == "stream" and policy.max_bytes:
         # RabbitMQ removes only whole segments, whose default size is 500 MB.
-        found["stream-max-segment-size-bytes"] = policy.max_bytes // 8
-    return found
+        definition["stream-max-segment-size-bytes"] = policy.max_bytes // _STREAM_SEGMENTS
+    return definition
 
 
 def policy_from_arguments(arguments: Mapping[str, Any]) -> Policy:
@@ -88,7 +92,7 @@ def _policy(queue: Queue) -> dict[str, Any]:
     return {
         "pattern": f"^{re.escape(queue.name)}$",
         "apply-to": "streams" if queue.type == "stream" else "queues",
-        "priority": 10,
+        "priority": _QUEUE_PRIORITY,
         "definition": policy_definition(queue),
     }
 
@@ -98,8 +102,8 @@ def _family_policy(family: QueueFamily, families: tuple[QueueFamily, ...]) -> di
 
     Per-queue policies take precedence over this policy, and so do the policies of families with a longer prefix.
     """
-    wider = sum(each is not family and family.prefix.startswith(each.prefix) for each in families)
-    return {**_policy(family.queue), "pattern": f"^{re.escape(family.prefix)}", "priority": 5 + wider}
+    wider = sum(other is not family and family.prefix.startswith(other.prefix) for other in families)
+    return {**_policy(family.queue), "pattern": f"^{re.escape(family.prefix)}", "priority": _FAMILY_PRIORITY + wider}
 
 
 def policies(topology: Topology) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -122,14 +126,14 @@ def definitions(topology: Topology, vhost: str) -> dict[str, Any]:
         "vhosts": [{"name": vhost}],
         "policies": [{"vhost": vhost, "name": name, **policy} for name, policy in policies(topology)],
         "exchanges": [
-            {"name": each.name, "type": each.type, **durable, "internal": False, "arguments": {}}
-            for each in topology.exchanges
+            {"name": exchange.name, "type": exchange.type, **durable, "internal": False, "arguments": {}}
+            for exchange in topology.exchanges
         ],
         "queues": [
-            {"name": each.name, **durable, "arguments": {"x-queue-type": each.type}} for each in topology.queues
+            {"name": queue.name, **durable, "arguments": {"x-queue-type": queue.type}} for queue in topology.queues
         ],
         "bindings": [
-            {"source": each.exchange, "destination": each.queue, "routing_key": each.key, **to_queue}
-            for each in topology.bindings
+            {"source": binding.exchange, "destination": binding.queue, "routing_key": binding.key, **to_queue}
+            for binding in topology.bindings
         ],
     }

@@ -43,8 +43,9 @@ GENERATED: Final = r"[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{1
 """The regular expression for a generated UUID."""
 
 _START: Final = r"[0-9a-f]{8}-[0-9a-f]{4}-8"
+_START_LENGTH: Final = 15
 _match_start: Final = lru_cache(256)(re.compile(_START).fullmatch)
-"""A matcher for the first 15 characters of an ID. It is cached, because consecutive IDs share them."""
+"""A matcher for the start of an ID. It is cached, because consecutive IDs share their start."""
 _CUSTOM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}")
 _RESERVED: Final = re.compile(rf"\.flow|\.django\Z|\A{_START}")
 _RANDOM_PART: Final = re.compile("(.)(.)(.{3})(.{12})")
@@ -80,7 +81,7 @@ class TaskIds:
 
 def is_generated(task_id: str) -> bool:
     """Return whether an ID has the prefix format of a UUID from `TaskIds`. Custom IDs cannot use that format."""
-    return _match_start(task_id[:15]) is not None
+    return _match_start(task_id[:_START_LENGTH]) is not None
 
 
 def is_custom(task_id: str) -> bool:
@@ -112,7 +113,7 @@ def notification_of(task_id: str) -> tuple[str, str]:
 
     Any submitter can subscribe to a channel, so the token does not reveal the ID. Several IDs may share a token.
     """
-    if _match_start(task_id[:15]):
+    if _match_start(task_id[:_START_LENGTH]):
         return task_id[:6], task_id[6:17] + task_id[UUID_LENGTH:]
     return CUSTOM_CHANNEL, f"{crc32(task_id.encode(errors='replace')):x}"
 
@@ -122,14 +123,21 @@ def node_of(task_id: str) -> tuple[str, int] | None:
 
     The number is 0 for the ID of the flow itself.
     """
-    found = _NODE.fullmatch(task_id) if FLOW in task_id else None
-    return None if found is None else (found[1], int(found[2] or 0))
+    if FLOW not in task_id:
+        return None
+    match = _NODE.fullmatch(task_id)
+    if match is None:
+        return None
+    return match[1], int(match[2] or 0)
 
 
 def flow_of(task: TaskMessage) -> str | None:
     """Return the ID of a step's flow, or `None` for an ordinary task, even if its ID resembles a step's ID."""
-    found = node_of(task.id)
-    return found[0] if found is not None and found[0] == task.causation_id else None
+    node = node_of(task.id)
+    if node is None:
+        return None
+    flow_id, _ = node
+    return flow_id if flow_id == task.causation_id else None
 
 
 def flow_key(flow_id: str) -> str:

@@ -91,7 +91,7 @@ else:
 
 def _schema(name: str) -> Any:
     # Use a factory because msgspec omits fields that equal a plain default, and `schema` must always be encoded.
-    return field(default_factory=name.__str__)
+    return field(default_factory=lambda: name)
 
 
 if TYPE_CHECKING:
@@ -896,7 +896,7 @@ class ActorBatch(Struct, kw_only=True, omit_defaults=True):
 
 def schema_of(message_type: type[Struct]) -> str:
     """Return the `name/version` schema of a message type, such as `task/1`."""
-    for each in msgspec.structs.fields(message_type):
-        if each.name == "schema" and each.default_factory is not msgspec.NODEFAULT:
-            return each.default_factory()
+    for info in msgspec.structs.fields(message_type):
+        if info.name == "schema" and info.default_factory is not msgspec.NODEFAULT:
+            return info.default_factory()
     raise TypeError(f"{message_type.__name__} does not define a schema")

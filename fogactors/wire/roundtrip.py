@@ -63,7 +63,8 @@ def check_unchanged(name: str, sent: Any, received: Any, annotation: Any = None)
         return
     for path, text, is_upcast in _changes(sent, received, ()):
         if not is_upcast or _is_untyped(_type_info(annotation), path):
-            raise ValueError(f"{name}{''.join(f'[{step!r:.60}]' for step in path)}: {text}")
+            steps = "".join(f"[{step!r:.60}]" for step in path)
+            raise ValueError(f"{name}{steps}: {text}")
 
 
 def is_equal(sent: Any, received: Any) -> bool:
@@ -85,7 +86,10 @@ def has_untyped_parts(annotation: Any) -> bool:
         if isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen:
             seen.add(id(node))
             for part in msgspec.structs.astuple(node):
-                pending += cast("tuple[Any, ...]", part) if isinstance(part, tuple) else [part]
+                if isinstance(part, tuple):
+                    pending += cast("tuple[Any, ...]", part)
+                else:
+                    pending.append(part)
     return False
 
 
@@ -96,7 +100,9 @@ def _is_identical(sent: Any, received: Any) -> bool:
     """
     kind = _class_of(sent)
     if kind is not dict and kind is not list:
-        return sent is received or (kind in _SCALARS and kind is type(received) and sent == received)
+        if sent is received:
+            return True
+        return kind in _SCALARS and kind is type(received) and sent == received
     try:
         # `marshal` rejects anything that is not a built-in type, including enum members that compare equal to their
         # values.
@@ -148,11 +154,13 @@ def _collection_changes(sent: Any, received: Any, path: Path) -> Iterator[Change
 
 def _set_changes(sent: Any, received: Any, path: Path) -> Iterator[Change]:
     """Yield the differences between two sets. Members are matched by equality, because sets are unordered."""
-    members = {each: each for each in received}
+    members = {member: member for member in received}
     classes = set(map(_class_of, received))
     for index, member in enumerate(sent):
         kind = _class_of(member)
-        if kind in _SCALARS or kind.__hash__ is None or (kind in classes and kind.__eq__ is object.__eq__):
+        if kind in _SCALARS or kind.__hash__ is None:
+            continue
+        if kind in classes and kind.__eq__ is object.__eq__:  # Such objects cannot be matched with their copies.
             continue
         if member in members:
             yield from _changes(member, members[member], (*path, index))
@@ -171,7 +179,8 @@ def _item_changes(sent: Mapping[Any, Any], received: Mapping[Any, Any], path: Pa
 
 def _is_equivalent(sent: Any, received: Any) -> bool:
     """Return whether a scalar survives a round trip unchanged, ignoring coercion to its annotated type."""
-    sent = sent.item() if is_scalar(sent) else sent
+    if is_scalar(sent):
+        sent = sent.item()
     kind = _class_of(sent)
     decoded = _class_of(received)
     if kind is not decoded and kind in _SCALARS:
@@ -241,7 +250,7 @@ def _is_untyped(node: msgspec.inspect.Type, path: Path) -> bool:
         case msgspec.inspect.Metadata():
             return _is_untyped(node.type, path)
         case msgspec.inspect.UnionType():
-            return any(_is_untyped(each, path) for each in node.types)
+            return any(_is_untyped(variant, path) for variant in node.types)
         case _ if not path:
             return False
         case msgspec.inspect.CollectionType():
@@ -249,8 +258,8 @@ def _is_untyped(node: msgspec.inspect.Type, path: Path) -> bool:
         case msgspec.inspect.DictType():
             parts = [node.value_type]
         case msgspec.inspect.TupleType():
-            parts = [each for index, each in enumerate(node.item_types) if index == path[0]]
+            parts = [item for index, item in enumerate(node.item_types) if index == path[0]]
         case _:
             fields = cast("tuple[msgspec.inspect.Field, ...]", getattr(node, "fields", ()))
             parts = [field.type for index, field in enumerate(fields) if path[0] in (field.name, index)]
-    return any(_is_untyped(each, path[1:]) for each in parts)
+    return any(_is_untyped(part, path[1:]) for part in parts)

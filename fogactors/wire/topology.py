@@ -221,9 +221,12 @@ class Topology(Struct, frozen=True):
 
     def amqp_bindings(self) -> Iterator[tuple[Binding, str, dict[str, Any]]]:
         """Yield each binding with its routing key and arguments. A headers exchange uses only the arguments."""
-        by_headers = {"amq.headers"} | {each.name for each in self.exchanges if each.type == "headers"}
-        for each in self.bindings:
-            yield (each, "", json.loads(each.key)) if each.exchange in by_headers else (each, each.key, {})
+        by_headers = {"amq.headers"} | {exchange.name for exchange in self.exchanges if exchange.type == "headers"}
+        for binding in self.bindings:
+            if binding.exchange in by_headers:
+                yield binding, "", json.loads(binding.key)
+            else:
+                yield binding, binding.key, {}
 
 
 def command_exchange(command: Command) -> str:
@@ -231,9 +234,11 @@ def command_exchange(command: Command) -> str:
 
     Only users with write permission on that exchange can send the command.
     """
-    return (
-        CANCELLATIONS if command == "cancel" else TASK_CONTROL if command in ("where", "place", "describe") else CONTROL
-    )
+    if command == "cancel":
+        return CANCELLATIONS
+    if command in ("where", "place", "describe"):
+        return TASK_CONTROL
+    return CONTROL
 
 
 def task_key(priority: Priority, tier: str, light: str = "light") -> str:
@@ -256,7 +261,9 @@ def due_queue(queue: str) -> str:
     For a task queue, the key is the name of the corresponding delay queue. For any other queue, the key is the name of
     the queue itself.
     """
-    return f"{_DUE_PREFIX}{queue}" if queue.startswith((_TASK_PREFIX, WORK_PREFIX)) else queue
+    if queue.startswith((_TASK_PREFIX, WORK_PREFIX)):
+        return f"{_DUE_PREFIX}{queue}"
+    return queue
 
 
 def is_delay_queue(queue: str) -> bool:
@@ -308,6 +315,7 @@ def fog_topology(
     """
     if not tiers or len(set(tiers)) < len(tiers):
         raise SpecError(f"tiers must be a non-empty list of unique names, not {list(tiers)}")
+
     exchanges = (
         Exchange(TASKS, "direct"),
         Exchange(RESULTS, "topic"),
@@ -323,6 +331,7 @@ def fog_topology(
         Exchange(DLX, "topic"),
         Exchange(DLQ_STREAM, "fanout"),
     )
+
     feed = Policy(max_length=50_000, overflow="drop-head")
     queues = (
         Queue("results.success", policy=feed),
@@ -342,6 +351,7 @@ def fog_topology(
         Binding(DLQ_STREAM, "", DLQ_STREAM),
         Binding(CANCELLATIONS, "", CANCELLATIONS),
     )
+
     tier = work_policy(tier_max_length, consumer_timeout_s)
     work = replace(tier, max_length=work_max_length, max_bytes=work_max_mb << 20)
     site = Policy(max_length=1000, max_bytes=16 << 20, overflow="reject-publish", message_ttl_ms=60_000)
@@ -358,7 +368,11 @@ def fog_topology(
         QueueFamily(SITE_INGRESS_PREFIX, replace(site, single_active_consumer=True)),
         QueueFamily(SITE_REPLIES_PREFIX, site),
     )
-    keys = {task_queue(p, name, tiers[0]): task_key(p, name, tiers[0]) for name in tiers for p in PRIORITIES}
+
+    keys: dict[str, str] = {}
+    for name in tiers:
+        for priority in PRIORITIES:
+            keys[task_queue(priority, name, tiers[0])] = task_key(priority, name, tiers[0])
     return task_topology(TASKS, keys, tier) + Topology(exchanges, queues, bindings, families) + _retry_part()
 
 

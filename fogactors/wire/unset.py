@@ -57,6 +57,7 @@ def encode_model(model: Any, dump: Any, encode: Encode, decode: Callable[[Any], 
     decoded = _try_decode(complete, decode)
     if is_equal(model, decoded):
         return complete
+
     # pydantic does not validate defaults, so some are not valid as input, as in `title: str = None`.
     for field in unset:
         info = field.model.__class__.model_fields[field.name]
@@ -96,7 +97,12 @@ def encode_object(members: Mapping[Any, Raw], unset: set[str]) -> bytes:
 
 
 def _with_suffixes(members: Mapping[str, Any], unset: set[str]) -> dict[str, Any]:
-    return {key + _SUFFIX if key in unset else key: value for key, value in members.items()}
+    suffixed: dict[str, Any] = {}
+    for key, value in members.items():
+        if key in unset:
+            key += _SUFFIX
+        suffixed[key] = value
+    return suffixed
 
 
 def _encode_marked(dump: Any, unset: list[_Field], encode: Encode) -> bytes:
@@ -141,7 +147,9 @@ def _model_fields(value: Any, node: Any, encode: Encode) -> Iterator[_Field]:
 def _own_fields(model: Any, members: dict[str, Any]) -> Iterator[_Field]:
     keys = {str(key).removesuffix(_SUFFIX): key for key in members}
     for name, info in model.__class__.model_fields.items():
-        preferred = info.serialization_alias if model.model_config.get("serialize_by_alias") else name
+        preferred = name
+        if model.model_config.get("serialize_by_alias"):
+            preferred = info.serialization_alias
         for spelling in (preferred, name, info.serialization_alias, info.validation_alias):
             if isinstance(spelling, str) and spelling in keys:
                 yield _Field(model, name, members, keys[spelling])
@@ -150,7 +158,11 @@ def _own_fields(model: Any, members: dict[str, Any]) -> Iterator[_Field]:
 
 def _pair_members(value: Any, node: dict[Any, Any]) -> list[tuple[Any, Any]]:
     """Pair the values of a mapping or the fields of a record with their JSON."""
-    members = cast("Mapping[Any, Any]", value) if isinstance(value, Mapping) else encoded_fields(value)
+    members: Mapping[Any, Any]
+    if isinstance(value, Mapping):
+        members = cast("Mapping[Any, Any]", value)
+    else:
+        members = encoded_fields(value)
     nodes = {str(key).removesuffix(_SUFFIX): child for key, child in node.items()}
     if isinstance(value, Mapping) and len(members) == len(node) and members.keys() != nodes.keys():
         return list(zip(members.values(), node.values(), strict=True))  # The keys are not strings.

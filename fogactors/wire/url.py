@@ -26,7 +26,7 @@ def with_quoted_login(url: str) -> str:
     `@` after the host as `%40`. Query parameters such as `sentinel_password` are encoded in the same way as the login,
     so they may contain an `@`.
     """
-    url = _LOGIN_PARAMETER.sub(lambda found: found[1] + _quoted(found[2]), url)
+    url = _LOGIN_PARAMETER.sub(lambda match: match[1] + _quoted(match[2]), url)
     scheme, separator, rest = url.partition("://")
     login, at, location = rest.rpartition("@")
     user, colon, password = login.partition(":")
@@ -141,6 +141,11 @@ def parse_redis_url(url: str) -> RedisUrl:
         raise ConfigError("sentinel_username requires sentinel_password")
     if "ssl_cert_reqs" in options:  # Celery also accepts the names of the constants in the `ssl` module.
         options["ssl_cert_reqs"] = options["ssl_cert_reqs"].removeprefix("CERT_").lower()
+    sentinel_login = login
+    if password:
+        sentinel_login = f"{quote(user, safe='')}:{quote(password, safe='')}@"
+    min_replicas = int(replicas) if replicas else None
+
     return RedisUrl(
         scheme=REDIS_SCHEMES[scheme],
         login=login,
@@ -148,8 +153,8 @@ def parse_redis_url(url: str) -> RedisUrl:
         path=slash + path,
         options=tuple(options.items()),
         primary_name=unquote(name),
-        sentinel_login=f"{quote(user, safe='')}:{quote(password, safe='')}@" if password else login,
-        min_replicas=int(replicas) if replicas else None,
+        sentinel_login=sentinel_login,
+        min_replicas=min_replicas,
     )
 
 

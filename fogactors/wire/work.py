@@ -36,12 +36,17 @@ def priority_of(number: int) -> Priority:
     """Convert a number from 0 to 10 to a priority. Raises `ConfigError` for any other value."""
     if number not in range(11):
         raise ConfigError(f"priority must be an integer from 0 to 10, not {number!r}")
-    return "high" if number >= 7 else "normal" if number >= 4 else "low"
+    if number >= 7:
+        return "high"
+    if number >= 4:
+        return "normal"
+    return "low"
 
 
 def work_queue(name: str, priority: Priority = "normal", *, declared: bool = False) -> str:
     """Return the name of the broker queue for a task queue and priority. The name is also the routing key."""
-    return f"{'' if declared else WORK_PREFIX}{name}{_SUFFIX[priority]}"
+    prefix = "" if declared else WORK_PREFIX
+    return f"{prefix}{name}{_SUFFIX[priority]}"
 
 
 def work_delay_queue(queue: str) -> str:
@@ -56,7 +61,9 @@ def actor_queue(service: str) -> str:
 
 def actor_service(queue: str) -> str | None:
     """Return the service whose `actor_queue` has this name, or `None` for any other queue."""
-    return queue.removeprefix(ACTORS_PREFIX) if queue.startswith(ACTORS_PREFIX) else None
+    if not queue.startswith(ACTORS_PREFIX):
+        return None
+    return queue.removeprefix(ACTORS_PREFIX)
 
 
 def work_topology(name: str, exchange: str = TASK_QUEUES, *, levels: bool = False) -> Topology:
@@ -67,15 +74,14 @@ def work_topology(name: str, exchange: str = TASK_QUEUES, *, levels: bool = Fals
         exchange: The exchange that its tasks are published to.
         levels: Whether to use a single broker queue for all priorities.
     """
-    queues = [work_queue(name, priority) for priority in _priorities(levels)]
-    return Topology(
-        queues=tuple(Queue(each) for queue in queues for each in (queue, work_delay_queue(queue))),
-        bindings=tuple(
-            binding
-            for queue in queues
-            for binding in (Binding(exchange, queue, queue), Binding(TASK_QUEUES, work_delay_queue(queue), queue))
-        ),
-    )
+    queues: list[Queue] = []
+    bindings: list[Binding] = []
+    for priority in _priorities(levels):
+        queue = work_queue(name, priority)
+        delay_queue = work_delay_queue(queue)
+        queues += [Queue(queue), Queue(delay_queue)]
+        bindings += [Binding(exchange, queue, queue), Binding(TASK_QUEUES, delay_queue, queue)]
+    return Topology(queues=tuple(queues), bindings=tuple(bindings))
 
 
 def declared_work(
