@@ -1,6 +1,6 @@
 """Immutable events that describe what happens in a supervision tree.
 
-The `core` package does not write logs. Instead, the `runtime.observe` package derives log lines and metrics from these events.
+The `core` package does not write logs. Instead, `runtime.observe` derives log lines and metrics from these events.
 Each event's `level` attribute is its log level.
 """
 

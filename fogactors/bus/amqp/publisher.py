@@ -80,7 +80,7 @@ class Publisher(AmqpChannel):
         self.pipeline(commands.Confirm.Select())
 
     async def publish(self, pending: Publish) -> bool:
-        """Publish a message, and return true once the broker has confirmed pending.
+        """Publish a message, and return true once the broker has confirmed it.
 
         Return false if an error in another publish closed the channel. The caller should then retry on a new channel.
         Raises `BusError`, or `TimeoutError` at the deadline.
@@ -116,7 +116,7 @@ class Publisher(AmqpChannel):
         return result
 
     def _on_due(self, pending: Publish) -> None:
-        """Fail a publish, unless the broker has recently read a part of the message or of the data ahead of pending."""
+        """Fail a publish, unless the broker has recently read a part of the message or of the data ahead of it."""
         due = self.upload.progressed_at(pending.checkpoint) + pending.timeout
         if pending.message.expiration is not None:  # For example, a remote call must fail within its own timeout.
             due = min(due, pending.started_at + pending.message.expiration)

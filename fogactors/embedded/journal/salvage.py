@@ -36,6 +36,8 @@ _INDEX_INTERIOR = 2
 _TABLE_INTERIOR = 5
 _INDEX_LEAF = 10
 _TABLE_LEAF = 13
+_TABLE_PAGES: Final = (_TABLE_INTERIOR, _TABLE_LEAF)
+_INDEX_PAGES: Final = (_INDEX_INTERIOR, _INDEX_LEAF)
 _POINTER_BYTES: Final = 4
 """The size of the number of a child page or an overflow page."""
 _MAX_DEPTH: Final = 20
@@ -227,10 +229,7 @@ class _TableReader:
     def _contents(self, number: int) -> list[Row | int | None]:
         """Return a page's records and child page numbers in key order, with `None` for each unreadable part."""
         page = self._page(number)
-        if self._table.has_rowid:
-            kinds = (_TABLE_INTERIOR, _TABLE_LEAF)
-        else:
-            kinds = (_INDEX_INTERIOR, _INDEX_LEAF)
+        kinds = _TABLE_PAGES if self._table.has_rowid else _INDEX_PAGES
         kind, first_free, count, content_start, fragments, last_child = struct.unpack_from(">BHHHBI", page)
         if kind not in kinds:
             return [None]

@@ -496,7 +496,8 @@ def xadd(db: Database, key: bytes, entry_id: bytes, *words: bytes) -> bytes:
     last = int.from_bytes(order[-1]) if order else 0
     lowest = (last + 1).to_bytes(16)
     if entry_id == b"*":
-        field = max(lowest, _parse_id(b"%d" % (db.now * 1000)))
+        now_id = _parse_id(b"%d" % (db.now * 1000))
+        field = max(lowest, now_id)
     else:
         field = _parse_id(entry_id)
     if field < lowest:
