@@ -243,7 +243,9 @@ def _outgoing(message: Message) -> aio_pika.Message:
     """Convert a message for aio-pika. The user ID is dropped, because it must match the connection's user."""
     foreign: dict[str, Any] = message.properties if isinstance(message, WireMessage) else {}
     correlation_id = message.correlation_id if fits_property(message.correlation_id or "") else None
-    delivery_mode = aio_pika.DeliveryMode.PERSISTENT if message.persistent else aio_pika.DeliveryMode.NOT_PERSISTENT
+    delivery_mode = aio_pika.DeliveryMode.NOT_PERSISTENT
+    if message.persistent:
+        delivery_mode = aio_pika.DeliveryMode.PERSISTENT
     outgoing = aio_pika.Message(
         message.body,
         type=message.type,

@@ -114,7 +114,9 @@ class Management:
     async def quorum_critical(self) -> list[dict[str, Any]]:
         """Return the queues that would lose quorum if the node that serves the API stopped."""
         reply = await self._call("GET", "/api/health/checks/node-is-quorum-critical", is_check=True)
-        return [] if reply["status"] == "ok" else reply["queues"]
+        if reply["status"] == "ok":
+            return []
+        return reply["queues"]
 
     async def permissions(self) -> list[dict[str, Any]]:
         """Return each user's permissions in the virtual host. The caller must have the `administrator` tag.
@@ -239,7 +241,10 @@ class Management:
             raise AccessRefused(f"{where} has no virtual host {self._vhost_name!r}; create it, or correct [bus] url")
         if 400 <= response.status_code < 500:
             if not needs:
-                needs = "a valid password and the management tag" if method == "GET" else "the policymaker tag"
+                if method == "GET":
+                    needs = "a valid password and the management tag"
+                else:
+                    needs = "the policymaker tag"
             raise AccessRefused(
                 f"{where} rejected {method} {path}: user {self._user!r} needs {needs} (response: {text})"
             )
@@ -359,7 +364,7 @@ def _wanted(topology: Topology, name: str) -> Queue | None:
 
 
 def _operator_differences(queue: Queue, actual: dict[str, Any], policies: list[dict[str, Any]]) -> Iterator[Difference]:
-    """Yield a `Difference` for policy queue limit that is lowered or added by an operator policy.
+    """Yield a `Difference` for each queue limit that is lowered or added by an operator policy.
 
     `actual` holds the queue's details, as returned by the management API.
     """

@@ -314,7 +314,7 @@ class Function:
         self._globals: dict[str, Any] = getattr(inner, "__globals__", None) or vars(module or object)
 
     def pop_injected(self, kind: type[T]) -> dict[str, T]:
-        """Remove parameter parameter whose default is an instance of `kind`, and return the defaults by parameter name."""
+        """Remove each parameter whose default is an instance of `kind`, and return the defaults by parameter name."""
         taken = {
             name: parameter.default
             for name, parameter in self.parameters.items()

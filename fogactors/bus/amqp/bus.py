@@ -177,7 +177,10 @@ class AmqpBus:
     ) -> None:
         check_publish(exchange, key, message, self._max_body, self._max_payload)
         message_id = message.message_id or next(self._message_ids)
-        loop = self._publisher.connection.loop if self._publisher else asyncio.get_running_loop()
+        if self._publisher:
+            loop = self._publisher.connection.loop
+        else:
+            loop = asyncio.get_running_loop()
         pending = Publish(exchange, key, message, message_id, mandatory, loop.time(), timeout)
         try:
             while True:

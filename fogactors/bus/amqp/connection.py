@@ -514,5 +514,7 @@ def describe(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         return f"TLS: {error.reason}"
     if isinstance(error, OSError) and error.errno:
-        return os.strerror(error.errno) if error.errno > 0 else str(error.strerror)
+        if error.errno > 0:
+            return os.strerror(error.errno)
+        return str(error.strerror)
     return " ".join(str(error).split())[:_DESCRIPTION_CHARS] or type(error).__name__

@@ -172,7 +172,7 @@ class Publisher(AmqpChannel):
     def on_message(self, method: bytes, header: bytes, body: bytes) -> None:
         """Handle a message that the broker returned as unroutable.
 
-        The broker returns the message before pending sends the ack. A returned message has no delivery tag, so pending is matched
+        The broker returns the message before it sends the ack. A returned message has no delivery tag, so it is matched
         to its publish by exchange, routing key and message ID.
         """
         returned: Any = read_method(method)

@@ -519,7 +519,10 @@ class MemoryBroker:
             created = MemoryStream(queue.name, queue.policy, pump=self._pump, timers=self._timers)
             created.log = self._log_for(created)
             return created
-        policy = self._policy(queue) if owner is None else queue.policy
+        if owner is None:
+            policy = self._policy(queue)
+        else:
+            policy = queue.policy
         created = MemoryQueue(
             queue.name,
             policy,

@@ -258,7 +258,7 @@ class ReadyList:
             yield from messages
 
     def ids(self) -> Iterator[int]:
-        """Yield the ID of stored message."""
+        """Yield the ID of each message."""
         yield from (stored.id for stored in self.in_memory())
         for ids in self._on_disk.values():
             yield from ids

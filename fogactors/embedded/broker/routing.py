@@ -72,7 +72,9 @@ def headers_match(key: str, headers: dict[str, Any]) -> bool:
         for name, value in wanted.items()
         if mode.endswith("-with-x") or not name.startswith("x-")
     )
-    return any(fits) if mode.startswith("any") else all(fits)
+    if mode.startswith("any"):
+        return any(fits)
+    return all(fits)
 
 
 Targets = tuple[list[str], list[str]]

@@ -43,7 +43,8 @@ class MemoryStream(MessageSource):
     def restore(self, stored: StoredMessage) -> None:
         """Restore a message from the journal after a restart."""
         if not self._log:
-            self._first = self.taken = stored.seq
+            self._first = stored.seq
+            self.taken = stored.seq
         self._append(stored)
 
     def attach(self, subscription: MemoryConsumer, offset: int | Literal["first", "next"] | None = None) -> None:

@@ -433,8 +433,8 @@ class Journal:
     def _work(self) -> None:
         """Run the writer thread's main loop, until it has received the `None` sentinel and committed all changes."""
         while time.monotonic() < self._close_by:
-            has_failed_requests = self._unsaved or self._reads
-            self.process(RETRY_S if has_failed_requests else None)
+            wait_s = RETRY_S if self._unsaved or self._reads else None
+            self.process(wait_s)
             if self._close_by < math.inf and (not self._unsaved or self.damaged.is_set()):
                 with suppress(sqlite3.Error, OSError):  # Otherwise, the log is applied at the next start.
                     self._apply()

@@ -94,7 +94,10 @@ class WriteAheadLog:
         byte_order = ">" if data[3:4] == b"\x83" else "<"
         is_intact = data.startswith(_WAL_MAGIC) and _wal_checksum(data[:24], bytes(8), byte_order) == data[24:32]
         # The salt distinguishes the current frames from those of an earlier use of the file.
-        salt = data[16:24] if is_intact else data[_WAL_HEADER + frame_bytes :][8:16]
+        if is_intact:
+            salt = data[16:24]
+        else:
+            salt = data[_WAL_HEADER + frame_bytes :][8:16]
 
         log = cls()
         checksum = data[24:32]
@@ -292,7 +295,10 @@ class _TableReader:
 
         with suppress(*_MALFORMED):
             *values, checksum = _values(bytes(payload[:size]))
-            row = tuple(values) if rowid is None else (rowid, *values[1:])
+            if rowid is None:
+                row = tuple(values)
+            else:
+                row = (rowid, *values[1:])
             if self._table.checksum(row) == checksum:
                 return row, end
         return None, end
@@ -302,7 +308,10 @@ class _TableReader:
 
         The formulas are from section 1.6 of SQLite's file format specification.
         """
-        most = PAGE_BYTES - 35 if self._table.has_rowid else (PAGE_BYTES - 12) * 64 // 255 - 23
+        if self._table.has_rowid:
+            most = PAGE_BYTES - 35
+        else:
+            most = (PAGE_BYTES - 12) * 64 // 255 - 23
         if size <= most:
             return size
         least = (PAGE_BYTES - 12) * 32 // 255 - 23
@@ -326,7 +335,10 @@ def _values(record: bytes) -> Iterator[object]:
     start = header_end
     while offset < header_end:
         serial, offset = _varint(record, offset)
-        size = (serial - 12) // 2 if serial >= 12 else (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)[serial]
+        if serial >= 12:
+            size = (serial - 12) // 2
+        else:
+            size = (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)[serial]
         data = record[start : start + size]
         start += size
         if serial >= 12:  # Odd types are text, and even types are blobs.

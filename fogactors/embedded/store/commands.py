@@ -105,7 +105,9 @@ def type_(db: Database, key: bytes) -> str:
     value = db.get(key)
     if value is None:
         return "none"
-    return "string" if isinstance(value, bytes) else value.kind
+    if isinstance(value, bytes):
+        return "string"
+    return value.kind
 
 
 @_command("reads")
@@ -156,7 +158,9 @@ def pttl(db: Database, key: bytes) -> int:
 @_command("reads")
 def ttl(db: Database, key: bytes) -> int:
     ms = pttl(db, key)
-    return ms if ms < 0 else (ms + 500) // 1000
+    if ms < 0:
+        return ms
+    return (ms + 500) // 1000
 
 
 # -- Strings

@@ -69,14 +69,17 @@ class Collection:
         if self.order is not None:
             if field in self.fields:
                 self.pop(field)
-            self.order.add((value, field) if self.kind == "zset" else field)
+            self.order.add(self._sort_key(field, value))
         self.fields[field] = value
 
     def pop(self, field: bytes) -> Any:
         value = self.fields.pop(field)
         if self.order is not None:
-            self.order.remove((value, field) if self.kind == "zset" else field)
+            self.order.remove(self._sort_key(field, value))
         return value
+
+    def _sort_key(self, field: bytes, value: Any) -> Any:
+        return (value, field) if self.kind == "zset" else field
 
 
 class Database:

@@ -339,11 +339,12 @@ class ServerChannel:
             if self._consumers.pop(tag, None) is not None:
                 self.send(_Cancel(tag, nowait=True))
 
+        prefetch = DELIVERY_BATCH if method.no_ack else self._prefetch
         subscription = broker.subscribe(
             link,
             name,
             partial(self._deliver, tag, bool(method.no_ack)),
-            prefetch=DELIVERY_BATCH if method.no_ack else self._prefetch,
+            prefetch=prefetch,
             priority=int(arguments.get("x-priority", 0)),
             on_lost=on_lost,
             offset=offset,
@@ -400,8 +401,10 @@ class ServerChannel:
     def _settle(self, tag: int, outcome: Settlement, *, multiple: bool = False) -> None:
         if multiple:
             tags = list(takewhile(lambda unsettled: not tag or unsettled <= tag, self._unsettled))
+        elif tag in self._unsettled:
+            tags = [tag]
         else:
-            tags = [tag] if tag in self._unsettled else []
+            tags = []
         if not tags and tag:
             raise ProtocolError(406, f"PRECONDITION_FAILED - unknown delivery tag {tag}")
         if self._transaction is None:

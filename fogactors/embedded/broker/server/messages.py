@@ -22,7 +22,9 @@ _PERSISTENT: Final = 2
 def read_message(header: bytes, body: bytes) -> WireMessage:
     """Decode a message. Raises `ValueError` if its expiration is not an integer number of milliseconds."""
     properties = read_properties(header)
-    expiration = properties.get("expiration")
+    expiration_s = None
+    if "expiration" in properties:
+        expiration_s = int(properties["expiration"]) / 1000
     return WireMessage(
         body,
         type=properties.get("message_type", ""),
@@ -31,7 +33,7 @@ def read_message(header: bytes, body: bytes) -> WireMessage:
         correlation_id=properties.get("correlation_id"),
         reply_to=properties.get("reply_to"),
         priority=properties.get("priority"),
-        expiration=None if expiration is None else int(expiration) / 1000,
+        expiration=expiration_s,
         persistent=properties.get("delivery_mode") == _PERSISTENT,
         user_id=properties.get("user_id"),
         header=header,
