@@ -22,7 +22,7 @@ from fogactors.bus.amqp.frames import (
     read_method,
     read_publish,
 )
-from fogactors.embedded.broker.channel import MemoryConsumer, MemoryDelivery, Settlement
+from fogactors.embedded.broker.channel import MemoryConnection, MemoryConsumer, MemoryDelivery, Settlement
 from fogactors.embedded.broker.queue import MemoryQueue
 from fogactors.embedded.broker.routing import Router, headers_key
 from fogactors.embedded.broker.server.messages import header_of, read_message
@@ -431,13 +431,14 @@ class ServerChannel:
 
     def _handle(self, method: Frame) -> None:
         """Dispatch a method by its AMQP class."""
+        link = self._connection.link  # This fails if the client has skipped `connection.open`.
         match method.name.partition(".")[0]:
             case "Basic":
                 self._handle_basic(method)
             case "Exchange":
                 self._handle_exchange(method)
             case "Queue":
-                self._handle_queue(method)
+                self._handle_queue(method, link)
             case _:
                 self._handle_channel(method)
 
@@ -515,12 +516,12 @@ class ServerChannel:
             case _:
                 raise _not_implemented(method)
 
-    def _handle_queue(self, method: Frame) -> None:
+    def _handle_queue(self, method: Frame, link: MemoryConnection) -> None:
         match method:
             case commands.Queue.Declare():
                 self._declare_queue(method)
             case commands.Queue.Bind():
-                self._broker.queue(method.queue or "", self._connection.link)
+                self._broker.queue(method.queue or "", link)
                 self._exchange(method.exchange or "")
                 self._broker.declare(Topology(bindings=(self._binding(method),)))
                 self._reply(method, commands.Queue.BindOk())
@@ -528,7 +529,7 @@ class ServerChannel:
                 self._broker.unbind(self._binding(method))
                 self.send(commands.Queue.UnbindOk())
             case commands.Queue.Purge():
-                purged = self._broker.queue(method.queue or "", self._connection.link).purge()
+                purged = self._broker.queue(method.queue or "", link).purge()
                 self._reply(method, commands.Queue.PurgeOk(purged))
             case commands.Queue.Delete():
                 self._delete_queue(method)
