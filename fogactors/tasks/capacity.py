@@ -49,12 +49,18 @@ class Capacity(Struct, frozen=True):
             raise NoTierFits(f"{cpu or 0:g} cores and {memory_mb or 0:g} MiB: requirements cannot be negative")
         if cpu is None and memory_mb is None and self.concurrency:
             return Amount(size.cpu / self.concurrency, size.memory_mb / self.concurrency)
-        default_cpu = min(size.cpu, max(share.cpu, self.process_cpu if is_process and not self.concurrency else 0.0))
-        default_mb = min(size.memory_mb, share.memory_mb)
-        if cpu is not None:
-            # Cap the default memory reservation, so that cores do not sit idle on machines with little memory per core.
-            default_mb = min(default_mb, size.memory_mb * max(cpu, share.cpu) / size.cpu)
-        return Amount(default_cpu if cpu is None else cpu, default_mb if memory_mb is None else memory_mb)
+
+        if memory_mb is None:
+            memory_mb = min(size.memory_mb, share.memory_mb)
+            if cpu is not None:
+                # Cap the default, so that cores do not sit idle on machines with little memory per core.
+                memory_mb = min(memory_mb, size.memory_mb * max(cpu, share.cpu) / size.cpu)
+        if cpu is None:
+            cpu = share.cpu
+            if is_process and not self.concurrency:
+                cpu = max(cpu, self.process_cpu)
+            cpu = min(size.cpu, cpu)
+        return Amount(cpu, memory_mb)
 
 
 class Want(NamedTuple):
@@ -89,15 +95,19 @@ class Budget:
     """
 
     def __init__(self, size: Amount) -> None:
-        self.size = self.limit = self.owned = self.free = size
+        self.size = size
+        self.limit = size
+        self.owned = size
+        self.free = size
         self.stuck: dict[object, Amount] = {}
         self.frozen = NONE
-        self.deferred = frozenset[str]()
+        self.deferred: frozenset[str] = frozenset()
         self.isolation = Isolation()
-        self.attempts = set[Hashable]()
+        self.attempts: set[Hashable] = set()
         self._time_share = TimeShare(size)
         self._reservations = 0
         self._line: dict[object, Callable[[], None]] = {}
+        """The waiting executors in order of arrival, each with the callback that wakes it."""
 
     @property
     def usable(self) -> Amount:
@@ -112,10 +122,8 @@ class Budget:
     @property
     def utilization(self) -> float:
         """The fraction of CPU reserved or the fraction of memory reserved, whichever is larger."""
-        owned = self.owned
-        free = self.free
-        size = self.size
-        return max((owned.cpu - free.cpu) / size.cpu, (owned.memory_mb - free.memory_mb) / size.memory_mb)
+        reserved = self.owned - self.free
+        return max(reserved.cpu / self.size.cpu, reserved.memory_mb / self.size.memory_mb)
 
     def reserve(self, amount: Amount) -> None:
         self._reservations += 1
@@ -123,8 +131,11 @@ class Budget:
 
     def release(self, amount: Amount) -> None:
         self._reservations -= 1
-        # Sums of fractions accumulate rounding errors, so restore the exact size whenever possible.
-        self.free = self.free + amount if self._reservations else self.owned
+        if self._reservations:
+            self.free += amount
+        else:
+            # Sums of fractions accumulate rounding errors, so restore the exact size whenever possible.
+            self.free = self.owned
         self._wake_first()
 
     def offer(self, idle: Amount, want: Want | None) -> None:
@@ -149,7 +160,9 @@ class Budget:
 
     def is_wanted_by_others(self, executor: object) -> bool:
         """Return whether a different executor is waiting for its turn."""
-        return len(self._line) > (executor in self._line)
+        if executor in self._line:
+            return len(self._line) > 1
+        return bool(self._line)
 
     def join_line(self, executor: object, wake: Callable[[], None]) -> None:
         """Add an executor to the waiting line. `wake` is called when the executor may be able to start a task."""
@@ -165,4 +178,5 @@ class Budget:
 
     def _wake_first(self) -> None:
         if self._line:
-            next(iter(self._line.values()))()
+            wake = next(iter(self._line.values()))
+            wake()

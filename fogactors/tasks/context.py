@@ -72,7 +72,9 @@ class ProgressReporter:
         if not 0 <= value <= 1:
             raise ValueError(f"progress must be a number from 0 to 1, not {value!r}")
         # Replace surrogate characters, which occur in some file names, because they cannot be encoded as JSON.
-        self.progress_value, self.note = float(value), note[:NOTE_LIMIT].encode(errors="replace").decode()
+        note = note[:NOTE_LIMIT].encode(errors="replace").decode()
+        self.progress_value = float(value)
+        self.note = note
         if self.on_progress is not None:
             self.on_progress(self.progress_value, self.note)
 
@@ -94,10 +96,18 @@ class AttemptInfo(Struct, frozen=True, array_like=True):
     @classmethod
     def of(cls, task: TaskMessage) -> AttemptInfo:
         """Return the details of a task's next attempt."""
-        correlation_id = task.correlation_id or task.id
-        attempts = max(1, task.max_attempts)
-        identity = task.fingerprint, task.submission, task.generation, task.site
-        return cls(task.id, task.attempt, attempts, correlation_id, task.due, current_node.get(), *identity)
+        return cls(
+            id=task.id,
+            attempt=task.attempt,
+            max_attempts=max(1, task.max_attempts),
+            correlation_id=task.correlation_id or task.id,
+            due=task.due,
+            node=current_node.get(),
+            fingerprint=task.fingerprint,
+            submission=task.submission,
+            generation=task.generation,
+            origin=task.site,
+        )
 
 
 class AttemptContext(ProgressReporter):
@@ -193,12 +203,14 @@ An entry is removed when the task function drops its last reference to its conte
 """
 
 
-def keep(task_id: str, reporting: ProgressReporter) -> None:
+def keep(task_id: str, reporter: ProgressReporter) -> None:
     """Register a task's progress reporter so that `progress_of` can find it. Only a weak reference is kept."""
-    _running[task_id] = reporting
+    _running[task_id] = reporter
 
 
 def progress_of(task_id: str) -> tuple[float | None, str]:
     """Return the progress and note of a task running in this process, or `(None, "")` if it has reported none."""
-    reporting = _running.get(task_id)
-    return (None, "") if reporting is None else (reporting.progress_value, reporting.note)
+    reporter = _running.get(task_id)
+    if reporter is None:
+        return None, ""
+    return reporter.progress_value, reporter.note

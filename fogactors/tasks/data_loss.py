@@ -40,10 +40,11 @@ class LossWatcher:
         self._worker = worker
         self._emit = emit
         self._timings = timings
-        self._known: DataLoss | None = None
+        self._last_loss: DataLoss | None = None
         self._marked_at = -math.inf
         self._touched = asyncio.Event()
-        self._is_up = store.transport.is_embedded
+        self._is_embedded = store.transport.is_embedded
+        self._mark_interval_s = DISK_IDLE_MARK_S if self._is_embedded else IDLE_MARK_S
 
     def touch(self) -> None:
         """Ask `run` to write a mark soon, because the store has changed."""
@@ -56,17 +57,18 @@ class LossWatcher:
         """Return the most recent loss. Raises `StoreError`."""
         detector = self._store.loss
         now = loop_time()
-        if must_mark or now - self._marked_at >= (DISK_IDLE_MARK_S if self._is_up else IDLE_MARK_S):
+        if must_mark or now - self._marked_at >= self._mark_interval_s:
             await detector.mark()
             self._marked_at = now
         else:
             await detector.check()
+
         loss = detector.latest
-        at = self._store.clock.now()
-        if loss is not None and loss != self._known and at - loss.detected < WARN_FOR:
+        store_time = self._store.clock.now()
+        if loss is not None and loss != self._last_loss and store_time - loss.detected < WARN_FOR:
             error = f"{loss.summary}; results, flows, actors, cancellations and idempotency keys may be affected"
-            self._emit(StoreDataLost(at=at, worker=self._worker, error=error))
-        self._known = loss
+            self._emit(StoreDataLost(at=store_time, worker=self._worker, error=error))
+        self._last_loss = loss
         return loss
 
     async def run(self, on_loss: Callable[[], None], is_urgent: Callable[[], bool]) -> None:
@@ -74,21 +76,24 @@ class LossWatcher:
         timings = self._timings
         busy_until = -math.inf
         while True:
-            known = self._known
+            previous_loss = self._last_loss
             is_touched = self._touched.is_set()
             self._touched.clear()
             try:
-                if await self.check(must_mark=is_touched) != known:
+                loss = await self.check(must_mark=is_touched)
+                if loss != previous_loss:
                     on_loss()
             except StoreError:  # The heartbeat reports the outage.
                 self.touch()
                 await anyio.sleep(timings.loss_poll_s)
                 continue
+
             if is_touched:
                 busy_until = loop_time() + IDLE_MARK_S
             await anyio.sleep(timings.loss_mark_s)
             is_alert = loop_time() < busy_until or is_urgent()
-            with anyio.move_on_after(timings.idle_s(timings.loss_poll_s if is_alert else IDLE_MARK_S)):
+            poll_s = timings.loss_poll_s if is_alert else IDLE_MARK_S
+            with anyio.move_on_after(timings.idle_s(poll_s)):
                 await self._touched.wait()
-                if self._is_up and not self._store.transport.is_local:
+                if self._is_embedded and not self._store.transport.is_local:
                     await anyio.sleep(DISK_DELAY_S)

@@ -26,6 +26,9 @@ DIED: Final = "its worker died every time it was delivered"
 
 OVERDUE: Final = "the deadline passed before a worker received the task"
 
+_DIGEST_CHARS: Final = 32
+"""The length of the body's digest in the ID of a dead letter whose message has no ID."""
+
 _FINAL_STATE: Final[dict[Reason, TaskState]] = {"expired": "expired", "worker_lost": "worker_lost"}
 
 
@@ -94,22 +97,28 @@ def from_delivery(delivery: Delivery, at: datetime, worker: str | None = None) -
             return decode(delivery.body, DeadLetter)
         except WireError:
             return unreadable(delivery, DeadLetter, at, worker)
-    if (task := try_decode_task(delivery)) is None:
+    task = try_decode_task(delivery)
+    if task is None:
         return unreadable(delivery, TaskMessage, at, worker)
+
     death = delivery.death
-    match death.reason if death is not None else "no reason given":
+    broker_reason = "no reason given" if death is None else death.reason
+    match broker_reason:
         case "delivery_limit":
             reason = "worker_lost"
             error = ErrorInfo(type="WorkerLost", message=DIED)
         case "expired":
             reason = "expired"
             error = ErrorInfo(type="TaskExpired", message=OVERDUE)
-        case detail:
+        case _:
             reason = "rejected"
-            error = ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {detail}")
+            error = ErrorInfo(type="Rejected", message=f"the broker dead-lettered it: {broker_reason}")
+
     # The broker's delivery count is not an attempt count, because it includes lost connections.
-    runs = int(death is not None and death.reason in ("delivery_limit", "rejected"))
-    dead_letter = from_task(task, delivery, reason, error, attempts=task.attempt - 1 + task.crashes + runs, at=at)
+    attempts = task.attempt - 1 + task.crashes
+    if broker_reason in ("delivery_limit", "rejected"):
+        attempts += 1
+    dead_letter = from_task(task, delivery, reason, error, attempts=attempts, at=at)
     dead_letter.origin = death.queue if death else task.origin
     dead_letter.worker = worker
     return dead_letter
@@ -129,8 +138,8 @@ def result_of(dead_letter: DeadLetter, task: TaskMessage | None = None) -> TaskR
         worker=dead_letter.worker,
         created=dead_letter.first,
         finished=dead_letter.last,
-        submission=task and task.submission,
-        result_ttl=task and task.result_ttl,
+        submission=task.submission if task else None,
+        result_ttl=task.result_ttl if task else None,
         correlation_id=dead_letter.correlation_id,
         traceparent=dead_letter.traceparent,
     )
@@ -164,7 +173,7 @@ def unhandled(delivery: Delivery, error: Exception, at: datetime, worker: str | 
 
 def _from_bytes(delivery: Delivery, reason: Reason, error: ErrorInfo, at: datetime, worker: str | None) -> DeadLetter:
     return DeadLetter(
-        id=delivery.message_id or f"bytes-{hashlib.sha256(delivery.body).hexdigest()[:32]}",
+        id=delivery.message_id or f"bytes-{hashlib.sha256(delivery.body).hexdigest()[:_DIGEST_CHARS]}",
         reason=reason,
         body=delivery.body,
         content_type=delivery.content_type,

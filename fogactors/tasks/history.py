@@ -116,7 +116,7 @@ class HistoryWriter:
     def __init__(self, store: Store, worker: str = "") -> None:
         self._store = store
         self._worker = worker
-        self._writer = int(unix_time() * 1e6) % 2**32 if worker else 0
+        self._writer = _new_writer_number() if worker else 0
         self._records: list[Record] = []
         self._binary: dict[int, Sequence[str]] = {}
         """The paths of the binary values in small records, keyed by the record's position.
@@ -140,40 +140,40 @@ class HistoryWriter:
         is_redelivered: bool = False,
     ) -> None:
         """Record that a task has entered a state. See `Record` for the meaning of the arguments."""
-        # Concatenating with `b""` is twice as fast as `bytes(...)[:JSON_BYTES]`.
-        args = b"" + task.args
-        result = b"" if value is None else b"" + value
-        if task.binary and len(args) <= JSON_BYTES >= len(result):
-            self._binary[len(self._records)] = task.binary
-        elif task.binary:
-            args, result = _with_sizes(args, result, task.binary)
-        self._records.append(
-            Record(
-                task.id,
-                task.name,
-                queue,
-                args if len(args) <= JSON_BYTES else args[:JSON_BYTES],
-                task.generation,
-                task.attempt,
-                task.created,
-                task.not_before,
-                task.causation_id,
-                task.traceparent,
-                self._worker if worker is None else worker,
-                state,
-                at,
-                started,
-                result if len(result) <= JSON_BYTES else result[:JSON_BYTES],
-                error,
-                "",
-                0,
-                note,
-                self._writer,
-                is_redelivered,
-            )
+        args = bytes(task.args)
+        result = b"" if value is None else bytes(value)
+        if task.binary:
+            if len(args) <= JSON_BYTES and len(result) <= JSON_BYTES:
+                self._binary[len(self._records)] = task.binary
+            else:
+                args, result = _with_sizes(args, result, task.binary)
+        if worker is None:
+            worker = self._worker
+
+        record = Record(
+            id=task.id,
+            name=task.name,
+            queue=queue,
+            args=args[:JSON_BYTES],
+            generation=task.generation,
+            attempt=task.attempt,
+            created=task.created,
+            due=task.not_before,
+            parent=task.causation_id,
+            traceparent=task.traceparent,
+            worker=worker,
+            state=state,
+            at=at,
+            started=started,
+            value=result[:JSON_BYTES],
+            error=error,
+            note=note,
+            writer=self._writer,
+            is_redelivered=is_redelivered,
         )
         if output is not None:
-            self._records[-1].output, self._records[-1].written = output.read()
+            record.output, record.written = output.read()
+        self._records.append(record)
         if len(self._records) >= CHUNK_RECORDS:
             self._seal()
 
@@ -202,15 +202,24 @@ class HistoryWriter:
                 self._chunks.popleft()
 
     def _seal(self) -> None:
+        """Encode the buffered records as chunks, and drop the oldest chunks if the buffer is full."""
         for position, paths in self._binary.items():
             record = self._records[position]
-            record.args, record.value = (each[:JSON_BYTES] for each in _with_sizes(record.args, record.value, paths))
+            args, result = _with_sizes(record.args, record.value, paths)
+            record.args = args[:JSON_BYTES]
+            record.value = result[:JSON_BYTES]
         self._chunks.extend(_chunks_of(self._records))
         self._records = []
         self._binary = {}
+
         size = sum(map(len, self._chunks))
         while size > UNWRITTEN_BYTES:
             size -= len(self._chunks.popleft())
+
+
+def _new_writer_number() -> int:
+    """Return a value for `Record.writer`: the current time in microseconds, truncated to 32 bits."""
+    return int(unix_time() * 1e6) % 2**32
 
 
 def _with_sizes(args: bytes, result: bytes, paths: Sequence[str]) -> tuple[bytes, bytes]:
@@ -220,7 +229,10 @@ def _with_sizes(args: bytes, result: bytes, paths: Sequence[str]) -> tuple[bytes
 def _chunks_of(records: list[Record]) -> list[bytes]:
     """Encode records as chunks of at most `CHUNK_BYTES`, skipping any record that cannot be encoded."""
     with suppress(*BAD_VALUE):
-        if len(chunk := _encode(records)) <= CHUNK_BYTES:
+        chunk = _encode(records)
+        if len(chunk) <= CHUNK_BYTES:
             return [chunk]
+    if len(records) <= 1:
+        return []
     half = len(records) // 2
-    return _chunks_of(records[:half]) + _chunks_of(records[half:]) if half else []
+    return _chunks_of(records[:half]) + _chunks_of(records[half:])

@@ -28,6 +28,8 @@ T = TypeVar("T")
 
 MAX_HEADERS: Final = 16_384
 """The maximum total length of a message's header names and values, in characters."""
+MAX_TRACEPARENT: Final = 1000
+"""The maximum length of a `traceparent`, in characters."""
 REPORT_S: Final = 10.0
 """How long a worker waits for the `on_failure` hooks that it runs in a separate thread, in seconds."""
 INTERNAL: Final = "fogactors."
@@ -89,13 +91,19 @@ class _Guard:
     """A wrapper for a hook's context manager. The hook cannot suppress an exception or fail a successful operation."""
 
     def __init__(self, middleware: Middleware, hook: str, about: Outgoing | Execution) -> None:
-        self._names = middleware, hook, about
+        self._middleware = middleware
+        self._hook = hook
+        self._about = about
         self._may_replace = hook != "submit"  # The caller needs the original error to tell whether a message was sent.
         self._manager: Any = getattr(middleware, hook)(about)
-        if inspect.isgenerator(self._manager) or inspect.isasyncgen(self._manager):
-            decorator = "contextmanager" if inspect.isgenerator(self._manager) else "asynccontextmanager"
-            name = f"{type(middleware).__qualname__}.{hook}"
-            raise errors.ConfigError(f"{name} must return a context manager; decorate it with @{decorator}")
+        if inspect.isgenerator(self._manager):
+            raise self._missing_decorator("contextmanager")
+        if inspect.isasyncgen(self._manager):
+            raise self._missing_decorator("asynccontextmanager")
+
+    def _missing_decorator(self, decorator: str) -> errors.ConfigError:
+        name = f"{type(self._middleware).__qualname__}.{self._hook}"
+        return errors.ConfigError(f"{name} must return a context manager; decorate it with @{decorator}")
 
     def __enter__(self) -> None:
         self._manager.__enter__()
@@ -121,7 +129,7 @@ class _Guard:
         is_failure = isinstance(original, Exception) and not isinstance(original, Skip)
         if raised is original or (self._may_replace and is_failure):
             return True
-        _log_error(*self._names)
+        _log_error(self._middleware, self._hook, self._about)
         return False
 
 
@@ -131,7 +139,8 @@ class _Guard:
 def sending(message: Envelope, destination: str, *, is_flow: bool = False) -> Sending | nullcontext[None]:
     """Return a context manager in which to encode and publish a message. It sets the `traceparent` and the headers."""
     message.traceparent = message.traceparent or traceparent()
-    if (stamp := _relayed.get()) is not None:
+    stamp = _relayed.get()
+    if stamp is not None:
         message.headers, message.traceparent = stamp
     elif installed and not _is_internal(message):
         return Sending(message, destination, is_flow=is_flow)
@@ -142,7 +151,9 @@ async def submit_in_worker(submit: Callable[[], Awaitable[T]]) -> T:
     """Submit work on the application's behalf. The submit hooks run in a thread, where they may block."""
     from fogactors.util.bridge import with_calling_thread
 
-    return await (with_calling_thread(submit) if installed and not is_simulated() else submit())
+    if installed and not is_simulated():
+        return await with_calling_thread(submit)
+    return await submit()
 
 
 @contextmanager
@@ -194,8 +205,8 @@ class Sending:
         outgoing = self._outgoing
         message = self._message
         with ExitStack() as stack:
-            for each in tuple(installed):
-                stack.enter_context(_Guard(each, "submit", outgoing))
+            for middleware in tuple(installed):
+                stack.enter_context(_Guard(middleware, "submit", outgoing))
             _check_headers(outgoing)
             message.headers = dict(outgoing.headers) or None
             message.traceparent = outgoing.traceparent
@@ -205,21 +216,26 @@ class Sending:
 def _check_headers(outgoing: Outgoing) -> None:
     """Raise `WireError` if a consumer would reject the message as malformed."""
     subject = f"{outgoing.kind} {outgoing.name}"
-    headers = dict[Any, Any](outgoing.headers)
+    headers: dict[Any, Any] = dict(outgoing.headers)
     for name, value in headers.items():
         if type(name) is not str or type(value) is not str:
             raise errors.WireError(
                 f"{subject}: header {name!r:.60} has a value of type {type(value).__name__}; "
                 "header names and values must be strings"
             )
-    if (size := sum(len(name) + len(value) for name, value in headers.items())) > MAX_HEADERS:
+
+    size = sum(len(name) + len(value) for name, value in headers.items())
+    if size > MAX_HEADERS:
         raise errors.WireError(
             f"{subject}: the headers have {size} characters, over the limit of {MAX_HEADERS}; "
             "pass large values as arguments"
         )
+
     parent: Any = outgoing.traceparent
-    if parent is not None and (type(parent) is not str or len(parent) > 1000):
-        raise errors.WireError(f"{subject}: traceparent must be a string of at most 1000 characters or None")
+    if parent is not None and (type(parent) is not str or len(parent) > MAX_TRACEPARENT):
+        raise errors.WireError(
+            f"{subject}: traceparent must be a string of at most {MAX_TRACEPARENT} characters or None"
+        )
 
 
 # -- executing
@@ -280,7 +296,9 @@ class Interceptor:
         def run() -> Any:
             value = self.call(call)
             # A synchronous decorator may return a coroutine, which then runs in the event loop.
-            return run_async(lambda: value) if inspect.iscoroutine(value) else value
+            if inspect.iscoroutine(value):
+                return run_async(lambda: value)
+            return value
 
         return run
 
@@ -289,12 +307,14 @@ class Interceptor:
         self._thread = threading.get_ident()
         try:
             with ExitStack() as stack:
-                for each in self._chain:
-                    stack.enter_context(_Guard(each, "execute", self.execution))
+                for middleware in self._chain:
+                    stack.enter_context(_Guard(middleware, "execute", self.execution))
                 return call()
         except BaseException as error:
-            if not self._is_abandoned and (failure := self._failure_of(error)) is not None:
-                self._notify(failure)
+            if not self._is_abandoned:
+                failure = self._failure_of(error)
+                if failure is not None:
+                    self._notify(failure)
                 del failure  # Break the reference cycle between the exception and this frame.
             raise
         finally:
@@ -306,8 +326,8 @@ class Interceptor:
         timeout = None
         try:
             async with AsyncExitStack() as stack:
-                for each in self._chain:
-                    await stack.enter_async_context(_Guard(each, "execute_async", self.execution))
+                for middleware in self._chain:
+                    await stack.enter_async_context(_Guard(middleware, "execute_async", self.execution))
                 try:
                     return await call()
                 except asyncio.CancelledError as error:
@@ -318,14 +338,17 @@ class Interceptor:
                     raise timeout.with_traceback(error.__traceback__) from None
         except BaseException as error:
             job = asyncio.current_task()
-            if isinstance(error, (asyncio.CancelledError, GeneratorExit)) or (job is not None and job.cancelling()):
+            is_cancelling = job is not None and job.cancelling() > 0
+            if is_cancelling or isinstance(error, (asyncio.CancelledError, GeneratorExit)):
                 self._interrupted = error  # Only the worker knows whether an interrupted attempt has failed.
             elif self.execution.kind == "actor":
                 self._interrupted = error  # Defer the hooks, because the failed turn would discard their submissions.
-            elif (failure := self._failure_of(error)) is not None:
-                with suppress(asyncio.CancelledError):  # A slow hook must not turn the exception into a timeout.
-                    await self._notify_in_thread(failure)
-                del failure
+            else:
+                failure = self._failure_of(error)
+                if failure is not None:
+                    with suppress(asyncio.CancelledError):  # A slow hook must not turn the exception into a timeout.
+                        await self._notify_in_thread(failure)
+                del failure  # Break the reference cycle between the exception and this frame.
             if error is timeout:
                 raise asyncio.CancelledError from None
             raise
@@ -335,7 +358,8 @@ class Interceptor:
     def abandon(self) -> None:
         """Record that the worker has stopped waiting for the function. Its thread then reports no failure."""
         self._is_abandoned = True
-        if (thread := self._thread) is not None:
+        thread = self._thread
+        if thread is not None:
             frame = sys._current_frames().get(thread)  # pyright: ignore[reportPrivateUsage]
             self._interrupted = errors.TimeLimitExceeded().with_traceback(_stack_of(frame))
 
@@ -362,20 +386,25 @@ class Interceptor:
     def _recipients(self, failure: Failure) -> list[Middleware]:
         """Return the middleware that has an `on_failure` hook and has not yet received the failure."""
         done = {name for name, was_final in self.reported.items() if was_final or not failure.is_final}
-        observers = (each for each in self._chain if type(each).on_failure is not Middleware.on_failure)
-        return [each for each in observers if type(each).__qualname__ not in done]
+        recipients: list[Middleware] = []
+        for middleware in self._chain:
+            has_hook = type(middleware).on_failure is not Middleware.on_failure
+            if has_hook and type(middleware).__qualname__ not in done:
+                recipients.append(middleware)
+        return recipients
 
     def _notify(self, failure: Failure) -> None:
         with self._lock:
             recipients = self._recipients(failure)
-            self.reported = self.reported | {type(each).__qualname__: failure.is_final for each in recipients}
+            reports = {type(middleware).__qualname__: failure.is_final for middleware in recipients}
+            self.reported = self.reported | reports
         execution = self.execution
         with correlated(execution.correlation_id, execution.id), traced(execution.traceparent):
-            for each in recipients:
+            for middleware in recipients:
                 try:
-                    each.on_failure(execution, failure)
+                    middleware.on_failure(execution, failure)
                 except BaseException:  # The worker must settle the message even if a hook calls `sys.exit()`.
-                    _log_error(each, "on_failure", execution)
+                    _log_error(middleware, "on_failure", execution)
 
     async def _notify_in_thread(self, failure: Failure) -> None:
         import anyio.to_thread

@@ -60,26 +60,26 @@ async def invoke(
         call = injected(call, uses, is_async=in_thread is None)
     if interceptor is not None:
         call = interceptor.wrap(call, limit_s)
+
+    is_in_thread = in_thread is not None
     is_closing = False
     try:
         limits.start(job, limit_s)
         if in_thread is None:
             return await call()
         value = await in_thread(call)
-        in_thread = None
+        is_in_thread = False
         # A synchronous callable, such as a lambda or a decorator, may return an awaitable.
-        return await value if inspect.isawaitable(value) else value
+        if inspect.isawaitable(value):
+            return await value
+        return value
     except BaseException as error:
         if interceptor is None or interceptor.execution.kind != "actor":  # The hooks of a failed turn run later.
             release_locals(error)
         is_closing = isinstance(error, GeneratorExit)
-        if not (isinstance(error, asyncio.CancelledError) and limits.is_expired(job)):
-            raise
-        note = "; its thread cannot be stopped and may still be running" if in_thread else ""
-        text = f"{subject or 'the task'} exceeded its time limit of {limit_s:g} s{note}"
-        exceeded = TimeLimitExceeded(text)
-        exceeded.stack = "".join(getattr(error, "__notes__", ()))  # `ThreadPool.run` adds the thread's stack.
-        raise exceeded.with_traceback(error.__traceback__) from None
+        if isinstance(error, asyncio.CancelledError) and limits.is_expired(job):
+            raise _time_limit_error(error, subject, limit_s, is_in_thread=is_in_thread) from None
+        raise
     finally:
         limits.remove(job)
         if interceptor is not None:
@@ -91,13 +91,27 @@ async def invoke(
                 pass
 
 
+def _time_limit_error(
+    cancellation: asyncio.CancelledError, subject: str, limit_s: float, *, is_in_thread: bool
+) -> TimeLimitExceeded:
+    """Return the error that replaces the cancellation of an expired job. It keeps the cancellation's traceback."""
+    text = f"{subject or 'the task'} exceeded its time limit of {limit_s:g} s"
+    if is_in_thread:
+        text += "; its thread cannot be stopped and may still be running"
+    exceeded = TimeLimitExceeded(text)
+    exceeded.stack = "".join(getattr(cancellation, "__notes__", ()))  # `ThreadPool.run` adds the thread's stack.
+    return exceeded.with_traceback(cancellation.__traceback__)
+
+
 def user_failure(error: BaseException) -> BaseException | None:
     """Return the failure to report for an exception from `invoke`, or `None` if the caller must re-raise it.
 
     This is like `failure_of`, but `KeyboardInterrupt` is also a failure unless it could have come from Ctrl-C.
     """
-    is_interrupt = any(isinstance(each, KeyboardInterrupt) for each in leaves(error))
-    return error if is_interrupt and not ctrl_c_raises() else failure_of(error)
+    is_interrupt = any(isinstance(leaf, KeyboardInterrupt) for leaf in leaves(error))
+    if is_interrupt and not ctrl_c_raises():
+        return error
+    return failure_of(error)
 
 
 class TimeLimits:
@@ -109,7 +123,7 @@ class TimeLimits:
 
     latest: ClassVar[Any] = [0.0]
     """A one-item buffer that is at least the latest deadline in this process. A worker process shares it."""
-    _all: ClassVar[WeakSet[TimeLimits]] = WeakSet()
+    _instances: ClassVar[WeakSet[TimeLimits]] = WeakSet()
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -120,19 +134,25 @@ class TimeLimits:
         self._timer: asyncio.TimerHandle | None = None
         self._check_at = math.inf  # uvloop's timer handles do not always provide `when()`.
         self._blocked_s = 0.0
-        self._all.add(self)
+        """How long the event loop was blocked. The next check adds this time to the deadlines."""
+        self._instances.add(self)
 
     @classmethod
     def running(cls) -> dict[asyncio.Task[Any], float]:
         """Return the deadline of each job in this process, on its event loop's clock. Any thread may call this."""
-        with suppress(RuntimeError):  # The event loop is not blocked, and has changed the set.
-            return {job: at for each in cls._all for job, at in each._deadlines.copy().items()}
-        return {}
+        deadlines: dict[asyncio.Task[Any], float] = {}
+        try:
+            for limits in cls._instances:
+                deadlines.update(limits._deadlines.copy())
+        except RuntimeError:  # The event loop is not blocked, and has changed the set.
+            return {}
+        return deadlines
 
     @classmethod
     def deadline_of(cls, job: asyncio.Task[Any]) -> float:
         """Return a job's deadline, or infinity if it has no time limit."""
-        return min((each._deadlines.get(job, math.inf) for each in tuple(cls._all)), default=math.inf)
+        deadlines = [limits._deadlines.get(job, math.inf) for limits in tuple(cls._instances)]
+        return min(deadlines, default=math.inf)
 
     @classmethod
     def blame(cls, job: asyncio.Task[Any], blocked_s: float) -> bool:
@@ -140,15 +160,18 @@ class TimeLimits:
 
         Return false if the job has no time limit.
         """
-        if (owner := next((each for each in cls._all if job in each._deadlines), None)) is not None:
-            owner._expired.add(job)
-            for each in cls._all:
-                each._blocked_s = blocked_s
-        return owner is not None
+        owner = next((limits for limits in cls._instances if job in limits._deadlines), None)
+        if owner is None:
+            return False
+        owner._expired.add(job)
+        for limits in cls._instances:
+            limits._blocked_s = blocked_s
+        return True
 
     def start(self, job: asyncio.Task[Any], seconds: float) -> None:
         """Cancel a job after `seconds`, and then repeatedly until `remove` is called."""
-        deadline = self._deadlines[job] = self.loop.time() + seconds
+        deadline = self.loop.time() + seconds
+        self._deadlines[job] = deadline
         if deadline > self.latest[0]:
             self.latest[0] = deadline
         if deadline < self._check_at:
@@ -169,8 +192,8 @@ class TimeLimits:
         """Cancel a job now. If it has a time limit, cancel it repeatedly until `remove` is called."""
         job.cancel()
         if job in self._deadlines:
-            self._cancel_at[job] = at = self.loop.time() + CANCEL_RETRY_S
-            self._schedule_check(min(at, self._check_at))
+            self._cancel_at[job] = self.loop.time() + CANCEL_RETRY_S
+            self._schedule_check(min(self._cancel_at[job], self._check_at))
 
     def close(self) -> None:
         if self._timer is not None:
@@ -182,14 +205,21 @@ class TimeLimits:
         self._timer = self.loop.call_at(deadline, self._check_deadlines)
 
     def _check_deadlines(self) -> None:
-        self._check_at, now = math.inf, self.loop.time()
-        for job in self._deadlines.keys() - self._expired if self._blocked_s else ():
-            self._deadlines[job] += self._blocked_s
+        self._check_at = math.inf
+        now = self.loop.time()
+        if self._blocked_s:
+            for job in self._deadlines.keys() - self._expired:
+                self._deadlines[job] += self._blocked_s
         self._blocked_s = 0.0
-        for job, at in (self._deadlines | self._cancel_at).items():
-            if at <= now:
+
+        for job, cancel_at in self._cancellation_times().items():
+            if cancel_at <= now:
                 self._expired.add(job)
                 self._cancel_at[job] = now + CANCEL_RETRY_S
                 job.cancel()
         if self._deadlines:
-            self._schedule_check(min((self._deadlines | self._cancel_at).values()))
+            self._schedule_check(min(self._cancellation_times().values()))
+
+    def _cancellation_times(self) -> dict[asyncio.Task[Any], float]:
+        """Return when to cancel each job: at its deadline, or at the next repetition if it was already cancelled."""
+        return self._deadlines | self._cancel_at

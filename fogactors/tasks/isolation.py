@@ -54,7 +54,8 @@ class Isolation:
             has_tasks: Whether tasks are still running.
         """
         if self.owner is None:
-            self.owner, self._since = owner, monotonic()
+            self._since = monotonic()
+            self.owner = owner
         if self.owner is not owner or any(host.has_suspects for host in self.hosts):
             return False
         if self.is_pausing and (has_tasks or any(host.has_turns for host in self.hosts)):

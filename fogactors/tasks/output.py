@@ -87,7 +87,8 @@ def capture_output(find_sink: Callable[[], Sink | None]) -> None:
 def renew_capture() -> None:
     """Resume capturing if a task has replaced a standard stream or the root logger's handlers."""
     for handler in _handlers:
-        if (streams := (sys.stdout, sys.stderr)) != handler.streams:
+        streams = (sys.stdout, sys.stderr)
+        if streams != handler.streams:
             handler.streams = streams
             for stream in streams:
                 # Replacing the method instead of the stream also covers code that has a reference to the stream.
@@ -107,7 +108,8 @@ def _copying(write: Callable[[str], int], find_sink: Callable[[], Sink | None]) 
             written = write(text)
         finally:
             _writing.is_active = False
-        if (sink := find_sink()) is not None and not _is_logging(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage]
+        sink = find_sink()
+        if sink is not None and not _is_logging(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage]
             sink(text)
         return written
 
@@ -116,12 +118,15 @@ def _copying(write: Callable[[str], int], find_sink: Callable[[], Sink | None]) 
 
 def _is_logging(caller: FrameType) -> bool:
     """Return whether the caller is a log handler that is writing a record that `_CaptureHandler` also receives."""
-    if caller.f_globals.get("__name__") != "logging" or (record := caller.f_locals.get("record")) is None:
+    if caller.f_globals.get("__name__") != "logging":
+        return False
+    record = caller.f_locals.get("record")
+    if record is None:
         return False
     logger = logging.getLogger(record.name)
     while logger.propagate and logger.parent is not None:
         logger = logger.parent
-    return any(isinstance(each, _CaptureHandler) for each in logger.handlers)
+    return any(isinstance(handler, _CaptureHandler) for handler in logger.handlers)
 
 
 class _CaptureHandler(logging.Handler):
@@ -134,7 +139,8 @@ class _CaptureHandler(logging.Handler):
         self.setFormatter(formatter)
 
     def emit(self, record: logging.LogRecord) -> None:
-        if (sink := self.find_sink()) is not None and not _is_telemetry(record):
+        sink = self.find_sink()
+        if sink is not None and not _is_telemetry(record):
             with suppress(Exception):  # The other handlers report a malformed record.
                 sink(f"{self.format(record)}\n")
 

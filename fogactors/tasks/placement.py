@@ -39,14 +39,20 @@ class Placement(NamedTuple):
     @property
     def least(self) -> Amount | None:
         """The minimum CPU and memory of a task in this size class, or `None` if `size` does not name a size class."""
-        found = _SIZE_CLASS.fullmatch(self.size)
-        return Amount(float(found[1] or 0), float(found[2] or 0)) if found else None
+        match = _SIZE_CLASS.fullmatch(self.size)
+        if match is None:
+            return None
+        cpu, memory_mb = match.groups("0")
+        return Amount(float(cpu), float(memory_mb))
 
     def suits(self, tiers: Collection[str], size: Amount, labels: Collection[str]) -> bool:
         """Return whether a worker with the given tiers, capacity and labels should consume this placement's tasks."""
+        if self.label and self.label not in labels:
+            return False
         least = self.least
-        is_large_enough = self.size in tiers if least is None else size.fits(least)
-        return is_large_enough and (not self.label or self.label in labels)
+        if least is None:
+            return self.size in tiers
+        return size.fits(least)
 
     def always_fits(self, size: Amount) -> bool:
         """Return whether every task in this size class fits a worker with the capacity `size`.
@@ -85,9 +91,11 @@ def place(tiers: Tiers, wanted: str | None, cpu: float | None, memory_mb: float 
         check_label(label)
         if not is_service:
             raise TaskDefinitionError(f"on={label!r} requires a named service; define the task with @service.task")
-    size_class = _size_class(tiers.largest.size, cpu or 0, memory_mb or 0) if is_service else ""
-    size = size_class if size_class and size in ("", size_class) else tiers.select(size, cpu, memory_mb)
-    return str(Placement(size, label))
+    if is_service:
+        size_class = _size_class(tiers.largest.size, cpu or 0, memory_mb or 0)
+        if size_class and size in ("", size_class):
+            return str(Placement(size_class, label))
+    return str(Placement(tiers.select(size, cpu, memory_mb), label))
 
 
 def size_classes(largest: Amount, capacity: Amount) -> list[str]:
@@ -99,7 +107,8 @@ def size_classes(largest: Amount, capacity: Amount) -> list[str]:
     """
     cpus = (0.0, *_steps(capacity.cpu, largest.cpu, precision=0.001))
     memories = (0.0, *_steps(capacity.memory_mb, largest.memory_mb, precision=1))
-    return [name for cpu, memory_mb in product(cpus, memories) if (name := _size_class(largest, cpu, memory_mb))]
+    names = [_size_class(largest, cpu, memory_mb) for cpu, memory_mb in product(cpus, memories)]
+    return [name for name in names if name]
 
 
 def _steps(value: float, above: float, *, precision: float) -> Iterator[float]:
@@ -133,7 +142,10 @@ def _round_down(value: float, above: float) -> float:
 
 
 def _next_step(value: float) -> float:
-    return value and (value // _step_size(value) + 1) * _step_size(value)
+    if not value:
+        return value
+    step = _step_size(value)
+    return (value // step + 1) * step
 
 
 def _step_size(value: float) -> float:

@@ -93,17 +93,21 @@ class Resource(Generic[T]):
         import asyncio
 
         loop = asyncio.get_running_loop()
-        held = asynccontextmanager(self._function)() if self._is_async else _in_threads(self._function)
-        self._values[loop] = await held.__aenter__()
+        if self._is_async:
+            manager = asynccontextmanager(self._function)()
+        else:
+            manager = _in_threads(self._function)
+        self._values[loop] = await manager.__aenter__()
 
         async def close() -> None:
             del self._values[loop]
             try:
-                await held.__aexit__(None, None, None)
+                await manager.__aexit__(None, None, None)
             except Exception:  # Only log the error, so that the remaining resources are still closed.
-                _log.exception(
-                    "resource %s failed" if loop in self._reopened else "cannot close resource %s", self.name
-                )
+                if loop in self._reopened:
+                    _log.exception("resource %s failed", self.name)
+                else:
+                    _log.exception("cannot close resource %s", self.name)
 
         stack.push_async_callback(close)
 
@@ -111,7 +115,8 @@ class Resource(Generic[T]):
         """If the resource has failed, wait until it is open again."""
         import asyncio
 
-        if (reopened := self._reopened.get(asyncio.get_running_loop())) is not None:
+        reopened = self._reopened.get(asyncio.get_running_loop())
+        if reopened is not None:
             await reopened.wait()
 
     @asynccontextmanager
@@ -131,7 +136,10 @@ class Resource(Generic[T]):
             # and exited by the same task.
             try:
                 async with AsyncExitStack() as stack:
-                    await (_open_with_retry(self, stack) if retry_open else self.open(stack))
+                    if retry_open:
+                        await _open_with_retry(self, stack)
+                    else:
+                        await self.open(stack)
                     task_status.started()
                     await self._reopen_until(close, stack)
             finally:
@@ -160,13 +168,18 @@ class Resource(Generic[T]):
             # external cancellation is not lost, because the sleep below raises it again.
             with suppress(asyncio.CancelledError):
                 return await close.wait()
-            reopened = self._reopened[loop] = anyio.Event()
+
+            reopened = anyio.Event()
+            self._reopened[loop] = reopened
             try:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(CLOSE_S):
                         await stack.aclose()
                 is_repeated = loop.time() - opened_at < MAX_RETRY_S
-                wait_s = min(max(2 * wait_s, MIN_RETRY_S), MAX_RETRY_S) if is_repeated else MIN_RETRY_S
+                if is_repeated:
+                    wait_s = min(max(2 * wait_s, MIN_RETRY_S), MAX_RETRY_S)
+                else:
+                    wait_s = MIN_RETRY_S
                 await anyio.sleep(wait_s)
                 await _open_with_retry(self, stack)
                 _log.warning("resource %s was reopened after a failure", self.name)
@@ -206,9 +219,10 @@ class ProcessResources:
         loop = portal.call(asyncio.get_running_loop)
         return lambda: resource._value_in(loop)  # pyright: ignore[reportPrivateUsage]
 
-    def _enter(self, held: AbstractContextManager[T]) -> T:
-        value = held.__enter__()
-        self._stack.callback(held.__exit__, None, None, None)  # Never throw this process's errors into the generator.
+    def _enter(self, manager: AbstractContextManager[T]) -> T:
+        value = manager.__enter__()
+        # Never throw this process's errors into the generator.
+        self._stack.callback(manager.__exit__, None, None, None)
         return value
 
 
@@ -257,23 +271,28 @@ def use(resource: Resource[T]) -> T:
 
 def with_resources(uses: Mapping[str, Use]) -> dict[str, Any]:
     """Return the open resources, keyed by parameter name. Raises `UsageError` if any of them is not open."""
-    return {name: each.resource.value for name, each in uses.items()}
+    return {name: placeholder.resource.value for name, placeholder in uses.items()}
 
 
 def injected(call: Callable[..., Any], uses: Mapping[str, Use], *, is_async: bool = True) -> Callable[[], Any]:
     """Wrap a call so that it receives the open resources, after waiting briefly for any that are being reopened."""
     import anyio.from_thread
 
-    async def values() -> dict[str, Any]:
+    async def wait_for_resources() -> dict[str, Any]:
         with anyio.move_on_after(MAX_RETRY_S):
-            for each in uses.values():
-                await each.resource.wait_until_reopened()
+            for placeholder in uses.values():
+                await placeholder.resource.wait_until_reopened()
         return with_resources(uses)
 
     async def call_async() -> Any:
-        return await call(**await values())
+        resources = await wait_for_resources()
+        return await call(**resources)
 
-    return call_async if is_async else lambda: call(**anyio.from_thread.run(values))
+    def call_in_thread() -> Any:
+        resources = anyio.from_thread.run(wait_for_resources)
+        return call(**resources)
+
+    return call_async if is_async else call_in_thread
 
 
 @asynccontextmanager
@@ -293,9 +312,10 @@ async def opened(
 
     from fogactors.core.scopes import move_on_when
 
+    wait_for_stop = stop.wait if stop else anyio.sleep_forever
     async with AsyncExitStack() as stack:
         is_open = False
-        async with move_on_when(stop.wait if stop else anyio.sleep_forever):
+        async with move_on_when(wait_for_stop):
             for resource in resources:
                 await stack.enter_async_context(resource.kept_open(retry_open=retry_open))
             is_open = True
@@ -325,6 +345,7 @@ async def _in_threads(function: Callable[[], Generator[T]]) -> AsyncGenerator[T]
     """Open and close a synchronous resource in worker threads, because either operation may block."""
     import anyio.to_thread
 
-    held = contextmanager(function)()
-    yield await anyio.to_thread.run_sync(held.__enter__, abandon_on_cancel=True)
-    await anyio.to_thread.run_sync(held.__exit__, None, None, None, abandon_on_cancel=True)
+    manager = contextmanager(function)()
+    value = await anyio.to_thread.run_sync(manager.__enter__, abandon_on_cancel=True)
+    yield value
+    await anyio.to_thread.run_sync(manager.__exit__, None, None, None, abandon_on_cancel=True)

@@ -54,7 +54,8 @@ class Retry(Exception):
 
     def __init__(self, delay_s: Duration | None = None, reason: str = "") -> None:
         super().__init__(reason or "the task requested a retry")
-        if (delay_s := to_seconds(delay_s)) is not None and not 0 <= delay_s <= MAX_DELAY_S:
+        delay_s = to_seconds(delay_s)
+        if delay_s is not None and not 0 <= delay_s <= MAX_DELAY_S:
             raise ValueError(f"Retry: delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {delay_s!r}")
         self.delay_s = delay_s
         self.reason = reason
@@ -92,8 +93,10 @@ def retry_traceback(error: ErrorInfo, attempt: int) -> str | None:
     Only the first attempt's traceback is logged, because later attempts usually have the same traceback. An explicit
     `Retry` is not a bug, so its traceback is never logged.
     """
-    asked = error.type in (Retry.__name__, RetryableError.__name__)
-    return None if asked or attempt > 1 else error.traceback
+    is_requested = error.type in (Retry.__name__, RetryableError.__name__)
+    if is_requested or attempt > 1:
+        return None
+    return error.traceback
 
 
 def unwrap_step_outage(error: BaseException) -> BaseException:
@@ -102,14 +105,14 @@ def unwrap_step_outage(error: BaseException) -> BaseException:
     A task that runs steps concurrently in a task group raises such a group.
     """
     if isinstance(error, ExceptionGroup):
-        members = [unwrap_step_outage(each) for each in cast("ExceptionGroup[Exception]", error).exceptions]
-        if all(isinstance(each, StepStoreUnavailable) for each in members):
+        members = [unwrap_step_outage(member) for member in cast("ExceptionGroup[Exception]", error).exceptions]
+        if all(isinstance(member, StepStoreUnavailable) for member in members):
             return members[0]
     return cast("BaseException", error)
 
 
 _NON_RETRYABLE: Final = (PermanentError, TaskArgumentError, TaskDefinitionError, TaskResultError, UnknownTask)
-# These errors are never retried, regardless of the policy, because the same message would fail in the same way.
+"""The errors that are never retried, regardless of the policy, because the same message would fail in the same way."""
 
 
 class Skip(Exception):
@@ -190,8 +193,8 @@ class RetryPolicy(Struct, frozen=True):
             return True
         # A panic in a Rust extension is not an `Exception`, but is treated as one.
         is_panic = not isinstance(error, (Exception, SystemExit, KeyboardInterrupt))
-        is_meant = isinstance(error, self.retry_on) or (is_panic and Exception in self.retry_on)
-        return is_meant and not isinstance(error, (*self.never_on, *_NON_RETRYABLE))
+        is_included = isinstance(error, self.retry_on) or (is_panic and Exception in self.retry_on)
+        return is_included and not isinstance(error, (*self.never_on, *_NON_RETRYABLE))
 
 
 def _is_exception(kind: object) -> bool:
@@ -206,10 +209,14 @@ def delay(policy: RetryPolicy, attempt: int, rng: Random) -> float:
     """
     first_s = to_seconds(policy.first_s)
     max_s = to_seconds(policy.max_s)
-    # Cap the exponent, because raising a float to a large power can overflow.
-    maximum = math.log(max_s / first_s) / math.log(policy.factor) if policy.factor > 1 else 0.0
-    bound = min(max_s, first_s * policy.factor ** min(attempt - 1, maximum))
-    return max(MIN_DELAY_S, rng.uniform(0.0, bound) if policy.jitter else bound)
+    exponent = 0.0
+    if policy.factor > 1:
+        # Cap the exponent, because raising a float to a large power can overflow.
+        exponent = min(attempt - 1, math.log(max_s / first_s) / math.log(policy.factor))
+    delay_s = min(max_s, first_s * policy.factor**exponent)
+    if policy.jitter:
+        delay_s = rng.uniform(0.0, delay_s)
+    return max(MIN_DELAY_S, delay_s)
 
 
 def next_delay(
@@ -227,7 +234,9 @@ def next_delay(
     """
     if not retryable or attempt >= policy.attempts:
         return None
-    return delay(policy, attempt, rng) if requested_s is None else max(MIN_DELAY_S, requested_s)
+    if requested_s is not None:
+        return max(MIN_DELAY_S, requested_s)
+    return delay(policy, attempt, rng)
 
 
 def delay_after(error: BaseException, policy: RetryPolicy, attempt: int, rng: Random) -> float | None:
@@ -263,4 +272,8 @@ def backoff_for_hops(hops: int) -> float:
 
     The first delays are short, because the next delivery will probably reach a different worker.
     """
-    return MIN_STEP_S if hops < 8 else 4.0 if hops < 16 else 16.0
+    if hops < 8:
+        return MIN_STEP_S
+    if hops < 16:
+        return 4.0
+    return 16.0

@@ -77,18 +77,24 @@ class TaskRoutes(Struct, frozen=True):
         """Return whether a placement is valid and specifies a size class or a label. The placement may be untrusted."""
         if not self.service or (placement.label and not LABEL.fullmatch(placement.label)):
             return False
-        return bool(placement.label) if placement.size in self.tiers else placement.least is not None
+        if placement.size in self.tiers:
+            return bool(placement.label)
+        return placement.least is not None
 
     def of(self, priority: Priority, tier: str) -> Route:
         """Return the route for tasks with the given priority and tier. `tier` may be any placement."""
         if not self.name and self.is_fixed(tier):
             return Route(TASKS, task_key(priority, tier, self.tiers[0]), task_queue(priority, tier, self.tiers[0]))
-        queue = work_queue(self._base_name(tier), "normal" if self.levels else priority, declared=self.declared)
+        if self.levels:
+            priority = "normal"
+        queue = work_queue(self._base_name(tier), priority, declared=self.declared)
         return Route(self.exchange, queue, queue)
 
     def to_queue(self, queue: str) -> tuple[str, str]:
         """Return the exchange and routing key that deliver a message directly to one of these queues."""
-        return (self.exchange, queue) if queue.startswith(WORK_PREFIX) else (TASKS, queue.removeprefix("tasks."))
+        if queue.startswith(WORK_PREFIX):
+            return self.exchange, queue
+        return TASKS, queue.removeprefix("tasks.")
 
     def retry_routing_key(self, queue: str) -> str:
         """Return the routing key that sends a message back to `queue` after a delay."""
@@ -97,13 +103,18 @@ class TaskRoutes(Struct, frozen=True):
     def _base_name(self, tier: str) -> str:
         if not self.is_fixed(tier):
             return f"{self.service}.{tier}"
-        return f"{self.name}.{tier}" if tier in self.tiers[1:] else self.name
+        if tier in self.tiers[1:]:
+            return f"{self.name}.{tier}"
+        return self.name
 
 
 def placement_of(queue: str, tiers: tuple[str, ...]) -> tuple[str, Placement] | None:
     """Return the service and placement of a queue that is declared on demand, or `None` for any other queue."""
-    if (found := _PLACED_QUEUE.fullmatch(queue)) is None:
+    match = _PLACED_QUEUE.fullmatch(queue)
+    if match is None:
         return None
-    service = found[1]
-    placement = Placement.parse(found[2])
-    return (service, placement) if TaskRoutes(tiers, service=service).is_on_demand(placement) else None
+    service = match[1]
+    placement = Placement.parse(match[2])
+    if not TaskRoutes(tiers, service=service).is_on_demand(placement):
+        return None
+    return service, placement

@@ -78,16 +78,19 @@ class TaskSlot:
         awaited task may still be using the slot. The current task reacquires a slot as soon as one is free.
         """
         # The event loops differ if the caller is a thread that uses the blocking API.
-        is_here = asyncio.get_running_loop() is self._loop
-        call: Callable[[Callable[[], object]], object] = _call if is_here else self._loop.call_soon_threadsafe
+        is_same_loop = asyncio.get_running_loop() is self._loop
+        call: Callable[[Callable[[], object]], object] = _call if is_same_loop else self._loop.call_soon_threadsafe
         call(self._enter_wait)
         try:
-            found = await wait()
+            result = await wait()
         except BaseException:
             call(self._exit_wait)
             raise
-        await (self._reacquire() if is_here else LoopCall(self._loop, self._reacquire).wait())
-        return found
+        if is_same_loop:
+            await self._reacquire()
+        else:
+            await LoopCall(self._loop, self._reacquire).wait()
+        return result
 
     def abandon_thread(self) -> Callable[[], None]:
         """Keep the slot occupied until an interrupted thread exits, even if the task finishes first.
@@ -108,8 +111,8 @@ class TaskSlot:
 
     def write(self, text: str) -> None:
         """Add text to the output of the attempt. Any thread may call this method."""
-        held = self._held
-        held.output = output = held.output or Tail()
+        output = self._held.output or Tail()
+        self._held.output = output
         output.write(text)
 
     def _enter_wait(self) -> None:
@@ -119,17 +122,22 @@ class TaskSlot:
 
     def _exit_wait(self) -> anyio.Event | None:
         self._waits -= 1
-        return None if self._waits or self.is_over else self._take(self._held)
+        if self._waits or self.is_over:
+            return None
+        return self._take(self._held)
 
     async def _reacquire(self) -> None:
-        if (ready := self._exit_wait()) is not None:
+        ready = self._exit_wait()
+        if ready is not None:
             await ready.wait()
 
 
 def output_sink() -> Sink | None:
     """Return the function that collects the current task's output, or `None` outside a task."""
     slot = current.get()
-    return None if slot is None or slot.is_over else slot.write
+    if slot is None or slot.is_over:
+        return None
+    return slot.write
 
 
 def _call(function: Callable[[], object]) -> object:
@@ -148,4 +156,6 @@ async def waiting(wait: Callable[[], Awaitable[T]]) -> T:
             "put it under `if __name__ == '__main__'`"
         )
     slot = current.get()
-    return await (wait() if slot is None else slot.released_during(wait))
+    if slot is None:
+        return await wait()
+    return await slot.released_during(wait)

@@ -101,6 +101,9 @@ _NAME: Final = re.compile(r"\S+")
 # The maximum length of a task name, in bytes. The name is part of the routing key `results.failed.<task>`, and AMQP
 # limits routing keys to 255 bytes.
 _NAME_LIMIT: Final = 200
+# The error for an unknown task suggests this many similar names. If there are none, it lists this many other names.
+_MAX_SUGGESTED: Final = 3
+_MAX_LISTED: Final = 5
 
 LEASE_S: Final = 15.0
 """The default lease duration for a concurrency permit, in seconds.
@@ -137,14 +140,9 @@ class Limit(Struct, frozen=True):
             return None
         if at_once is not None and (type(at_once) is not int or at_once < 1):
             raise ValueError(f"at_once must be a whole number of at least 1, not {at_once!r}")
-        path = () if per is None else tuple(str(per).split("."))
-        if path and (path[0] not in parameters or not all(path)):
-            known = ", ".join(parameters) or "(none)"
-            raise ValueError(
-                f"per must be a parameter name or a field path such as 'parameter.field', not {per!r}; "
-                f"the task's parameters are: {known}"
-            )
-        return cls(at_once or 0, 0.0 if rate is None else _interval_s(rate), path)
+        path = _field_path(per, parameters)
+        interval_s = 0.0 if rate is None else _interval_s(rate)
+        return cls(at_once or 0, interval_s, path)
 
     def key(self, arguments: Mapping[str, Any]) -> str:
         """Return a hash of the argument named by the `per` option. Raises `ValueError` if the named field is missing.
@@ -154,17 +152,37 @@ class Limit(Struct, frozen=True):
         value: Any = arguments
         for name in self.per:
             try:
-                value = cast("Any", value[name]) if isinstance(value, Mapping) else getattr(value, name)
+                if isinstance(value, Mapping):
+                    value = cast("Any", value[name])
+                else:
+                    value = getattr(value, name)
             except (KeyError, AttributeError):
                 raise ValueError(f"the argument has no field {name!r}") from None
         return fingerprint(value)
 
 
+def _field_path(per: object, parameters: Collection[str]) -> tuple[str, ...]:
+    """Split the `per` option into a parameter name and field names. Raises `ValueError`."""
+    if per is None:
+        return ()
+    path = tuple(str(per).split("."))
+    if path[0] not in parameters or not all(path):
+        names = ", ".join(parameters) or "(none)"
+        raise ValueError(
+            f"per must be a parameter name or a field path such as 'parameter.field', not {per!r}; "
+            f"the task's parameters are: {names}"
+        )
+    return path
+
+
 def _interval_s(rate: object) -> float:
-    found = _RATE.fullmatch(str(rate))
-    if found is None or not float(found[1]):
+    """Convert a rate such as `300/15min` to the seconds between two starts. Raises `ValueError`."""
+    match = _RATE.fullmatch(str(rate))
+    if match is None or not float(match[1]):
         raise ValueError(f"rate must be a positive number per s, min, h or d, e.g. '10/s' or '300/15min', not {rate!r}")
-    return int(found[2] or 1) * _UNITS_S[found[3]] / float(found[1])
+    starts, units, unit = match.groups()
+    period_s = int(units or 1) * _UNITS_S[unit]
+    return period_s / float(starts)
 
 
 class _CommonOptions(TypedDict, total=False):
@@ -239,6 +257,12 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             check_label(self.on)
         if self.id is not None:
             check_custom(self.id)
+        self._check_requirements()
+        self._check_delay()
+        self._check_uniqueness()
+        self._check_durations()
+
+    def _check_requirements(self) -> None:
         # Check the types before submission. Workers reject a message that has a field of the wrong type, so the
         # submitter would never receive a result.
         for field, types, expected in (
@@ -247,20 +271,29 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
             ("time_limit", (int, float), "number of seconds"),
         ):
             amount = getattr(self, field)
-            if amount is not None and not (_is_number(amount) and isinstance(amount, types) and 0 < amount < math.inf):
+            if amount is None:
+                continue
+            if not (_is_number(amount) and isinstance(amount, types) and 0 < amount < math.inf):
                 raise TaskDefinitionError(f"{field} must be a positive {expected}, not {amount!r}")
+
+    def _check_delay(self) -> None:
         if self.delay_s is not None and not (_is_number(self.delay_s) and 0 <= self.delay_s <= MAX_DELAY_S):
             raise TaskDefinitionError(f"delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {self.delay_s!r}")
         if self.not_before is not None and getattr(self.not_before, "tzinfo", None) is None:
             raise TaskDefinitionError("not_before must be a datetime with a time zone, as in datetime.now(UTC)")
         if self.not_before is not None and self.delay_s is not None:
             raise TaskDefinitionError("not_before and delay_s are mutually exclusive; specify only one of them")
+
+    def _check_uniqueness(self) -> None:
         if self.unique not in (None, "args"):
             raise TaskDefinitionError(f"unique must be 'args' or None, not {self.unique!r}")
         if self.unique_until not in (None, "finished", "started"):
             raise TaskDefinitionError(f"unique_until must be 'finished', 'started' or None, not {self.unique_until!r}")
+
+    def _check_durations(self) -> None:
+        # The upper bound prevents overflow when the value is added to a datetime.
         for field in ("deadline_s", "unique_s", "result_ttl"):
-            seconds = getattr(self, field)  # The upper bound prevents overflow when the value is added to a datetime.
+            seconds = getattr(self, field)
             if seconds is not None and not (_is_number(seconds) and 0 < seconds <= MAX_DELAY_S):
                 raise TaskDefinitionError(
                     f"{field} must be above 0 and at most {MAX_DELAY_S:.0f} seconds, not {seconds!r}"
@@ -269,12 +302,16 @@ class TaskOptions(Struct, frozen=True, kw_only=True):
     @property
     def placement(self) -> str | None:
         """The requested tier and label, in the form that `fogactors.tasks.placement` describes."""
-        return self.tier if self.on is None else str(Placement(self.tier or "", self.on))
+        if self.on is None:
+            return self.tier
+        return str(Placement(self.tier or "", self.on))
 
     @property
     def held_until(self) -> str | None:
         """The value for `TaskMessage.unique_until`, which is `None` unless the key is derived from the arguments."""
-        return None if self.unique is None or self.idempotency_key is not None else self.unique_until or "window"
+        if self.unique is None or self.idempotency_key is not None:
+            return None
+        return self.unique_until or "window"
 
     def message_fields(self) -> dict[str, Any]:
         """Return the fields of a `TaskMessage` that are the same for every call. `tier` may still be `None`."""
@@ -344,7 +381,7 @@ class TaskDef(Generic[P, R]):
     """The class of each parameter that receives the attempt's context, by parameter name."""
     _args_shape: Any = dict
     """The type used to check that the JSON arguments are well-formed."""
-    _returns_flow: Callable[[], bool] = bool
+    _returns_flow: Callable[[], bool] = staticmethod(lambda: False)
     """The function that computes `returns_flow`. The default is for subclasses that skip `__init__`."""
     _key_suffix = ""
     """The text that `for_node` appends to a key that is derived from the arguments."""
@@ -369,7 +406,7 @@ class TaskDef(Generic[P, R]):
         self._uses = function.pop_injected(Use)
         self._arguments = Arguments(function)
         self._result = Decoder(function, lambda: _result_type(function))
-        self._returns_flow = cache(lambda: _unwrap_work(hint := function.hint(function.returns)) is not hint)
+        self._returns_flow = cache(lambda: _may_return_work(function))
         # Like functools.update_wrapper, this lets help() and inspect.signature() describe the wrapped function.
         self.__name__: str = getattr(self.fn, "__name__", function.name)
         self.__doc__ = self.fn.__doc__
@@ -412,8 +449,12 @@ class TaskDef(Generic[P, R]):
     def for_node(self, node: str) -> Self:
         """Return a copy that runs on one node, and has separate keys. `submit_each` uses this method internally."""
         key = self.settings.idempotency_key
-        id_ = self.settings.id
-        derived = self.options(on=node, id=id_ and f"{id_}:{node}", idempotency_key=key and f"{key}@{node}")
+        if key:
+            key = f"{key}@{node}"
+        task_id = self.settings.id
+        if task_id:
+            task_id = f"{task_id}:{node}"
+        derived = self.options(on=node, id=task_id, idempotency_key=key)
         derived._key_suffix = f"@{node}"
         return derived
 
@@ -460,7 +501,8 @@ class TaskDef(Generic[P, R]):
             args = values.shrink_and_pin(self._arguments.encode_partial(kwargs))
         except ValueError as error:
             raise TaskArgumentError(f"task {self.name}: {error}") from error
-        return PartialCall(self, args, tuple(name for name in self.parameters if name not in kwargs))
+        unbound = tuple(name for name in self.parameters if name not in kwargs)
+        return PartialCall(self, args, unbound)
 
     @step_decoder(lambda self, stored, _: self.restore_handle(from_json(stored, str), self.service))
     async def submit(self, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
@@ -525,7 +567,8 @@ class TaskDef(Generic[P, R]):
 
     def restore_handles(self, stored: bytes, submitter: TaskClient) -> dict[str, Handle[R]]:
         """Rebuild the stored result of `submit_each`. `Context.step` uses this method internally."""
-        return {node: self.restore_handle(id_, submitter) for node, id_ in from_json(stored, dict[str, str]).items()}
+        task_ids = from_json(stored, dict[str, str])
+        return {node: self.restore_handle(task_id, submitter) for node, task_id in task_ids.items()}
 
     def restore_handle(self, task_id: str, submitter: TaskClient) -> Handle[R]:
         """Rebuild the handle of an earlier submission from its ID. `Context.step` uses this method internally."""
@@ -583,7 +626,7 @@ class TaskDef(Generic[P, R]):
         """
         _check_option_names("options()", options, SubmitOptions.__optional_keys__)
         derived = copy.copy(self)
-        derived.settings = _changed(self.name, self.settings, **options)
+        derived.settings = _with_options(self.name, self.settings, **options)
         return derived
 
     def ready(self) -> None:
@@ -604,7 +647,7 @@ class TaskDef(Generic[P, R]):
     @property
     def resources(self) -> dict[str, Resource[Any]]:
         """The resources that the task uses, by parameter name."""
-        return {name: each.resource for name, each in self._uses.items()}
+        return {name: use.resource for name, use in self._uses.items()}
 
     @property
     def returns(self) -> Any:
@@ -694,7 +737,8 @@ class TaskDef(Generic[P, R]):
     def _context_arguments(
         self, about: AttemptInfo, on_progress: Callable[[float, str], None] | None
     ) -> dict[str, Any]:
-        context = next(iter(self.contexts.values())).of(about, self.name)
+        context_class = next(iter(self.contexts.values()))
+        context = context_class.of(about, self.name)
         context.on_progress = on_progress
         return dict.fromkeys(self.contexts, context)
 
@@ -754,7 +798,14 @@ def contains_handle(hint: Any) -> bool:
 
 def _result_type(function: Function) -> Any:
     hint = _unwrap_work(function.hint(function.returns))
-    return Any if contains_handle(hint) else function.typed("the result", hint)
+    if contains_handle(hint):
+        return Any
+    return function.typed("the result", hint)
+
+
+def _may_return_work(function: Function) -> bool:
+    hint = function.hint(function.returns)
+    return _unwrap_work(hint) is not hint
 
 
 def _unwrap_work(hint: Any) -> Any:
@@ -763,9 +814,14 @@ def _unwrap_work(hint: Any) -> Any:
     args = get_args(hint)
     if isinstance(origin, type) and issubclass(origin, Work):
         return _unwrap_work(args[0]) if args else Any
-    if origin in (Union, UnionType) and (choices := tuple(map(_unwrap_work, args))) != args:
-        return Any if Any in choices else Union[choices]  # noqa: UP007
-    return hint
+    if origin not in (Union, UnionType):
+        return hint
+    choices = tuple(map(_unwrap_work, args))
+    if choices == args:
+        return hint
+    if Any in choices:
+        return Any
+    return Union[choices]  # noqa: UP007
 
 
 class TaskCall(Work[R]):
@@ -791,7 +847,10 @@ def call_of(task: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Task
     if isinstance(task, TaskDef):
         return cast("TaskDef[..., Any]", task).call(*args, **kwargs)
     if not isinstance(task, TaskCall):
-        fix = "decorate the function with @task" if callable(task) else "use submit(task, *args), without calling it"
+        if callable(task):
+            fix = "decorate the function with @task"
+        else:
+            fix = "use submit(task, *args), without calling it"
         raise TaskDefinitionError(f"submit takes a task as its first argument, not {task!r:.80}; {fix}")
     if args or kwargs:
         raise TaskDefinitionError(f"{task!r} already has its arguments; pass only the call to submit")
@@ -856,10 +915,10 @@ class Registry:
 
         Raises `TaskDefinitionError` if a different function is already registered under the same name.
         """
-        known = self._tasks.get(definition.name)
-        if known is not None and (known.module, known.qualname) != (definition.module, definition.qualname):
+        existing = self._tasks.get(definition.name)
+        if existing is not None and (existing.module, existing.qualname) != (definition.module, definition.qualname):
             raise TaskDefinitionError(
-                f"task {definition.name}: {known.module}.{known.qualname} already has this name; "
+                f"task {definition.name}: {existing.module}.{existing.qualname} already has this name; "
                 f"give {definition.module}.{definition.qualname} a different name with @task(name=...)",
                 code="duplicate",
             )
@@ -873,7 +932,7 @@ class Registry:
             pass
         self.import_missing(name)
         if name not in self._tasks:
-            raise self._unknown(name)
+            raise UnknownTask(f"no task is named {name!r}; {self._hint_for(name)}")
         return self._tasks[name]
 
     def definitions(self) -> tuple[TaskDef[..., Any], ...]:
@@ -895,27 +954,37 @@ class Registry:
             try:
                 import_module(name)
             except (Exception, SystemExit) as error:  # A script without a main guard may call sys.exit().
-                reason = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
-                raise ConfigError(f"cannot import the task module {name!r}: {reason}") from error
+                cause = type(error).__name__
+                if str(error):
+                    cause += f": {error}"
+                raise ConfigError(f"cannot import the task module {name!r}: {cause}") from error
         for definition in self.definitions():
             definition.ready()
 
-    def _unknown(self, name: str) -> UnknownTask:
-        from difflib import get_close_matches  # Imported lazily so that child processes start faster.
+    def _hint_for(self, unknown: str) -> str:
+        """Return advice for a caller who has requested an unknown task."""
+        names = self.names()
+        if not names:
+            return "specify its module with --import or in [tasks] modules"
+        if similar := _similar_names(unknown, names):
+            return f"did you mean {' or '.join(similar[:_MAX_SUGGESTED])}?"
+        hint = f"the imported modules define {', '.join(names[:_MAX_LISTED])}"
+        if len(names) > _MAX_LISTED:
+            hint += f" and {len(names) - _MAX_LISTED} more"
+        return hint
 
-        # Compare names without their module prefix first. Omitting the module is the most likely mistake, and the
-        # full names of tasks in the same module all look similar.
-        short = {known: known.rpartition(".")[2] for known in self.names()}
-        alike = get_close_matches(name.rpartition(".")[2], short.values(), n=3)
-        near = [known for word in alike for known in short if short[known] == word] or get_close_matches(name, short)
-        if near:
-            hint = f"did you mean {' or '.join(near[:3])}?"
-        elif short:
-            more = f" and {len(short) - 5} more" if len(short) > 5 else ""
-            hint = f"the imported modules define {', '.join(sorted(short)[:5])}{more}"
-        else:
-            hint = "specify its module with --import or in [tasks] modules"
-        return UnknownTask(f"no task is named {name!r}; {hint}")
+
+def _similar_names(unknown: str, names: tuple[str, ...]) -> list[str]:
+    """Return the task names that resemble an unknown name, best match first."""
+    from difflib import get_close_matches  # Imported lazily so that child processes start faster.
+
+    # Compare names without their module prefix first. Omitting the module is the most likely mistake, and the full
+    # names of tasks in the same module all look similar.
+    short_names = {name: name.rpartition(".")[2] for name in names}
+    similar: list[str] = []
+    for match in get_close_matches(unknown.rpartition(".")[2], short_names.values(), n=_MAX_SUGGESTED):
+        similar += [name for name in names if short_names[name] == match]
+    return similar or get_close_matches(unknown, names)
 
 
 default_registry = Registry()
@@ -1013,35 +1082,48 @@ class TaskDecorator:
             TypeError: An option is unknown.
         """
         _check_option_names("@task", options, DefinitionOptions.__optional_keys__)
-        name = options.get("name")
-        cpu = options.get("cpu")
-        common = {key: value for key, value in options.items() if key in _CommonOptions.__optional_keys__}
 
-        def define(fn: Callable[..., Any]) -> TaskDef[..., Any]:
-            module = _import_name(getattr(fn, "__module__", ""))
-            called = name or f"{module}.{getattr(fn, '__qualname__', type(fn).__name__)}"
-            settings = _changed(called, TaskOptions(), cpu=None if isinstance(cpu, bool) else cpu, **common)
-            function = Function(fn, f"task {called}", TaskDefinitionError)
-            if name is None and (not isinstance(fn, FunctionType) or fn.__name__ == "<lambda>"):
-                raise function.definition_error("the callable has no name; specify one with @task(name=...)")
-            mode = _mode(called, function, module, options.get("process") or cpu is True)
-            kind = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
-            definition = kind(function, called, module, mode, settings)
+        def decorate(fn: Callable[..., Any]) -> TaskDef[..., Any]:
+            definition = _define(fn, options)
             definition.find_service = self._service
-            try:
-                definition.limit = Limit.parse(options, function.parameters)
-                definition.soft_time_limit = _soft_time_limit(to_seconds(options.get("soft_time_limit")), definition)
-            except ValueError as error:
-                raise function.definition_error(str(error)) from None
-            (options.get("registry") or self._registry).add(definition)
+            registry = options.get("registry") or self._registry
+            registry.add(definition)
             return definition
 
-        return define if fn is None else define(fn)
+        return decorate if fn is None else decorate(fn)
 
 
-def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
+def _define(fn: Callable[..., Any], options: DefinitionOptions) -> TaskDef[..., Any]:
+    """Create a task from a function and the `@task` options. Raises `TaskDefinitionError`."""
+    module = _import_name(getattr(fn, "__module__", ""))
+    name = options.get("name") or f"{module}.{getattr(fn, '__qualname__', type(fn).__name__)}"
+
+    cpu = options.get("cpu")
+    process = options.get("process") or cpu is True
+    cores = None if isinstance(cpu, bool) else cpu
+    common = {key: value for key, value in options.items() if key in _CommonOptions.__optional_keys__}
+    settings = _with_options(name, TaskOptions(), cpu=cores, **common)
+
+    function = Function(fn, f"task {name}", TaskDefinitionError)
+    is_anonymous = not isinstance(fn, FunctionType) or fn.__name__ == "<lambda>"
+    if is_anonymous and options.get("name") is None:
+        raise function.definition_error("the callable has no name; specify one with @task(name=...)")
     if not _NAME.fullmatch(name) or len(name.encode()) > _NAME_LIMIT:
         raise function.definition_error(f"the name must be at most {_NAME_LIMIT} bytes and contain no whitespace")
+
+    mode = _mode(function, module, process)
+    task_class = cast("type[TaskDef[..., Any]]", AsyncTaskDef if mode == "async" else SyncTaskDef)
+    definition = task_class(function, name, module, mode, settings)
+    try:
+        definition.limit = Limit.parse(options, function.parameters)
+        definition.soft_time_limit = _soft_time_limit(to_seconds(options.get("soft_time_limit")), definition)
+    except ValueError as error:
+        raise function.definition_error(str(error)) from None
+    return definition
+
+
+def _mode(function: Function, module: str, process: bool) -> Mode:
+    """Return where a function runs. Raises `TaskDefinitionError` if it cannot run in the requested child process."""
     if not process:
         return "async" if function.is_async else "thread"
     if function.is_async:
@@ -1059,9 +1141,12 @@ def _mode(name: str, function: Function, module: str, process: bool) -> Mode:
 
 
 def _soft_time_limit(seconds: float | None, task: TaskDef[..., Any]) -> float | None:
-    if seconds is not None and task.mode != "process":
+    if seconds is None:
+        return None
+    if task.mode != "process":
         raise ValueError("soft_time_limit requires process=True; an async task is cancelled at its time_limit instead")
-    if seconds is not None and not (_is_number(seconds) and 0 < seconds < (task.settings.time_limit or MAX_DELAY_S)):
+    hard_limit_s = task.settings.time_limit or MAX_DELAY_S
+    if not (_is_number(seconds) and 0 < seconds < hard_limit_s):
         raise ValueError(f"soft_time_limit must be a positive number of seconds below time_limit, not {seconds!r}")
     return seconds
 
@@ -1075,10 +1160,13 @@ def _import_name(module: str) -> str:
     if module not in ("__main__", "__mp_main__"):
         return module
     main = sys.modules["__main__"]
-    if (spec := getattr(main, "__spec__", None)) is not None:  # python -m package.module
+    spec = getattr(main, "__spec__", None)
+    if spec is not None:  # The program was started with `python -m package.module`.
         return spec.name
-    script: str = getattr(main, "__file__", None) or ""
-    for folder in sys.path if script else ():
+    script: str | None = getattr(main, "__file__", None)
+    if not script:
+        return "__main__"
+    for folder in sys.path:
         with suppress(ValueError):  # The script is not in this folder.
             parts = Path(script).resolve().relative_to(Path(folder).resolve()).with_suffix("").parts
             if not any("." in part for part in parts):
@@ -1090,21 +1178,30 @@ def _is_number(value: object) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
-def _check_option_names(caller: str, given: Collection[str], known: frozenset[str]) -> None:
-    if not known.issuperset(given):
-        unknown = min(set(given) - known)
-        names = ", ".join(sorted(known))
+def _check_option_names(caller: str, options: Collection[str], allowed: frozenset[str]) -> None:
+    if not allowed.issuperset(options):
+        unknown = min(set(options) - allowed)
+        names = ", ".join(sorted(allowed))
         raise TypeError(f"{caller} got an unexpected keyword argument {unknown!r}; the options are {names}")
 
 
-def _changed(name: str, settings: TaskOptions, /, **given: Any) -> TaskOptions:
+def _retry_policy(retry: object) -> RetryPolicy:
+    """Convert the `retry` option, which may be a policy, a number of retries or `None`."""
+    if isinstance(retry, RetryPolicy):
+        return retry
+    retries = retry or 0
+    if not isinstance(retries, int):
+        raise TaskDefinitionError(f"retry must be a number of retries or a RetryPolicy, not {retries!r}")
+    return RetryPolicy(attempts=1 + retries)
+
+
+def _with_options(name: str, settings: TaskOptions, /, **options: Any) -> TaskOptions:
+    """Return a copy of a task's settings with some options replaced. Raises `TaskDefinitionError`."""
     try:
-        if "retry" in given and not isinstance(given["retry"], RetryPolicy):
-            if not isinstance(retries := given["retry"] or 0, int):
-                raise TaskDefinitionError(f"retry must be a number of retries or a RetryPolicy, not {retries!r}")
-            given["retry"] = RetryPolicy(attempts=1 + retries)
-        changed = replace(settings, **{option: to_seconds(value) for option, value in given.items()})
-        if given.get("unique_until") and changed.held_until is None:
+        if "retry" in options:
+            options["retry"] = _retry_policy(options["retry"])
+        changed = replace(settings, **{option: to_seconds(value) for option, value in options.items()})
+        if options.get("unique_until") and changed.held_until is None:
             raise TaskDefinitionError("unique_until requires unique='args', and does not apply to an idempotency_key")
         return changed
     except TaskDefinitionError as error:

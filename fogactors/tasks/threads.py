@@ -81,7 +81,8 @@ class ThreadCall:
         with self._lock:
             if self._state == "dropped":
                 return
-            self._state, self._ident = "running", threading.get_ident()
+            self._state = "running"
+            self._ident = threading.get_ident()
         fn, args, kwargs = self._call
         try:
             self._value = fn(*args, **kwargs)
@@ -107,8 +108,10 @@ class ThreadCall:
         with self._lock:
             if self._state == "running":
                 self._on_exit = on_abandoned()
-                if (job := asyncio.current_task()) is not None:
-                    self.owner, self.deadline = job.get_name(), TimeLimits.deadline_of(job)
+                job = asyncio.current_task()
+                if job is not None:
+                    self.owner = job.get_name()
+                    self.deadline = TimeLimits.deadline_of(job)
                 abandoned.add(self)
                 if self.scope is not None:
                     self.scope.cancel()
@@ -191,8 +194,10 @@ class ThreadPool:
             except queue.Empty:  # Another thread has already taken the call.
                 self._free -= 1
                 return
-            if call is not None and not call[2].done():
-                call[2].set_exception(error)
+            if call is not None:
+                _, _, done = call
+                if not done.done():
+                    done.set_exception(error)
 
     # -- in a thread
 
@@ -250,13 +255,16 @@ class ThreadLimiter:
         """
         loop = asyncio.get_running_loop()
         if loop is not self._loop:  # Threads cannot release their slots once their event loop has closed.
-            self._loop, self._slots, self._running = loop, asyncio.Semaphore(self._limit), {}
+            self._slots = asyncio.Semaphore(self._limit)
+            self._running = {}
+            self._loop = loop
         slots = self._slots
         running = self._running
         while key and key in running:
             await running[key].wait()
         await slots.acquire()
-        finished = running[key] = asyncio.Event()
+        finished = asyncio.Event()
+        running[key] = finished
 
         def release() -> None:
             if running.get(key) is finished:
@@ -270,7 +278,8 @@ class ThreadLimiter:
                 await pool.run(call)
                 return call.result()
             finally:
-                if not call.abandon(lambda: release):
+                is_still_running = call.abandon(lambda: release)
+                if not is_still_running:
                     release()
 
         return run
@@ -313,7 +322,8 @@ class ThreadScope:
     def cancel(self) -> None:
         """Cancel the thread's current and future calls into the event loop."""
         loop = asyncio.get_running_loop()
-        if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+        factory = loop.get_task_factory()
+        if not isinstance(factory, _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory))
         self._scope.cancel()
         self.deliver_soon(loop)
@@ -339,9 +349,12 @@ class _TaskFactory:
         self._wrapped = wrapped
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coro: Any, /, **options: Any) -> asyncio.Task[Any]:
-        task: asyncio.Task[Any] = (
-            asyncio.Task(coro, loop=loop, **options) if self._wrapped is None else self._wrapped(loop, coro, **options)
-        )
-        if (scope := current_scope.get()) is not None:
+        task: asyncio.Task[Any]
+        if self._wrapped is None:
+            task = asyncio.Task(coro, loop=loop, **options)
+        else:
+            task = self._wrapped(loop, coro, **options)
+        scope = current_scope.get()
+        if scope is not None:
             scope.deliver_soon(loop)
         return task

@@ -16,6 +16,10 @@ MAX_SLOTS: Final = 10_000
 MAX_PROCESSES: Final = 256
 """The maximum number of processes in a worker."""
 
+# Comparisons allow for these rounding errors, in cores and MiB.
+_CPU_TOLERANCE: Final = 1e-9
+_MEMORY_TOLERANCE: Final = 1e-6
+
 
 class Amount(Struct, frozen=True, gc=False):
     """An amount of CPU, in cores, and memory, in MiB."""
@@ -25,7 +29,7 @@ class Amount(Struct, frozen=True, gc=False):
 
     def fits(self, other: Amount) -> bool:
         """Return whether `other` fits within this amount, allowing for rounding errors."""
-        return other.cpu <= self.cpu + 1e-9 and other.memory_mb <= self.memory_mb + 1e-6
+        return other.cpu <= self.cpu + _CPU_TOLERANCE and other.memory_mb <= self.memory_mb + _MEMORY_TOLERANCE
 
     def __add__(self, other: Amount) -> Amount:
         return Amount(self.cpu + other.cpu, self.memory_mb + other.memory_mb)
@@ -37,13 +41,17 @@ class Amount(Struct, frozen=True, gc=False):
         return Amount(self.cpu * factor, self.memory_mb * factor)
 
     def __str__(self) -> str:
-        return f"{self.cpu:g} {'core' if self.cpu == 1 else 'cores'} and {self.memory_mb:.0f} MiB"
+        unit = "core" if self.cpu == 1 else "cores"
+        return f"{self.cpu:g} {unit} and {self.memory_mb:.0f} MiB"
 
     def count(self, other: Amount) -> int:
         """Return how many times `other` fits within this amount, up to `MAX_SLOTS`."""
-        by_cpu = (self.cpu + 1e-9) / other.cpu if other.cpu else MAX_SLOTS
-        by_memory = (self.memory_mb + 1e-6) / other.memory_mb if other.memory_mb else MAX_SLOTS
-        return int(min(by_cpu, by_memory, MAX_SLOTS))
+        count: float = MAX_SLOTS
+        if other.cpu:
+            count = min((self.cpu + _CPU_TOLERANCE) / other.cpu, count)
+        if other.memory_mb:
+            count = min((self.memory_mb + _MEMORY_TOLERANCE) / other.memory_mb, count)
+        return int(count)
 
 
 NONE: Final = Amount(0.0, 0.0)
@@ -143,14 +151,17 @@ class Tiers:
 
     def amount(self, tier: str, cpu: float | None, memory_mb: float | None) -> Amount:
         """Return the CPU and memory to reserve for a task, defaulting to one slot of the tier. Raises `NoTierFits`."""
-        home = self.get(tier)
-        share = home.share
-        amount = Amount(share.cpu if cpu is None else cpu, share.memory_mb if memory_mb is None else memory_mb)
+        selected = self.get(tier)
+        if cpu is None:
+            cpu = selected.share.cpu
+        if memory_mb is None:
+            memory_mb = selected.share.memory_mb
+        amount = Amount(cpu, memory_mb)
         if amount.cpu < 0 or amount.memory_mb < 0:
             raise NoTierFits(f"{amount.cpu:g} cores and {amount.memory_mb:g} MiB: requirements cannot be negative")
-        if not home.size.fits(amount):
+        if not selected.size.fits(amount):
             raise NoTierFits(
                 f"{amount.cpu:g} cores and {amount.memory_mb:g} MiB exceed the capacity of tier {tier} "
-                f"({home.cpu:g} cores, {home.memory_mb} MiB)"
+                f"({selected.cpu:g} cores, {selected.memory_mb} MiB)"
             )
         return amount

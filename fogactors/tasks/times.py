@@ -8,6 +8,8 @@ from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.retry import MAX_DELAY_S
 from fogactors.wire.topology import CONSUMER_TIMEOUT_S
 
+_DAY_S: Final = 86_400.0
+
 SETTLE_MARGIN_S: Final = 60.0
 """The safety margin between the maximum time limit and the broker's consumer timeout, in seconds.
 
@@ -17,7 +19,7 @@ The margin leaves time to kill a task and save its result. RabbitMQ 4.0 checks t
 TIME_LIMIT_S: Final = 1500.0
 """The default time limit for one attempt, in seconds."""
 
-STEP_TTL_S: Final = 7 * 24 * 3600.0
+STEP_TTL_S: Final = 7 * _DAY_S
 """The default time to live for an unfinished task's step results, in seconds.
 
 The value matches the retention period for dead letters.
@@ -51,7 +53,7 @@ def delay_error(rest_s: float) -> str | None:
     """Return an error message if a delay of `rest_s` seconds is too long, or `None` if it is valid."""
     if rest_s <= MAX_DELAY_S:
         return None
-    return f"the task would start in {rest_s / 86_400:.0f} days; the maximum delay is {MAX_DELAY_S / 86_400:.0f} days"
+    return f"the task would start in {rest_s / _DAY_S:.0f} days; the maximum delay is {MAX_DELAY_S / _DAY_S:.0f} days"
 
 
 def check_deadline(name: str, delay_s: float | None, deadline_s: float | None) -> None:

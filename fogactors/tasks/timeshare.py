@@ -75,7 +75,7 @@ class TimeShare:
     """
 
     def __init__(self, capacity: Amount) -> None:
-        self.deferred = frozenset[str]()
+        self.deferred: frozenset[str] = frozenset()
         self.frozen = NONE
         self._capacity = capacity
         self._reports: dict[Hashable, Sequence[QueueUsage]] = {}
@@ -110,14 +110,20 @@ class TimeShare:
         for queue in served:
             costs[queue] += idle_s / len(served)
 
+        self._update_leads(usages, waiting, costs)
+        ahead: set[str] = set()
+        for leads in self._leads:
+            ahead.update(queue for queue, lead in leads.items() if lead > ALLOWED_LEAD_S)
+        self.deferred = frozenset(ahead | yielding)
+
+    def _update_leads(self, usages: list[QueueUsage], waiting: list[QueueUsage], costs: dict[str, float]) -> None:
+        """Add each queue's cost to its leads, and measure them from the least served waiting queue again."""
         for level, leads in enumerate(self._leads):
             for usage in usages:
                 if usage.level >= level:  # A queue is never deferred in favor of a lower priority.
                     leads[usage.queue] = leads.get(usage.queue, 0.0) + costs[usage.queue]
             least = min((leads[usage.queue] for usage in waiting if usage.level == level), default=inf)
             self._leads[level] = {queue: min(lead - least, MAX_LEAD_S) for queue, lead in leads.items() if lead > least}
-        ahead = {queue for leads in self._leads for queue, lead in leads.items() if lead > ALLOWED_LEAD_S}
-        self.deferred = frozenset(ahead | yielding)
 
     def _update_stalls(self, waiting: list[QueueUsage], free: Amount, idle_s: float, now: float) -> set[str]:
         """Return the queues that must yield because too much capacity has stayed idle for their next task.
@@ -127,7 +133,7 @@ class TimeShare:
         """
         stalled = [usage for usage in waiting if not usage.is_served]
         self._stalls = {usage.queue: self._stalls.get(usage.queue) or _Stall() for usage in stalled}
-        yielding = set[str]()
+        yielding: set[str] = set()
         for usage in stalled:
             if free.fits(usage.need):
                 continue
@@ -144,7 +150,7 @@ class TimeShare:
         return yielding
 
     def _merge_reports(self) -> list[QueueUsage]:
-        by_queue = defaultdict[str, list[QueueUsage]](list)
+        by_queue: defaultdict[str, list[QueueUsage]] = defaultdict(list)
         for report in self._reports.values():
             for usage in report:
                 by_queue[usage.queue].append(usage)

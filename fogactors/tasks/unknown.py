@@ -11,14 +11,19 @@ from fogactors.wire.topology import RETRY_STEPS_S
 
 def next_delay_s(waited_s: float) -> int:
     """Return the next delay, in seconds, for a message that has waited `waited_s` seconds for a compatible worker."""
+    # Each delay is a quarter of the wait so far, so the number of republishes grows only logarithmically.
     return step_for(waited_s / 4, RETRY_STEPS_S)
 
 
 def unmatched(mismatch: str, waited_s: float) -> str:
     """Return the error text for a message that is dead-lettered because no worker accepted its arguments."""
-    return f"no worker accepted it for {duration(waited_s)}; {mismatch}" if waited_s else mismatch
+    if not waited_s:
+        return mismatch
+    return f"no worker accepted it for {duration(waited_s)}; {mismatch}"
 
 
 def duration(seconds: float) -> str:
     """Format a waiting time for an error message."""
-    return f"{seconds / 60:.0f} min" if seconds >= 120 else f"{seconds:.0f} s"
+    if seconds >= 120:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds:.0f} s"

@@ -71,12 +71,15 @@ def build_worker(
     async def place(control: ControlActor, command: Control) -> bool:
         """Handle the first use of a size class or label. Return `False` if the command is not for this service."""
         routes = config.routes
-        found = placement_of(command.queue or "", tiers.names)
-        if routes is None or found is None or found[0] != routes.service:
+        placed = placement_of(command.queue or "", tiers.names)
+        if routes is None or placed is None:
+            return False
+        service, placement = placed
+        if service != routes.service:
             return False
         if command.reply_to:  # The submitter cannot declare queues, and there may be no eligible worker to do so.
-            await bus.declare(routes.topology_of(str(found[1])))
-        await ask(control, Place(str(found[1])))
+            await bus.declare(routes.topology_of(str(placement)))
+        await ask(control, Place(str(placement)))
         return True
 
     handlers: dict[Command, CommandHandler] = {
@@ -92,6 +95,7 @@ def build_worker(
     if pause_state is not None:
         handlers["pause"] = lambda control, _: ask(control, Pause())
         handlers["resume"] = lambda control, _: ask(control, Resume())
+
     capacity = config.capacity_in(tiers)
     served = config.tiers_in(tiers)
     budget = budget or Budget(capacity.size)
