@@ -55,19 +55,24 @@ class Channel:
 
     def open(self, descriptor: int) -> None:
         """Start using a socket, which stays open until the process exits."""
-        self._in, self._out = os.fdopen(descriptor, "rb", closefd=False), os.fdopen(descriptor, "wb", closefd=False)
+        self._in = os.fdopen(descriptor, "rb", closefd=False)
+        self._out = os.fdopen(descriptor, "wb", closefd=False)
         self._pid = os.getpid()
 
     def receive(self) -> Initialize | Command | Response | None:
         """Wait for the next frame and return it, or return `None` if the worker has closed the pipe."""
         with suppress(ConnectionError):
-            return self.read_frame() if self._in.peek(1) else None
+            if self._in.peek(1):
+                return self.read_frame()
         return None
 
     def read_frame(self) -> Initialize | Command | Response | None:
         """Read a frame that has started to arrive. Unlike the wait in `receive`, the read must not be interrupted."""
         header = self._in.read(HEADER.size)
-        return decode_command(self._in.read(HEADER.unpack(header)[0])) if len(header) == HEADER.size else None
+        if len(header) != HEADER.size:
+            return None
+        (size,) = HEADER.unpack(header)
+        return decode_command(self._in.read(size))
 
     def send(self, frame: bytes) -> None:
         """Send an encoded frame."""
@@ -85,7 +90,8 @@ class Channel:
         finally:
             if os.getpid() == self._pid:  # In a fork, the locks may be held by threads that no longer exist.
                 with self._requesting, self._writing:
-                    self.job = self._progress = None
+                    self.job = None
+                    self._progress = None
 
     def request(self, operation: Operation) -> bytes:
         """Ask the worker to perform an operation, and return the result as JSON. Raises the operation's error.
@@ -106,13 +112,19 @@ class Channel:
             except ValueError as error:
                 raise MessageTooLarge(f"{error}; send a reference to the data instead") from None
             self.send(frame)
-            while isinstance(response := self.receive(), Response):
-                if response.number != number:  # A signal handler interrupted an earlier request.
-                    continue
-                if response.error is not None:
-                    raise response.error.exception()
-                return response.value
-        raise UsageError("the worker has stopped")
+            response = self._receive_response(number)
+        if response.error is not None:
+            raise response.error.exception()
+        return response.value
+
+    def _receive_response(self, number: int) -> Response:
+        """Wait for the response to a request. Skip the responses to requests that a signal handler has interrupted."""
+        while True:
+            frame = self.receive()
+            if not isinstance(frame, Response):
+                raise UsageError("the worker has stopped")
+            if frame.number == number:
+                return frame
 
     def report(self, task_id: str, value: float, note: str) -> None:
         """Send a progress report. If several are made within `PROGRESS_S`, only the first and the last are sent."""
@@ -125,25 +137,30 @@ class Channel:
             self._progress = Progress(value, note.encode(errors="replace").decode())
             if is_scheduled:
                 return
-            if (wait_s := self._progress_at + PROGRESS_S - time.monotonic()) > 0:
+            wait_s = self._progress_at + PROGRESS_S - time.monotonic()
+            if wait_s > 0:
                 threading.Timer(wait_s, self._send_progress).start()
             else:
                 self._send_progress()
 
     def output_sink(self) -> Sink | None:
         """Return the function that sends the running task's output to the worker, or `None` between tasks."""
-        return self._print if self.job is not None and os.getpid() == self._pid else None
+        if self.job is None or os.getpid() != self._pid:
+            return None
+        return self._print
 
     def _print(self, text: str) -> None:
         with self._writing, suppress(OSError, RuntimeError):  # A signal handler may print during another write.
             if self.job is not None:
-                self.send(encode(Printed(text[-MAX_PRINTED:].encode(errors="replace").decode())))
+                printed = Printed(text[-MAX_PRINTED:].encode(errors="replace").decode())
+                self.send(encode(printed))
 
     def _send_progress(self) -> None:
         with self._writing:
             if self._progress is not None:
                 self.send(encode(self._progress))
-                self._progress, self._progress_at = None, time.monotonic()
+                self._progress_at = time.monotonic()
+                self._progress = None
 
 
 channel: Final = Channel()

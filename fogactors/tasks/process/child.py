@@ -76,33 +76,45 @@ if TYPE_CHECKING:
     from types import FrameType
 
 _DEFAULT_POLICY: Final = RetryPolicy()
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_STDERR: Final = 2
+_MAX_OOM_SCORE: Final = "1000"
 _GENERATORS: Final = {"random.Random", "numpy.random._generator.Generator", "numpy.random.mtrand.RandomState"}
 
 
 def main() -> None:
     """Import the application and fork. Each child runs tasks until the worker closes its channel."""
     # systemd and Heroku signal every process. The worker stops them.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in _STOP_SIGNALS:
         signal.signal(number, _ignore)  # The task's subprocesses reset a handler, but would inherit `SIG_IGN`.
     requests = _take_socket()
     channel.open(requests.fileno())
-    if not isinstance(setup := channel.receive(), Initialize):
+    setup = channel.receive()
+    if not isinstance(setup, Initialize):
         return
-    channel.send(encode(_initialize(setup)))
+    reply = _initialize(setup)
+    channel.send(encode(reply))
+
     # Only the template may clean up what the imports created, such as a temporary directory.
-    finalizers: list[Any] = [each for each in gc.get_objects() if weakref.finalize in type(each).__mro__]
+    finalizers: list[Any] = [value for value in gc.get_objects() if weakref.finalize in type(value).__mro__]
     descriptor = forkserver.serve(requests).detach()
-    for each in finalizers:
-        each.atexit = False
+
+    # Only the forked children reach this point.
+    for finalizer in finalizers:
+        finalizer.atexit = False
     _set_up_child(descriptor)
     channel.open(descriptor)
+    _serve_commands()
+
+
+def _serve_commands() -> None:
+    """Reply to the worker's commands until it closes the channel."""
     pid = os.getpid()
     with ExitStack() as stack:
         resources = ProcessResources(stack)
         while (command := channel.receive()) is not None:
-            if isinstance(
-                command, Response | Initialize
-            ):  # This responds to a request that a signal handler interrupted.
+            # Skip the response to a request that a signal handler has interrupted.
+            if isinstance(command, Response | Initialize):
                 continue
             reply = _handle(command, resources)
             if os.getpid() != pid:  # A process forked by the task must not close the resources it inherited.
@@ -134,12 +146,15 @@ def _initialize(setup: Initialize) -> ChildReady | Failed:
         os.environ["PYTHONPATH"] = setup.pythonpath
     if setup.log is not None:
         configure_logging(setup.log)
+
     for module in setup.modules:
-        if isinstance(_load(module), Failed):
-            return _failed(StartFailed(f"importing {module} failed"), RetryPolicy())
-    is_checked = setup.modules and not fork_safe.issuperset(setup.modules)
-    if is_checked and (unshareable := _find_generator(setup.modules) or _find_unshareable()):
-        return _failed(StartFailed(f"importing it {unshareable}, which is unsafe to fork"), RetryPolicy())
+        reply = _load(module)
+        if isinstance(reply, Failed):
+            return _failed(StartFailed(f"importing {module} failed"))
+    if not fork_safe.issuperset(setup.modules):
+        unshareable = _find_generator(setup.modules) or _find_unshareable()
+        if unshareable:
+            return _failed(StartFailed(f"importing it {unshareable}, which is unsafe to fork"))
     return ChildReady()
 
 
@@ -154,17 +169,31 @@ def _find_generator(modules: Iterable[str]) -> str:
 
 def _find_unshareable() -> str:
     """Describe a thread, connection or file that would be missing or shared in a fork. This requires Linux."""
-    if threads := [each.name for each in threading.enumerate() if each is not threading.main_thread()]:
-        return f"starts the thread {threads[0]}"
+    for thread in threading.enumerate():
+        if thread is not threading.main_thread():
+            return f"starts the thread {thread.name}"
+
     process = psutil.Process()
-    if process.net_connections("all")[1:] or process.children():  # One socket leads to the worker.
+    if len(process.net_connections("all")) > 1 or process.children():  # One socket leads to the worker.
         return "opens a connection or starts a program"
-    if files := [each.path for each in process.open_files() if each.fd > 2 and each.mode != "a"]:
-        return f"opens {files[0]}"
+    for file in process.open_files():
+        if file.fd > _STDERR and file.mode != "a":
+            return f"opens {file.path}"
+
     if process.num_threads() > 1:  # Some libraries, such as OpenBLAS, stop their threads before a fork.
-        with warnings.catch_warnings(action="ignore"):
-            os.waitpid(os.fork() or os._exit(0), 0)
-    return "starts a thread in a native library" if process.num_threads() > 1 else ""
+        _fork_and_wait()
+    if process.num_threads() > 1:
+        return "starts a thread in a native library"
+    return ""
+
+
+def _fork_and_wait() -> None:
+    """Fork a process that exits at once, in order to run the fork handlers of the loaded libraries."""
+    with warnings.catch_warnings(action="ignore"):
+        pid = os.fork()
+        if pid == 0:
+            os._exit(0)
+        os.waitpid(pid, 0)
 
 
 def _set_up_child(descriptor: int) -> None:
@@ -172,10 +201,13 @@ def _set_up_child(descriptor: int) -> None:
         # Make the OOM killer choose this process, which interrupts only one task. The maximum score is needed because
         # a broker may use half of the machine's memory.
         with suppress(OSError):  # Some sandboxes hide this file.
-            Path("/proc/self/oom_score_adj").write_text("1000")
-    if (generator := sys.modules.get("numpy.random")) is not None:
-        generator.seed()  # Unlike `random`, NumPy would generate the same numbers in every child.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            Path("/proc/self/oom_score_adj").write_text(_MAX_OOM_SCORE)
+
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random is not None:
+        numpy_random.seed()  # Unlike `random`, NumPy would generate the same numbers in every child.
+
+    for number in _STOP_SIGNALS:
         signal.siginterrupt(number, False)  # C libraries may not retry an interrupted system call.
     block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
@@ -232,7 +264,7 @@ def _load(module: str) -> ChildReady | Failed:
     try:
         import_module(module)
     except BaseException as error:
-        return replace(_failed(error, RetryPolicy()), is_import=True)
+        return replace(_failed(error), is_import=True)
     return ChildReady()
 
 
@@ -244,7 +276,7 @@ def _open(command: OpenResource, resources: ProcessResources) -> ChildReady | Fa
     except UnknownTask:  # This error is reported later, when the task runs.
         pass
     except BaseException as error:
-        return _failed(error, RetryPolicy())
+        return _failed(error)
     return ChildReady()
 
 
@@ -267,18 +299,23 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
         try:
             args, kwargs = definition.fill(job.args, job.about, partial(channel.report, job.about.id))
         except TaskArgumentError:
-            if (reason := definition.mismatch(job.args, is_fetched=True)) is None:
+            reason = definition.mismatch(job.args, is_fetched=True)
+            if reason is None:
                 raise
             return Mismatched(reason)
         try:
-            kwargs.update({name: resources.get(each) for name, each in definition.resources.items()})
+            for name, resource in definition.resources.items():
+                kwargs[name] = resources.get(resource)
         except StartFailed as error:
             return ResourceFailed(str(error))
+
         context = copy_context()  # Do not let context variables leak into the next task.
         context.run(join, job.about.correlation_id, job.about.id, job.traceparent)
         call = partial(_call, definition, args, kwargs)
         interceptor = _intercept(job, policy)
-        returned = context.run(call) if interceptor is None else context.run(interceptor.call, call)
+        if interceptor is not None:
+            call = partial(interceptor.call, call)
+        returned = context.run(call)
         if isinstance(returned, Outline):
             return Done(nodes=returned.nodes)
     except Skip as skip:
@@ -286,6 +323,7 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
         return Done(skipped=True)
     except BaseException as error:  # Even SystemExit and KeyboardInterrupt must not terminate this process.
         return _failed(error, policy, interceptor)
+
     try:
         return Done(_encode_result(definition, returned))
     except (TaskResultError, StoreError) as error:
@@ -345,11 +383,14 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
     raise UnknownTask(f"module {module!r} has no task named {name!r}")
 
 
-def _failed(error: BaseException, policy: RetryPolicy, interceptor: Interceptor | None = None) -> Failed:
+def _failed(
+    error: BaseException, policy: RetryPolicy = _DEFAULT_POLICY, interceptor: Interceptor | None = None
+) -> Failed:
     release_locals(error)
     error = unwrap_step_outage(error)
     delay_s = error.delay_s if isinstance(error, Retry) else None
-    return Failed(error_info(error), policy.retries(error), delay_s, interceptor.reported if interceptor else {})
+    reported = interceptor.reported if interceptor else {}
+    return Failed(error_info(error), policy.retries(error), delay_s, reported)
 
 
 if __name__ == "__main__":

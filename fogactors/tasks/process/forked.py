@@ -16,7 +16,7 @@ from typing import Final
 import anyio
 
 from fogactors.errors import ChildCrashed
-from fogactors.tasks.process.forkserver import DUMP_SIGNAL, NUMBER, ProcessGroup
+from fogactors.tasks.process.forkserver import DUMP_SIGNAL, NUMBER, SOCKETS_PER_CHILD, ProcessGroup
 from fogactors.tasks.process.frames import HEADER
 from fogactors.util.stacks import dumped_stacks
 
@@ -25,6 +25,7 @@ REAP_S: Final = 5.0
 DUMP_S: Final = 1.0
 DUMP_GAP_S: Final = 0.05
 """The timeouts for the first part of a stack dump and for each later part, in seconds. A dump has no end marker."""
+_RECEIVE_BYTES: Final = 1 << 16
 
 current_deadline: Final[ContextVar[PermitDeadline | None]] = ContextVar("fogactors permit deadline", default=None)
 """The deadline of the current task's permit, or `None` if the task has no permit."""
@@ -60,7 +61,8 @@ class Pipe:
             with self._raising_eof():
                 while rest:
                     try:
-                        rest = rest[self.socket.send(rest) :]
+                        sent = self.socket.send(rest)
+                        rest = rest[sent:]
                     except BlockingIOError:
                         await anyio.wait_writable(self.socket)
 
@@ -79,7 +81,15 @@ class Pipe:
     async def receive(self) -> bytes:
         """Return the body of the next frame. Raises `EOFError` if either end is closed."""
         await self._fill(HEADER.size)
-        return (await self.read(HEADER.size + HEADER.unpack_from(self._buffer)[0]))[HEADER.size :]
+        (size,) = HEADER.unpack_from(self._buffer)
+        # Leave the header in the buffer until the body has arrived, in case this read is cancelled.
+        frame = await self.read(HEADER.size + size)
+        return frame[HEADER.size :]
+
+    async def read_number(self) -> int:
+        """Return the next PID or exit code on a lifeline. Raises `EOFError` if either end is closed."""
+        data = await self.read(NUMBER.size)
+        return int(NUMBER.unpack(data)[0])
 
     def is_closed(self) -> bool:
         """Return whether either end is closed, without waiting or consuming any data."""
@@ -99,7 +109,8 @@ class Pipe:
         with self._raising_eof():
             while len(self._buffer) < size:
                 try:
-                    if not (data := self.socket.recv(1 << 16)):
+                    data = self.socket.recv(_RECEIVE_BYTES)
+                    if not data:
                         raise EOFError
                     self._buffer += data
                     await anyio.lowlevel.checkpoint_if_cancelled()
@@ -136,27 +147,32 @@ class ForkedProcess:
     async def fork(cls, server: Pipe) -> ForkedProcess:
         """Start a process. Raises `EOFError` if the server has exited, or `OSError` if it cannot fork."""
         with ExitStack() as ours, ExitStack() as theirs:
-            pipes = list[Pipe]()
-            descriptors = list[int]()
-            for _ in range(3):
+            pipes: list[Pipe] = []
+            descriptors: list[int] = []
+            for _ in range(SOCKETS_PER_CHILD):
                 near, far = socket.socketpair()
-                pipes.append(Pipe(near))
-                ours.callback(pipes[-1].close)
-                descriptors.append(theirs.enter_context(far).fileno())
+                pipe = Pipe(near)
+                ours.callback(pipe.close)
+                theirs.enter_context(far)
+                pipes.append(pipe)
+                descriptors.append(far.fileno())
+            lifeline, channel, dumps = pipes
+
             with suppress(ConnectionError):  # The lifeline is then closed too.
                 socket.send_fds(server.socket, [b"f"], descriptors)
             theirs.close()
-            if (pid := int(NUMBER.unpack(await pipes[0].read(NUMBER.size))[0])) < 0:
+            pid = await lifeline.read_number()
+            if pid < 0:  # The server has sent the negated error number.
                 raise OSError(-pid, os.strerror(-pid))
             ours.pop_all()
-        return cls(pid, *pipes)
+        return cls(pid, lifeline, channel, dumps)
 
     async def wait(self) -> int:
         """Wait for the process to exit, and return `returncode`."""
         async with self._waiting:
             if self.returncode is None:
                 try:
-                    self.returncode = int(NUMBER.unpack(await self._lifeline.read(NUMBER.size))[0])
+                    self.returncode = await self._lifeline.read_number()
                 except EOFError:  # The server was killed.
                     self._group.kill()
                     self.returncode = -signal.SIGKILL
@@ -174,13 +190,13 @@ class ForkedProcess:
             with anyio.move_on_after(REAP_S, shield=True):
                 await self.wait()
         finally:
-            for each in (self._lifeline, self.channel, self._dumps):
-                each.close()
+            for pipe in (self._lifeline, self.channel, self._dumps):
+                pipe.close()
 
     def close(self) -> None:
         """Close the sockets from outside an event loop. The server then kills the process."""
-        for each in (self._lifeline, self.channel, self._dumps):
-            each.socket.close()
+        for pipe in (self._lifeline, self.channel, self._dumps):
+            pipe.socket.close()
 
     async def stacks(self) -> list[str]:
         """Return the stacks of the threads that run user code. This works even if one of them holds the GIL."""
@@ -189,7 +205,8 @@ class ForkedProcess:
             self.send_signal(DUMP_SIGNAL)
             with suppress(TimeoutError, EOFError):
                 while True:
-                    with anyio.fail_after(DUMP_GAP_S if dump else DUMP_S):
+                    timeout_s = DUMP_GAP_S if dump else DUMP_S
+                    with anyio.fail_after(timeout_s):
                         dump += await self._dumps.read()
         return dumped_stacks(dump.decode(errors="replace"))
 
@@ -210,7 +227,8 @@ class ForkedProcess:
     @contextmanager
     def enforcing_permit(self) -> Generator[None]:
         """Make the server kill the process if the current task's permit expires during the block."""
-        if (deadline := current_deadline.get()) is None:
+        deadline = current_deadline.get()
+        if deadline is None:
             yield
             return
         deadline.on_change = lambda: self._kill_at(deadline.at)

@@ -39,10 +39,14 @@ NUMBER: Final = struct.Struct("d")
 """The format of every value on a lifeline. A deadline is a `time.monotonic()` value, which all processes share."""
 DUMP_SIGNAL: Final = getattr(signal, "SIGVTALRM", 0)
 """A signal that applications do not use, unlike SIGUSR1 and SIGUSR2."""
+SOCKETS_PER_CHILD: Final = 3
+"""The number of sockets in a request: the lifeline, the channel and the socket for stack dumps."""
 POLL_S: Final = 1.0
 """The interval between checks for the client's exit, in case a process that it forked keeps its sockets open."""
 
 _PR_SET_PDEATHSIG: Final = 1
+_WAKEUP_BYTES: Final = 4096
+_DEADLINES_PER_READ: Final = 1024
 
 
 class ProcessGroup:
@@ -65,9 +69,9 @@ class ProcessGroup:
         # macOS raises PermissionError if the group contains only zombie processes.
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self._pid, signal.SIGKILL)
-        for each in members:
+        for member in members:
             with suppress(psutil.Error):
-                each.kill()
+                member.kill()
 
 
 @dataclass(slots=True)
@@ -90,13 +94,15 @@ class _Server:
         self._children: dict[int, _Child] = {}
         self._wakeup, self._waker = socket.socketpair()
         self._selector = selectors.PollSelector()
-        for each in (requests, self._wakeup):
-            self._selector.register(each, selectors.EVENT_READ)
+        self._selector.register(requests, selectors.EVENT_READ)
+        self._selector.register(self._wakeup, selectors.EVENT_READ)
         self._waker.setblocking(False)
         signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
         # systemd and Heroku signal every process, but this one must outlive its children.
         numbers = (signal.SIGCHLD, signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-        self._handlers = {number: signal.signal(number, lambda _number, _frame: None) for number in numbers}
+        self._previous_handlers = {number: signal.getsignal(number) for number in numbers}
+        for number in numbers:
+            signal.signal(number, lambda _number, _frame: None)
 
     def run(self) -> socket.socket:
         gc.freeze()  # A collection in a child would write to the shared objects, and so copy their memory.
@@ -104,39 +110,49 @@ class _Server:
             if os.getppid() != self._client:
                 self._exit()
             now = time.monotonic()
-            ready = self._selector.select(min([POLL_S, *(each.deadline - now for each in self._children.values())]))
-            for key, _ in ready:
+            timeout_s = min([POLL_S, *(child.deadline - now for child in self._children.values())])
+            for key, _ in self._selector.select(timeout_s):
                 if key.fileobj is self._wakeup:
-                    self._wakeup.recv(4096)
-                elif key.fileobj is not self._requests:
+                    self._wakeup.recv(_WAKEUP_BYTES)
+                elif key.fileobj is self._requests:
+                    channel = self._fork()
+                    if channel is not None:
+                        return channel
+                else:
                     self._read_deadline(key.data)
-                elif (channel := self._fork()) is not None:
-                    return channel
-            for child in self._children.values():
-                if child.deadline <= now:  # The lifelines were read first, in case a deadline has been extended.
-                    child.deadline = inf
-                    child.group.kill()
+            self._kill_overdue(now)  # The lifelines were read first, in case a deadline has been extended.
             self._reap()
 
+    def _kill_overdue(self, now: float) -> None:
+        for child in self._children.values():
+            if child.deadline <= now:
+                child.deadline = inf
+                child.group.kill()
+
     def _fork(self) -> socket.socket | None:
+        """Handle one request. Return the channel in the new child, and `None` in the server."""
         descriptors: list[int] = []
         with suppress(ConnectionError):
-            descriptors = socket.recv_fds(self._requests, 1, 3)[1]
-        if len(descriptors) < 3:
+            _, descriptors, _, _ = socket.recv_fds(self._requests, 1, SOCKETS_PER_CHILD)
+        if len(descriptors) < SOCKETS_PER_CHILD:
             self._exit()
-        lifeline, channel, dumps = (socket.socket(fileno=each) for each in descriptors)
+        lifeline, channel, dumps = (socket.socket(fileno=descriptor) for descriptor in descriptors)
+
         sys.stdout.flush()  # Each child would otherwise print the buffered output again.
-        if (pid := _try_fork()) == 0:
+        pid = _try_fork()
+        if pid == 0:
             lifeline.close()
             self._become_child(channel, dumps)
             return channel
+
         channel.close()
         dumps.close()
         _send(lifeline, pid)
         if pid < 0:
             lifeline.close()
         else:
-            self._children[pid] = child = _Child(ProcessGroup(pid), lifeline)
+            child = _Child(ProcessGroup(pid), lifeline)
+            self._children[pid] = child
             self._selector.register(lifeline, selectors.EVENT_READ, child)
         return None
 
@@ -148,20 +164,24 @@ class _Server:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL), 0, 0, 0)
         if os.getppid() != self._pid:
             os._exit(1)
+
         signal.set_wakeup_fd(-1)
-        for number, handler in self._handlers.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
-        for each in (self._requests, self._wakeup, self._waker, *(child.lifeline for child in self._children.values())):
-            each.close()
-        for each in (channel, dumps):
-            each.set_inheritable(False)
+        for server_socket in (self._requests, self._wakeup, self._waker):
+            server_socket.close()
+        for sibling in self._children.values():
+            sibling.lifeline.close()
+
+        channel.set_inheritable(False)
+        dumps.set_inheritable(False)
         channel.setblocking(True)
         faulthandler.register(DUMP_SIGNAL, dumps.detach())
 
     def _read_deadline(self, child: _Child) -> None:
         data = b""
         with suppress(ConnectionError):
-            data = child.lifeline.recv(NUMBER.size * 1024)
+            data = child.lifeline.recv(NUMBER.size * _DEADLINES_PER_READ)
         if data:
             (child.deadline,) = NUMBER.unpack(data[-NUMBER.size :])
         else:
@@ -169,13 +189,18 @@ class _Server:
             child.deadline = -inf
 
     def _reap(self) -> None:
-        while self._children and (exited := os.waitpid(-1, os.WNOHANG))[0]:
-            if (child := self._children.pop(exited[0], None)) is not None:
-                child.group.kill()
-                _send(child.lifeline, os.waitstatus_to_exitcode(exited[1]))
-                with suppress(KeyError):
-                    self._selector.unregister(child.lifeline)
-                child.lifeline.close()
+        while self._children:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if pid == 0:
+                return
+            child = self._children.pop(pid, None)
+            if child is None:
+                continue
+            child.group.kill()
+            _send(child.lifeline, os.waitstatus_to_exitcode(status))
+            with suppress(KeyError):
+                self._selector.unregister(child.lifeline)
+            child.lifeline.close()
 
     def _exit(self) -> NoReturn:
         signal.set_wakeup_fd(-1)  # The socket may be closed before the last SIGCHLD arrives.

@@ -311,7 +311,9 @@ class RelayedError(Struct, frozen=True, array_like=True):
         kind = vars(errors).get(self.type)
         if not isinstance(kind, type) or not issubclass(kind, errors.FogError) or issubclass(kind, errors.RemoteError):
             return errors.RemoteError(self.type, self.message)
-        return kind(self.message, sent=self.sent) if issubclass(kind, errors.BusUnavailable) else kind(self.message)
+        if issubclass(kind, errors.BusUnavailable):
+            return kind(self.message, sent=self.sent)
+        return kind(self.message)
 
 
 class Response(Struct, frozen=True, array_like=True, tag="response"):

@@ -33,7 +33,7 @@ _FILL_MB_S: Final = 4096.0
 
 For comparison, a single thread can allocate 1,300 MiB/s.
 """
-_DIVIDE_SHARE: Final = 0.05
+_PSS_TIME_FRACTION: Final = 0.05
 """The maximum fraction of time to spend measuring the proportional set size (PSS).
 
 The PSS is measured repeatedly when it is within the memory limit but the resident set size (RSS) is not.
@@ -55,12 +55,12 @@ class ProcessTree:
 
     def search(self) -> None:
         """Refresh the list of descendants."""
-        found: dict[int, psutil.Process] = {}
+        members: dict[int, psutil.Process] = {}
         with suppress(psutil.Error):
             for pid in (self._pid, *_descendants(self._pid)):
                 with suppress(psutil.NoSuchProcess):
-                    found[pid] = self._members.get(pid) or psutil.Process(pid)
-        self._members = found
+                    members[pid] = self._members.get(pid) or psutil.Process(pid)
+        self._members = members
 
     def is_alive(self) -> bool:
         """Ask the kernel whether the root process is running. The event loop detects an exit only after a delay."""
@@ -116,20 +116,26 @@ class MemoryWatch:
         self.check_at = loop_time() + self._pause_s(resident_mb)
         if resident_mb <= self._limit_mb:
             return
+
         started_at = time.perf_counter()
         used_mb = await anyio.to_thread.run_sync(self._tree.proportional_mb, abandon_on_cancel=True)
-        self.check_at = loop_time() + max(self._min_s, (time.perf_counter() - started_at) / _DIVIDE_SHARE)
+        elapsed_s = time.perf_counter() - started_at
+        self.check_at = loop_time() + max(self._min_s, elapsed_s / _PSS_TIME_FRACTION)
         if used_mb > self._limit_mb:
-            raise MemoryLimitExceeded(self._text(used_mb))
+            raise MemoryLimitExceeded(self._describe_excess(used_mb))
 
     def _pause_s(self, resident_mb: float) -> float:
         return min(self._max_s, max(self._min_s, (self._limit_mb - resident_mb) / _FILL_MB_S))
 
-    def _text(self, used_mb: float) -> str:
-        others = len(self._tree) - 1
-        started = f" and its {others} subprocess{'es' if others > 1 else ''}" if others > 0 else ""
+    def _describe_excess(self, used_mb: float) -> str:
+        subject = f"the child process of task {self._name}"
+        subprocesses = len(self._tree) - 1
+        if subprocesses == 1:
+            subject += " and its 1 subprocess"
+        elif subprocesses > 1:
+            subject += f" and its {subprocesses} subprocesses"
         return (
-            f"the child process of task {self._name}{started} used {used_mb:.0f} MiB, more than the limit of "
+            f"{subject} used {used_mb:.0f} MiB, more than the limit of "
             f"{self._limit_mb:g} MiB ({self._before_mb:.0f} MiB was in use before the task started); "
             "reduce the task's memory usage or increase its memory_mb"
         )
@@ -138,16 +144,23 @@ class MemoryWatch:
 def _descendants(pid: int) -> list[int]:
     if not _LISTS_CHILDREN:  # `/proc` does not list child processes, so scan every process (20 µs each).
         return [process.pid for process in psutil.Process(pid).children(recursive=True)]
-    found: list[int] = []
-    todo = [pid]
-    while todo:
-        with suppress(OSError), os.scandir(f"/proc/{todo.pop()}/task") as threads:
-            for thread in threads:
-                with suppress(OSError), open(f"{thread.path}/children", "rb") as children:  # noqa: PTH123 - 2x faster
-                    new = [int(each) for each in children.read().split()]
-                    found += new
-                    todo += new
-    return found
+    descendants: list[int] = []
+    unvisited = [pid]
+    while unvisited:
+        children = _children(unvisited.pop())
+        descendants += children
+        unvisited += children
+    return descendants
+
+
+def _children(pid: int) -> list[int]:
+    """Read the PIDs of a process's children from `/proc`, which lists them separately for each thread."""
+    children: list[int] = []
+    with suppress(OSError), os.scandir(f"/proc/{pid}/task") as threads:
+        for thread in threads:
+            with suppress(OSError), open(f"{thread.path}/children", "rb") as file:  # noqa: PTH123 - 2x faster
+                children += map(int, file.read().split())
+    return children
 
 
 def _resident(process: psutil.Process) -> int:

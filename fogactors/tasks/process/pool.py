@@ -84,10 +84,10 @@ class _Child:
     """A child process and its memory usage."""
 
     def __init__(self, process: ForkedProcess, timings: Timings) -> None:
-        self.timings = timings
         self.process = process
-        self.task_id = ""
+        self.timings = timings
         self.tree = ProcessTree(process.pid)
+        self.task_id = ""
         self.loaded: set[str] = set()
         self.jobs = 0
         self.threads = 1
@@ -114,7 +114,11 @@ class _Child:
         try:
             await channel.send(frame)
             while True:
-                received = decode_reply(await (watch.during(channel.receive) if watch else channel.receive()))
+                if watch is None:
+                    body = await channel.receive()
+                else:
+                    body = await watch.during(channel.receive)
+                received = decode_reply(body)
                 if not isinstance(received, Progress | Printed | Request):
                     return received
                 relay = cast("RequestRelay", relay)  # The child sends these frames only while it runs a task.
@@ -125,7 +129,8 @@ class _Child:
                         sink(received.text)
                     await anyio.lowlevel.checkpoint()  # A task that prints constantly must not block the event loop.
                 else:
-                    await channel.send(encode(await relay.respond(received)))
+                    response = await relay.respond(received)
+                    await channel.send(encode(response))
         except EOFError as error:
             # The channel closes before the exit code is available, and the error message needs that code.
             with anyio.move_on_after(self.timings.process_exit_s, shield=True):
@@ -147,9 +152,9 @@ class _Child:
         for program in self.tree.running_children() - before:
             self.is_reusable = False
             with suppress(psutil.Error):
-                for each in (*program.children(recursive=True), program):
+                for process in (*program.children(recursive=True), program):
                     with suppress(psutil.Error):
-                        each.kill()
+                        process.kill()
 
     def measure(self) -> float:
         """Return the memory usage of the process and its descendants in MiB, and update `idle_mb`."""
@@ -159,7 +164,8 @@ class _Child:
 
     def measure_idle(self) -> None:
         """Update `idle_mb`."""
-        self.idle_mb, self._measured_at = self.tree.resident_mb(), loop_time()
+        self.idle_mb = self.tree.resident_mb()
+        self._measured_at = loop_time()
 
     def check_idle(self) -> bool:
         """Return whether an idle process is alive, and update `idle_mb` unless it was measured recently."""
@@ -176,20 +182,25 @@ class _Child:
         """
         if memory_mb is None:
             return False
+        if self.fresh_mb >= memory_mb:  # The imports alone exceed the limit, so a new process would not help.
+            return False
         needed_mb = self.fresh_mb + sum(self.resource_mb.get(name, 0.0) for name in resources)
         needed_mb += sum(self.cache_mb.get(name, 0.0) for name in caches)
-        # If the imports alone exceed the limit, a new process would not help.
-        return self.fresh_mb < memory_mb and memory_mb - needed_mb < 2 * (self.idle_mb - needed_mb)
+        headroom_mb = memory_mb - needed_mb
+        retained_mb = self.idle_mb - needed_mb
+        return retained_mb > headroom_mb / 2
 
     async def stack(self) -> str:
         """Return the stack of the running task, or an empty string if it is not available."""
-        return next(iter(await self.process.stacks()), "")
+        stacks = await self.process.stacks()
+        return stacks[0] if stacks else ""
 
     async def stop(self) -> None:
         """Ask the process to exit by closing its channel, and wait for it to close its resources."""
         with suppress(OSError):
             self.process.channel.socket.shutdown(socket.SHUT_WR)
-        with anyio.move_on_after(CLOSE_S if self.resource_mb else self.timings.process_exit_s):
+        timeout_s = CLOSE_S if self.resource_mb else self.timings.process_exit_s
+        with anyio.move_on_after(timeout_s):
             await self.process.wait()
 
 
@@ -260,7 +271,8 @@ class ProcessPool:
         module = self.modules[0]
         child = await self._start(module, None)
         try:
-            if failed := await self._load(child, RunTask(module, "", b""), None):
+            failed = await self._load(child, RunTask(module, "", b""), None)
+            if failed is not None:
                 raise StartFailed(f"a child process cannot import the application: {brief(failed.error)}")
         except BaseException:
             await self._destroy(child)
@@ -269,8 +281,10 @@ class ProcessPool:
 
     async def stack_of(self, task_id: str) -> str:
         """Return the stack of a running task, or an empty string if no child is running it."""
-        child = next((each for each in self._children if each.task_id == task_id), None)
-        return await child.stack() if child else ""
+        for child in self._children:
+            if child.task_id == task_id:
+                return await child.stack()
+        return ""
 
     async def run(
         self,
@@ -313,7 +327,9 @@ class ProcessPool:
         steps = current_steps.get()
         job = RunTask(module, name, args, about, traceparent(), delivery)
         async with self._slots:
-            child = await self._lease(name, resources, memory_mb) or await self._start(module, memory_mb)
+            child = await self._lease(name, resources, memory_mb)
+            if child is None:
+                child = await self._start(module, memory_mb)
             try:
                 child.task_id = about.id
                 with child.process.enforcing_permit():
@@ -321,14 +337,14 @@ class ProcessPool:
                     outcome = await self._load(child, job, memory_mb)
                     if outcome is None:
                         await self._open(child, job, resources, timeout, memory_mb)
+                        relay = RequestRelay(about, service, steps)
                         with child.killing_leftovers():
-                            outcome = await self._job(
-                                child, job, RequestRelay(about, service, steps), timeout, memory_mb
-                            )
+                            outcome = await self._run_job(child, job, relay, timeout, memory_mb)
             except BaseException:
                 await self._destroy(child)
                 raise
-            child.jobs = child.jobs + 1
+
+            child.jobs += 1
             child.task_id = ""
             if isinstance(outcome, Failed) and outcome.error.type == SoftTimeLimitExceeded.__name__:
                 child.is_reusable = False  # The interrupted task may have left programs running.
@@ -355,8 +371,10 @@ class ProcessPool:
         caches = () if name in self._leaking else (name,)
 
         def rank(child: _Child) -> tuple[int, bool]:
-            return sum(each in child.resource_mb for each in resources), name in child.cache_mb
+            open_resources = [resource for resource in resources if resource in child.resource_mb]
+            return len(open_resources), name in child.cache_mb
 
+        # Unlike `reverse=True`, reversing the list puts the most recently used child first among equals.
         for child in sorted(self._idle, key=rank)[::-1]:
             if child not in self._idle:  # Another task took this child while we were waiting for a process to exit.
                 continue
@@ -378,12 +396,15 @@ class ProcessPool:
         """Keep a process for later tasks, stopping older idle processes if necessary."""
         self._idle.append(child)
         child.measure_idle()
-        if (limit := self._idle_limit) is not None:
+        limit = self._idle_limit
+        if limit is not None:
             await self._trim(limit.processes, max(limit.budget.size.memory_mb, child.idle_mb))
 
     async def _trim(self, processes: int, memory_mb: float) -> None:
         """Stop idle processes, least recently used first, until the rest are within the count and memory limits."""
-        while self._idle and (len(self._idle) > processes or sum(each.idle_mb for each in self._idle) > memory_mb):
+        while self._idle:
+            if len(self._idle) <= processes and sum(child.idle_mb for child in self._idle) <= memory_mb:
+                return
             await self._retire(self._idle.pop(0))
 
     async def _start(self, module: str, memory_mb: float | None) -> _Child:
@@ -393,7 +414,8 @@ class ProcessPool:
                 "move top-level code that submits tasks into an `if __name__ == '__main__'` block"
             )
         if not self._closed:
-            child = _Child(await self._template.fork((*preloaded, *self.modules, module), memory_mb), self._timings)
+            process = await self._template.fork((*preloaded, *self.modules, module), memory_mb)
+            child = _Child(process, self._timings)
             if not self._closed:
                 self._children.add(child)
                 child.fresh_mb = child.measure()
@@ -449,7 +471,7 @@ class ProcessPool:
                 raise StartFailed(f"cannot open resource {name}: {reply.error.type}: {reply.error.message}")
             child.resource_mb[name] = max(0.0, child.measure() - before_mb)
 
-    async def _job(
+    async def _run_job(
         self, child: _Child, job: RunTask, relay: RequestRelay, timeout: float | None, memory_mb: float | None
     ) -> Outcome | ResourceFailed:
         is_first = job.name not in child.cache_mb
@@ -459,7 +481,8 @@ class ProcessPool:
         timer = start_timeout(loop_time() + (timeout or MAX_DELAY_S), scope.cancel)
         try:
             with scope:
-                outcome = cast("Outcome | ResourceFailed", await child.ask(job, _watch(child, job, memory_mb), relay))
+                reply = await child.ask(job, _watch(child, job, memory_mb), relay)
+                outcome = cast("Outcome | ResourceFailed", reply)
                 if is_first and not isinstance(outcome, ResourceFailed):
                     child.cache_mb[job.name] = max(0.0, child.measure() - before_mb)
                 return outcome
@@ -473,6 +496,7 @@ class ProcessPool:
             ) from error
         finally:
             timer.cancel()
+
         exceeded = TimeLimitExceeded(f"task {job.name} ran longer than its limit of {timeout:g} s")
         exceeded.stack = await child.stack()
         raise exceeded
@@ -490,4 +514,6 @@ class ProcessPool:
 
 
 def _watch(child: _Child, job: RunTask, memory_mb: float | None) -> MemoryWatch | None:
-    return None if memory_mb is None else MemoryWatch(child.tree, job.name, memory_mb, child.timings, child.idle_mb)
+    if memory_mb is None:
+        return None
+    return MemoryWatch(child.tree, job.name, memory_mb, child.timings, child.idle_mb)

@@ -66,24 +66,34 @@ class RequestRelay:
         """Perform a request in the task's trace. Errors are sent in the response and raised in the task."""
         try:
             with correlated(self._about.correlation_id, self._about.id), traced(request.traceparent):
-                return Response(request.number, to_json(await self._perform(request.operation)))
+                result = await self._perform(request.operation)
+                return Response(request.number, to_json(result))
         except Exception as error:
             return Response(request.number, error=RelayedError.of(error))
 
     async def _perform(self, operation: Operation) -> object:
         if isinstance(operation, GetStep | PutStep):
-            if self._steps is None or operation.task_id != self._about.id:
-                raise TaskDefinitionError(
-                    f"step {operation.name!r}: the task that this step belongs to is no longer running on a worker"
-                )
-            if isinstance(operation, GetStep):
-                return await self._steps.get(operation.task_id, operation.name)
-            return await self._steps.put(operation.task_id, operation.name, operation.value)
-        name = operation.service
-        own = self._service
-        if (service := own if own is not None and own.name == name else services.get(name)) is None:
-            raise ConfigError(f"the worker has not imported service {name}; import it at the top of the task's module")
-        result = await service.perform(operation)
+            return await self._perform_step(operation)
+        result = await self._find_service(operation.service).perform(operation)
         if isinstance(operation, SubmitTasks | FetchPayloads):
             self._kept.append(result)
-        return None if isinstance(operation, FetchPayloads) else result
+        if isinstance(operation, FetchPayloads):  # The pins stay in this process.
+            return None
+        return result
+
+    async def _perform_step(self, operation: GetStep | PutStep) -> str | None:
+        if self._steps is None or operation.task_id != self._about.id:
+            raise TaskDefinitionError(
+                f"step {operation.name!r}: the task that this step belongs to is no longer running on a worker"
+            )
+        if isinstance(operation, GetStep):
+            return await self._steps.get(operation.task_id, operation.name)
+        return await self._steps.put(operation.task_id, operation.name, operation.value)
+
+    def _find_service(self, name: str) -> RelayTarget:
+        if self._service is not None and self._service.name == name:
+            return self._service
+        service = services.get(name)
+        if service is None:
+            raise ConfigError(f"the worker has not imported service {name}; import it at the top of the task's module")
+        return service

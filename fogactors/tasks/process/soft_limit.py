@@ -14,7 +14,7 @@ from typing import Final
 from fogactors.errors import SoftTimeLimitExceeded
 from fogactors.tasks.process.channel import Channel
 
-_UNINTERRUPTIBLE: Final = {each.__code__ for each in (logging.Handler.handle, Channel.send, Channel.read_frame)}
+_UNINTERRUPTIBLE: Final = {logging.Handler.handle.__code__, Channel.send.__code__, Channel.read_frame.__code__}
 """The functions that postpone a soft time limit, because they would suppress its exception or leave a partial frame."""
 SOFT_LIMIT_RETRY_S: Final = 0.005
 
@@ -32,7 +32,7 @@ def soft_time_limit(seconds: float | None, kind: type[Exception] = SoftTimeLimit
 
     def interrupt(_signal: int, frame: FrameType | None) -> None:
         nonlocal is_pending
-        if is_pending and not any(each.f_code in _UNINTERRUPTIBLE for each, _ in walk_stack(frame)):
+        if is_pending and not any(caller.f_code in _UNINTERRUPTIBLE for caller, _ in walk_stack(frame)):
             is_pending = False
             raise kind(f"the task exceeded its soft time limit of {seconds:g} s")
 
@@ -43,7 +43,8 @@ def soft_time_limit(seconds: float | None, kind: type[Exception] = SoftTimeLimit
             wait_s = SOFT_LIMIT_RETRY_S
 
     previous = signal.signal(signal.SIGUSR1, interrupt)  # Celery uses the same signal.
-    (watcher := threading.Thread(target=watch, name="fogactors soft time limit", daemon=True)).start()
+    watcher = threading.Thread(target=watch, name="fogactors soft time limit", daemon=True)
+    watcher.start()
     try:
         yield
     finally:

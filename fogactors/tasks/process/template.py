@@ -26,6 +26,9 @@ from fogactors.tasks.process.native_threads import THREADS_VARIABLE
 from fogactors.util.timings import Timings
 
 EXIT_POLL_S: Final = 0.005
+KILL_S: Final = 1.0
+"""The timeout for a killed template to exit, in seconds."""
+_STDERR: Final = 2
 
 _log: Final = logging.getLogger("fogactors.processes")
 
@@ -110,10 +113,12 @@ class Template:
 
     async def _preload(self, modules: Sequence[str], memory_mb: float | None) -> None:
         if self.can_preload:
-            if not (problem := await self._start(modules, memory_mb)):
+            problem = await self._start(modules, memory_mb)
+            if not problem:
                 return
             self._stop_preloading(problem)
-        if problem := await self._start((), None):
+        problem = await self._start((), None)
+        if problem:
             raise StartFailed(f"a child process could not be started: {problem}")
 
     async def _start(self, modules: Sequence[str], memory_mb: float | None) -> str:
@@ -125,26 +130,18 @@ class Template:
         await self.close()
         # An empty entry means the current directory, which may change later.
         path = [os.path.abspath(entry) for entry in sys.path]  # noqa: ASYNC240, PTH100 - `Path` does not remove "..".
-        env = {key: it for key, it in os.environ.items() if key == CACHE_DIR or not key.startswith("FOGACTORS_")}
-        ours, theirs = socket.socketpair()
-        self._pipe = pipe = Pipe(ours)
-        with theirs, ExitStack() as on_error:
-            on_error.callback(pipe.close)
-            self._process = process = subprocess.Popen(  # noqa: ASYNC220
-                [sys.executable, "-P", "-m", "fogactors.tasks.process.child"],
-                stdin=theirs.fileno(),
-                stdout=2,
-                env={THREADS_VARIABLE: "1", **env, "PYTHONPATH": os.pathsep.join(path)},
-                start_new_session=True,  # The template must survive a signal to the worker's process group.
-            )
-            on_error.pop_all()
+        process, pipe = _spawn(path)
+        self._process = process
+        self._pipe = pipe
+
         problem = "startup was interrupted"
         limit_s = self.import_s
         try:
             with anyio.fail_after(limit_s):
                 await pipe.send(encode(Initialize(path, os.environ.get("PYTHONPATH"), log_style(), modules)))
                 watch = MemoryWatch(ProcessTree(process.pid), "", memory_mb or inf, self._timings)
-                reply = decode_reply(await watch.during(pipe.receive))
+                frame = await watch.during(pipe.receive)
+                reply = decode_reply(frame)
                 problem = reply.error.message if isinstance(reply, Failed) else ""
         except MemoryLimitExceeded:
             problem = _exceeds(memory_mb or inf)
@@ -161,6 +158,24 @@ class Template:
         return problem
 
 
+def _spawn(path: list[str]) -> tuple[subprocess.Popen[bytes], Pipe]:
+    """Start a template process that imports modules from `path`, and return it with its socket. Raises `OSError`."""
+    env = {name: value for name, value in os.environ.items() if name == CACHE_DIR or not name.startswith("FOGACTORS_")}
+    ours, theirs = socket.socketpair()
+    pipe = Pipe(ours)
+    with theirs, ExitStack() as on_error:
+        on_error.callback(pipe.close)
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "fogactors.tasks.process.child"],
+            stdin=theirs.fileno(),
+            stdout=_STDERR,
+            env={THREADS_VARIABLE: "1", **env, "PYTHONPATH": os.pathsep.join(path)},
+            start_new_session=True,  # The template must survive a signal to the worker's process group.
+        )
+        on_error.pop_all()
+    return process, pipe
+
+
 def _exceeds(memory_mb: float) -> str:
     return f"importing all modules exceeds a task's limit of {memory_mb:g} MiB"
 
@@ -173,4 +188,4 @@ async def _wait(process: subprocess.Popen[bytes], timeout_s: float) -> None:
 
 async def _kill(process: subprocess.Popen[bytes]) -> None:
     ProcessGroup(process.pid).kill()
-    await _wait(process, 1.0)
+    await _wait(process, KILL_S)
