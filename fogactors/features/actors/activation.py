@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Coroutine
 from contextvars import copy_context
 from functools import partial
@@ -55,7 +56,7 @@ from fogactors.tasks.events import MessageDeadLettered, MessageRetried, RequestF
 from fogactors.tasks.interception import NO_RETRIES, Interceptor, intercept, reason_of
 from fogactors.tasks.invoke import invoke, user_failure
 from fogactors.tasks.middleware import installed
-from fogactors.tasks.retry import Skip, delay_after, retry_traceback
+from fogactors.tasks.retry import RetryPolicy, Skip, delay_after, retry_traceback
 from fogactors.tasks.unknown import next_delay_s, unmatched
 from fogactors.util.clock import monotonic, utc_now
 from fogactors.util.entropy import random_hex
@@ -63,7 +64,7 @@ from fogactors.util.tracing import join
 from fogactors.wire.binary import keep_unset
 from fogactors.wire.calls import BAD_VALUE, brief, error_info, from_json, reason, to_json
 from fogactors.wire.codec import encode
-from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, Reason
+from fogactors.wire.messages import ActorBatch, ActorMessage, ActorReply, DeadLetter, ErrorInfo, Reason
 from fogactors.wire.roundtrip import check_unchanged, is_equal
 from fogactors.wire.work import actor_queue
 
@@ -81,6 +82,8 @@ YIELD_S: Final = 0.005
 """The time in seconds after which turns that never await let other actors run."""
 STATE_SLACK_BYTES: Final = 256
 """When states have reached their share of the store's memory, a record may still grow to a multiple of this size."""
+MAX_NAME_LENGTH: Final = 1000
+"""The maximum length of a dead letter's name. The name includes the method, which the sender chooses."""
 
 _decode_message: Final = json.Decoder(ActorMessage).decode
 _decode_record: Final = json.Decoder(ActorRecord).decode
@@ -128,22 +131,25 @@ class Activation:
         self._host = host
         self._kind = kind
         self._claim = claim
+
         self.address = address
         self.path = kind.path
         self.is_outbox = is_outbox(address)
         self.crashes = 0 if self.is_outbox else claim.crashes
         self.has_started = False
+
         self._problem = _read_problem(claim.problem)
         self._unknown_s = self._problem.unknown_s if self._problem else 0.0
         """The time in seconds that the actor has waited for a compatible worker."""
         self._expired: ActorProblem | None = None
         """The problem recorded when an earlier message timed out waiting for a compatible worker."""
+
         self._stored = b"" if self.is_outbox else claim.record
+        self._stored_bytes = 0
         self._record = ActorRecord(kind.version, Raw(kind.initial))
         self._actor: Durable | None = None
         """An instance that has the record's state, if one is available."""
         self._is_loaded = False
-        self._stored_bytes = 0
         self._timer_name: str | None = None
         """The name of the timer that the current message comes from, if any."""
 
@@ -151,12 +157,15 @@ class Activation:
         """Handle the claimed messages, and release the actor. No turn starts after the monotonic time `deadline`."""
         host = self._host
         pause_s = 0.0
-        yielded = monotonic()
+        yielded_at = monotonic()
         try:
             for index, body in enumerate(self._claim.bodies, 1):
-                if (now := monotonic()) - yielded > YIELD_S:
+                now = monotonic()
+                if now - yielded_at > YIELD_S:
                     await asyncio.sleep(0)
-                    now = yielded = monotonic()
+                    now = monotonic()
+                    yielded_at = now
+
                 must_release = now > deadline or not host.may_start_turn()
                 if self._expired is not None and (must_release or index == len(self._claim.bodies)):
                     # Record the timeout so that the next claim does not wait again. A problem can be stored only while
@@ -168,9 +177,11 @@ class Activation:
                 await _Isolated(self._handle(body, index))
         except _Pause as pause:
             pause_s = pause.delay_s
+
         # Do not await between the last turn and the release, because a held actor's mailbox must never be empty.
         report = host.report_for(self.address)
-        report.is_released, report.pause_ms = True, round(pause_s * 1000)
+        report.is_released = True
+        report.pause_ms = round(pause_s * 1000)
 
     async def _handle(self, body: bytes, index: int) -> None:
         self._timer_name = None
@@ -183,12 +194,14 @@ class Activation:
             return await self._fail(body, message, WireError(f"the message is malformed: {reason(error)}"), "malformed")
         message.address = self.address
         join(message.correlation_id or message.id, message.id, message.traceparent)
+
         unreadable = None if self._is_loaded else self._load()
         if message.due_ms is not None and unreadable is None:
             if not await self._fill_from_timer(body, message, message.due_ms):
                 return None
         elif self._record.timers and message.sent_ms is not None:
             self._yield_to_timer(message.sent_ms, index)
+
         # Skipping a tick would lose its timer, because an unreadable record cannot be updated.
         if self._problem is not None and self._problem.skip and (unreadable is None or message.due_ms is None):
             error = ActorError(f"an operator skipped the message; {self._problem.error}")
@@ -197,24 +210,27 @@ class Activation:
             raise self._block(message, unreadable)
         if self.is_outbox:
             return await self._publish(body, message)
-        if (crashes := self._claim.crashes) >= MAX_CRASHES:
-            error = WorkerLost(f"{crashes} workers died or froze while they held this message")
+        if self._claim.crashes >= MAX_CRASHES:
+            error = WorkerLost(f"{self._claim.crashes} workers died or froze while they held this message")
             return await self._fail(body, message, error, "worker_lost")
         return await self._run_turn(body, message)
 
     async def _fill_from_timer(self, body: bytes, message: ActorMessage, due_ms: int) -> bool:
         """Fill in a due timer's message from the record. If nothing should run, remove it and return `False`."""
-        name, timer = next((each for each in self._record.timers.items() if each[1].id == message.id), ("", None))
+        self._timer_name = self._find_timer(message.id)
+        timer = self._timer
         if timer is None:  # The timer has changed or already run.
             self._remove(body)
             return False
-        self._timer_name = name
+
         message.args = timer.args
         message.headers = timer.headers
         if timer.period_ms:
             message.id = f"{timer.series}.{timer.tick_ms}"
-        if (awaited := timer.awaited) is None:
+        awaited = timer.awaited
+        if awaited is None:
             return True
+
         holder = HOLDER + timer_name(self.address, timer.method, timer.id)
         try:
             task_id, outcome = await self._host.config.read_outcome(awaited.service, awaited.task_id, holder)
@@ -224,19 +240,31 @@ class Activation:
             awaited = replace(awaited, task_id=task_id, checked_ms=max(due_ms, self._now_ms))
             self._reschedule(body, message, next_check(timer, awaited, self._now_ms))
             return False
+
         if isinstance(outcome, TaskFailure):
             message.method = awaited.on_failure
             message.args = awaited.failure_args
         method = self._kind.methods.get(message.method)
-        message.args = with_outcome(message.args, outcome, next(iter(method.function.parameters), "") if method else "")
+        first_parameter = ""
+        if method is not None:
+            first_parameter = next(iter(method.function.parameters), "")
+        message.args = with_outcome(message.args, outcome, first_parameter)
         return True
+
+    def _find_timer(self, timer_id: str) -> str | None:
+        """Return the name of the timer that has this ID, if any."""
+        for name, timer in self._record.timers.items():
+            if timer.id == timer_id:
+                return name
+        return None
 
     def _yield_to_timer(self, sent_ms: int, index: int) -> None:
         """If a timer was due before the message was sent, put it at the front of the mailbox and release the actor."""
         if self._problem is not None or self.crashes >= MAX_CRASHES:  # Both belong to the current first message.
             return
         later = filter(None, map(_read_message, islice(self._claim.bodies, index, None)))
-        if (timer := overtaken(self._record.timers, min(sent_ms, self._now_ms), later)) is None:
+        timer = overtaken(self._record.timers, min(sent_ms, self._now_ms), later)
+        if timer is None:
             return
         if self._host.holds_timers:
             raise _Pause(BACKLOG_PAUSE_S)
@@ -261,8 +289,10 @@ class Activation:
                 if record.version < kind.version:
                     subject += f" (upgraded from version {record.version})"
                     upgraded = to_json(kind.cls.upgrade(record.version, from_json(record.state)))
-                    record.version, record.state = kind.version, Raw(keep_unset(upgraded, bytes(record.state)))
-                self._record, self._stored_bytes = record, record_bytes(self.address, self._stored, len(record.timers))
+                    record.state = Raw(keep_unset(upgraded, bytes(record.state)))
+                    record.version = kind.version
+                self._stored_bytes = record_bytes(self.address, self._stored, len(record.timers))
+                self._record = record
             self._actor = kind.state.decode(self._record.state)
             self._is_loaded = True
         except Exception as cause:  # `upgrade` and validators may raise anything.
@@ -284,8 +314,9 @@ class Activation:
     async def _run_turn(self, body: bytes, message: ActorMessage) -> None:
         kind = self._kind
         turn = self._new_turn(message)
+        method = kind.methods.get(message.method)
         try:
-            if (method := kind.methods.get(message.method)) is None:
+            if method is None:
                 raise UnknownMethod(f"actor {kind.name} has no method {message.method!r} on this worker")
             args, kwargs = method.arguments.decode(message.args)
         except UnknownMethod as error:
@@ -295,6 +326,7 @@ class Activation:
             return await self._postpone(body, message, mismatch, "bad_arguments")
         if message.delay_ms:
             return await self._delay(body, message, turn)
+
         interceptor = self._intercept(message, is_started=True)
         running.set(turn)
         try:
@@ -302,14 +334,18 @@ class Activation:
             actor = self._actor or kind.state.decode(self._record.state)
             self._actor = None
             call = partial(getattr(actor, method.name), *args, **kwargs)
+            if self._host.config.wrap_turn is not None:
+                call = self._host.config.wrap_turn(f"{kind.name}.{method.name}", call)
+
+            before = to_json(actor) if method.is_query else None
             subject = method.function.subject
-            if (wrap_turn := self._host.config.wrap_turn) is not None:
-                call = wrap_turn(f"{kind.name}.{method.name}", call)
-            before = method.is_query and to_json(actor)
             value = await invoke(call, subject, kind.time_limit, self._host.limits, interceptor, uses=method.uses)
-            if before:
+            if before is not None:
                 check_read_only(method, turn, actor, before)
-            reply = self._encode_reply(method, value) if message.reply_to or message.idempotency_key else _NULL
+
+            reply = _NULL
+            if _needs_reply(message):
+                reply = self._encode_reply(method, value)
             state = self._encode_state(actor)
             turn.is_over = True
             await self._host.wait_for_next_commit_if_full()
@@ -373,40 +409,50 @@ class Activation:
         # Reading a new actor stores nothing. An assigned value is stored even if it is the default, which may change.
         is_default = not (self._stored or timers or turn.has_assigned) and bytes(state) == self._kind.initial
         stored = b"" if turn.forgets or is_default else json.encode(record)
+
         if len(stored) > len(self._stored):
-            if len(stored) > max(MAX_STATE_BYTES, 2 * len(state)):
-                raise MessageTooLarge(
-                    f"the state of {self._kind.name} and its {len(timers)} timers, delayed messages and awaited tasks "
-                    f"have {len(stored)} bytes, over the limit of {MAX_STATE_BYTES}; submit tasks in batches or as one "
-                    "gather flow, or spread the timers over several actors"
-                )
-            check_size(f"the state of {self._kind.name}", len(stored), MAX_STATE_BYTES)
-            if (
-                not self._host.accepts_state
-                and len(stored) > len(self._stored) + -len(self._stored) % STATE_SLACK_BYTES
-            ):
-                if self._host.is_store_full:  # This is an outage, so it must not use up the message's attempts.
-                    self._actor = None
-                    text = "the store has no memory for the new state; run `fogactors status`"
-                    raise self._block(message, StoreFull(text))
-                raise StoreFull("actor states have reached their share of the store's memory; run `fogactors status`")
+            self._check_growth(message, record, len(stored))
         if turn.size > len(body) and not self._host.reserve(turn.size - len(body), message.depth):
             self._actor = None
             text = "the store has no memory for the turn's messages; run `fogactors status`"
             raise self._block(message, StoreFull(text))
+
         reply = self._encode(message, ActorReply(id=reply_id(message), value=value))
         self._save(turn, record, stored)
         self._remove(body, message, turn, reply)
         if turn.forgets:
             self._is_loaded = False
 
+    def _check_growth(self, message: ActorMessage, record: ActorRecord, size: int) -> None:
+        """Raise an exception if the actor's record may not grow to `size` bytes."""
+        name = self._kind.name
+        if size > max(MAX_STATE_BYTES, 2 * len(record.state)):
+            raise MessageTooLarge(
+                f"the state of {name} and its {len(record.timers)} timers, delayed messages and awaited tasks "
+                f"have {size} bytes, over the limit of {MAX_STATE_BYTES}; submit tasks in batches or as one "
+                "gather flow, or spread the timers over several actors"
+            )
+        check_size(f"the state of {name}", size, MAX_STATE_BYTES)
+
+        size_with_slack = math.ceil(len(self._stored) / STATE_SLACK_BYTES) * STATE_SLACK_BYTES
+        if self._host.accepts_state or size <= size_with_slack:
+            return
+        if self._host.is_store_full:  # This is an outage, so it must not use up the message's attempts.
+            self._actor = None
+            text = "the store has no memory for the new state; run `fogactors status`"
+            raise self._block(message, StoreFull(text))
+        raise StoreFull("actor states have reached their share of the store's memory; run `fogactors status`")
+
     def _timers_after(self, turn: Turn, *, was_skipped: bool = False) -> dict[str, ActorTimer]:
         """Return the actor's timers as they will be after a turn."""
         timers = self._record.timers
         changes = turn.timers
-        if (name := self._timer_name) is not None:
+        name = self._timer_name
+        if name is not None:
             changes = {name: next_tick(timers[name], self._now_ms, was_skipped=was_skipped)} | changes
-        return {name: timer for name, timer in (timers | changes).items() if timer} if changes else timers
+        if not changes:
+            return timers
+        return {name: timer for name, timer in (timers | changes).items() if timer}
 
     def _save(self, turn: Turn, record: ActorRecord, stored: bytes) -> None:
         """Add a changed record to the next commit, and schedule or cancel its timers."""
@@ -417,7 +463,7 @@ class Activation:
             size = record_bytes(self.address, stored, len(record.timers))
             self._host.add_bytes(len(stored) - len(report.record))
             report.record = stored.decode() or DELETE
-            report.growth = report.growth + size - self._stored_bytes
+            report.growth += size - self._stored_bytes
             self._stored = stored
             self._stored_bytes = size
         self._record = record
@@ -426,21 +472,28 @@ class Activation:
         self, turn: Turn, before: dict[str, ActorTimer], after: dict[str, ActorTimer]
     ) -> list[tuple[str, int, bool]]:
         """Return the items for `TurnReport.timers`, and release the results that are no longer needed."""
-        changes = list[tuple[str, int, bool]]()
+        candidates = list(before.values())
+        if turn.forgets:  # The timers that this turn has set are removed too.
+            candidates += [timer for timer in turn.timers.values() if timer is not None]
         kept = {timer.id for timer in after.values()}
-        for timer in (*before.values(), *filter(None, turn.timers.values() if turn.forgets else ())):
-            if timer.id not in kept:
-                changes.append((member := timer_name(self.address, timer.method, timer.id), -1, False))
-                if timer.awaited is not None:
-                    method = f"{RELEASE_KIND} {timer.awaited.service}"
-                    turn.enqueue(ActorMessage(id=timer.id, method=method, holder=HOLDER + member), timer.awaited.outbox)
+
+        changes: list[tuple[str, int, bool]] = []
+        for timer in candidates:
+            if timer.id in kept:
+                continue
+            member = timer_name(self.address, timer.method, timer.id)
+            changes.append((member, -1, False))
+            if timer.awaited is not None:
+                method = f"{RELEASE_KIND} {timer.awaited.service}"
+                turn.enqueue(ActorMessage(id=timer.id, method=method, holder=HOLDER + member), timer.awaited.outbox)
+
         for name, timer in after.items():
             if before.get(name) is not timer:  # A result may have made the timer due since the last check.
                 changes.append((timer_name(self.address, timer.method, timer.id), timer.due_ms, bool(timer.awaited)))
         return changes
 
     def _encode(self, message: ActorMessage, reply: ActorReply) -> str:
-        return json.encode(reply).decode() if message.reply_to or message.idempotency_key else ""
+        return json.encode(reply).decode() if _needs_reply(message) else ""
 
     def _remove(
         self, body: bytes, message: ActorMessage | None = None, turn: Turn | None = None, reply: str = ""
@@ -469,11 +522,13 @@ class Activation:
             raise self._block(message, error)
         if isinstance(error, Skip) and not message.reply_to:
             return self._discard(body, message, self._new_turn(message), ActorReply(id=reply_id(message)))
-        policy = NO_RETRIES if message.reply_to else self._kind.retry
+
         attempt = self._attempts + 1
         cause = reason_of(type(error).__name__)
-        if (delay_s := delay_after(error, policy, attempt, self._host.ctx.system.rng)) is None:
+        delay_s = delay_after(error, self._retry_policy(message), attempt, self._host.ctx.system.rng)
+        if delay_s is None:
             return await self._fail(body, message, error, cause, attempts=attempt, interceptor=interceptor)
+
         info = error_info(error)
         timer = self._timer
         if timer is not None and timer.period_ms:
@@ -485,12 +540,17 @@ class Activation:
         self._host.ctx.emit(
             MessageRetried(**fields, attempt=attempt, error=brief(info), delay_s=delay_s, traceback=trace)
         )
-        delay_s = 0.0 if self._host.config.skips_retry_delays else delay_s
+
+        if self._host.config.skips_retry_delays:
+            delay_s = 0.0
         if timer is None or not timer.period_ms:
             raise self._pause(ActorProblem(brief(info), attempt), delay_s)
         # Ticks are interchangeable, so the other messages do not need to wait for the retry.
         retry = rescheduled(timer, self._now_ms + round(delay_s * 1000))
         return self._reschedule(body, message, replace(retry, attempts=attempt))
+
+    def _retry_policy(self, message: ActorMessage) -> RetryPolicy:
+        return NO_RETRIES if message.reply_to else self._kind.retry
 
     def _reschedule(self, body: bytes, message: ActorMessage, timer: ActorTimer) -> None:
         """Remove a timer's message from the mailbox, and let the timer run again later."""
@@ -503,13 +563,19 @@ class Activation:
         if self._timer is not None and self._timer.was_skipped:
             # Fail immediately. Otherwise, a periodic timer for a removed method would block its actor on every tick.
             return await self._fail(body, message, error, cause)
+
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
         waited_s = self._unknown_s
+        age_s = waited_s
+        if message.sent_ms is not None:
+            age_s = max(waited_s, (self._now_ms - message.sent_ms) / 1000)
+        is_abandoned = message.reply_to is not None and age_s > message.timeout_s
         limit_s = self._host.config.unknown_for_s
-        asked_s = waited_s if message.sent_ms is None else max(waited_s, (self._now_ms - message.sent_ms) / 1000)
-        is_abandoned = message.reply_to is not None and asked_s > message.timeout_s
-        if waited_s < (min(limit_s, EXPIRED_ASK_S) if is_abandoned else limit_s) or self._early_s:
+        if is_abandoned:
+            limit_s = min(limit_s, EXPIRED_ASK_S)
+        if waited_s < limit_s or self._early_s:
             raise self._block(message, error, is_unknown=True)
+
         if is_abandoned:  # No caller would receive the error, so keep the message as a dead letter.
             message.reply_to = None
             message.timeout_s = 0.0
@@ -530,36 +596,50 @@ class Activation:
         host = self._host
         turn = self._new_turn(message)
         info = error_info(error)
-        config = self._host.config
-        if not self.is_outbox and (interceptor := interceptor or self._intercept(message, is_started=False)):
-            await interceptor.report(info, cause, is_final=True)
+        if not self.is_outbox:
+            if interceptor is None:
+                interceptor = self._intercept(message, is_started=False)
+            if interceptor is not None:
+                await interceptor.report(info, cause, is_final=True)
+
         if message.reply_to:
             fields = self._event_fields(message.id, message.method)
             host.ctx.emit(RequestFailed(**fields, error=brief(info), traceback=info.traceback))
         else:
-            # A replay is a new message, so it must not be discarded as a duplicate or as a cancelled timer.
-            id_ = random_hex(12)
-            now = config.now()
-            replay = replace(message, id=id_, address=self.address, idempotency_key=None, due_ms=None, depth=0)
-            replay.sent_ms = replay.holder = None
-            dead_letter = DeadLetter(
-                id=f"actor-{id_}",
-                reason=cause,
-                body=encode(ActorBatch(sender=id_, number=1, messages=Raw(json.encode([replay])))),
-                error=info,
-                name=f"{self._kind.name}.{message.method}"[:1000],
-                attempts=attempts or self._attempts + self._claim.crashes,
-                worker=config.node,
-                origin=actor_queue(config.service),
-                first=now,
-                last=now,
-                correlation_id=message.correlation_id,
-                traceparent=message.traceparent,
-            )
-            turn.publish(config.service, dead_letter.id, dead_letter)
+            dead_letter = self._dead_letter(message, info, cause, attempts)
+            turn.publish(host.config.service, dead_letter.id, dead_letter)
             fields = self._event_fields(dead_letter.id, message.method)
             host.ctx.emit(MessageDeadLettered(**fields, reason=cause, error=brief(info), traceback=info.traceback))
         self._discard(body, message, turn, ActorReply(id=reply_id(message), error=info), was_skipped=not attempts)
+
+    def _dead_letter(self, message: ActorMessage, error: ErrorInfo, cause: Reason, attempts: int) -> DeadLetter:
+        config = self._host.config
+        now = config.now()
+        # A replay is a new message, so it must not be discarded as a duplicate or as a cancelled timer.
+        replay = replace(
+            message,
+            id=random_hex(12),
+            address=self.address,
+            idempotency_key=None,
+            due_ms=None,
+            sent_ms=None,
+            holder=None,
+            depth=0,
+        )
+        return DeadLetter(
+            id=f"actor-{replay.id}",
+            reason=cause,
+            body=encode(ActorBatch(sender=replay.id, number=1, messages=Raw(json.encode([replay])))),
+            error=error,
+            name=f"{self._kind.name}.{message.method}"[:MAX_NAME_LENGTH],
+            attempts=attempts or self._attempts + self._claim.crashes,
+            worker=config.node,
+            origin=actor_queue(config.service),
+            first=now,
+            last=now,
+            correlation_id=message.correlation_id,
+            traceparent=message.traceparent,
+        )
 
     def _discard(
         self, body: bytes, message: ActorMessage, turn: Turn, reply: ActorReply, *, was_skipped: bool = False
@@ -576,7 +656,10 @@ class Activation:
         info = error_info(error)
         # If a handoff interrupted a pause, wait only for the remainder. `waited_s` already includes the whole pause.
         delay_s = 0 if self._early_s else min(next_delay_s(before.waited_s), MAX_PAUSE_S)
-        unknown_s = before.unknown_s + (delay_s if is_unknown else 0)
+        unknown_s = before.unknown_s
+        if is_unknown:
+            unknown_s += delay_s
+
         self._host.report_blocked(self._kind, self.address, info)
         problem = ActorProblem(brief(info), before.attempts, before.waited_s + delay_s, unknown_s, not self._is_loaded)
         if not isinstance(error, StoreFull):  # A full store affects every worker.
@@ -599,13 +682,16 @@ class Activation:
 
     @property
     def _attempts(self) -> int:
-        if self._timer_name is not None and (timer := self._record.timers[self._timer_name]).period_ms:
+        timer = self._timer
+        if timer is not None and timer.period_ms:
             return timer.attempts
         return self._problem.attempts if self._problem else 0
 
     @property
     def _timer(self) -> ActorTimer | None:
-        return None if self._timer_name is None else self._record.timers[self._timer_name]
+        if self._timer_name is None:
+            return None
+        return self._record.timers[self._timer_name]
 
     @property
     def _now_ms(self) -> int:
@@ -619,7 +705,7 @@ class Activation:
     def _intercept(self, message: ActorMessage, *, is_started: bool) -> Interceptor | None:
         if not installed:
             return None
-        policy = NO_RETRIES if message.reply_to else self._kind.retry
+        policy = self._retry_policy(message)
         return intercept(
             message,
             self.address,
@@ -628,6 +714,11 @@ class Activation:
             attempt=self._attempts + 1,
             max_attempts=policy.attempts,
         )
+
+
+def _needs_reply(message: ActorMessage) -> bool:
+    """Return whether a caller waits for the reply, or the store keeps it for an idempotency key."""
+    return bool(message.reply_to or message.idempotency_key)
 
 
 def _without_cancellation(error: BaseException) -> BaseException:
@@ -648,7 +739,9 @@ def _read_message(body: bytes) -> ActorMessage | None:
 
 
 def _read_problem(stored: bytes) -> ActorProblem | None:
+    if not stored:
+        return None
     try:
-        return json.decode(stored, type=ActorProblem) if stored else None
+        return json.decode(stored, type=ActorProblem)
     except BAD_VALUE:
         return ActorProblem()

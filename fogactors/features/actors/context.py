@@ -33,7 +33,8 @@ MIN_PERIOD_S: Final = 0.01
 
 def required_turn(name: str) -> Turn:
     """Return the running turn. If there is none, raise a `UsageError` that mentions `Durable.<name>`."""
-    if (turn := current_turn()) is None:
+    turn = current_turn()
+    if turn is None:
         raise UsageError(f"Durable.{name} is only available during a turn; call the method with ref(key).ask(...)")
     return turn
 
@@ -142,14 +143,16 @@ class TurnContext:
         failed = kind.method(on_failure)
         result_args = _outcome_args(succeeded, args)
         failure_args = _outcome_args(failed, args)
+
         holder = HOLDER + timer_name(turn.address, succeeded.name, timer_id)
         service, task_id = await kind.client().submit(work, succeeded, failed, holder)
+
         now_ms = turn.clock.latest_ms()
         awaited = Awaited(service, task_id, failed.name, failure_args, turn.outboxes.get(holder, ""), now_ms)
         timer = ActorTimer(timer_id, succeeded.name, result_args, now_ms, awaited=awaited)
-        turn.timers[INTERNAL + timer_id] = (
-            timer if task_id.startswith(EMPTY_FLOW) else next_check(timer, awaited, now_ms)
-        )
+        if not task_id.startswith(EMPTY_FLOW):  # An empty flow has already finished, so its timer is due now.
+            timer = next_check(timer, awaited, now_ms)
+        turn.timers[INTERNAL + timer_id] = timer
         return task_id
 
 
@@ -221,8 +224,10 @@ class NamedTimer:
         if getattr(time, "tzinfo", None) is None:
             raise ConfigError(f"the timer for {self._name} needs a datetime with a time zone, not {time!r}")
         clock = required_turn("ctx").clock
-        self._checked_ms(max(0, clock.to_ms(time) - (now_ms := clock.latest_ms())) / 1000, 0)
-        self._set(method, args, kwargs, 0, due_ms=max(clock.to_ms(time), now_ms))
+        now_ms = clock.latest_ms()
+        due_ms = max(clock.to_ms(time), now_ms)
+        self._checked_ms((due_ms - now_ms) / 1000, 0)
+        self._set(method, args, kwargs, 0, due_ms=due_ms)
 
     def every(
         self, seconds: Duration, method: Callable[P, Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs
@@ -263,7 +268,7 @@ class NamedTimer:
                 f"this turn has already set the timer for {method.name} with different arguments; "
                 "to keep both, give each timer a name with self.ctx.timer(name).after(...)"
             )
+
         due_ms = turn.unused_ms(due_ms or turn.clock.latest_ms() + delay_ms, self._name)
-        turn.timers[self._name] = ActorTimer(
-            random_hex(8), method.name, encoded, due_ms, period_ms, period_ms and due_ms
-        )
+        tick_ms = due_ms if period_ms else 0
+        turn.timers[self._name] = ActorTimer(random_hex(8), method.name, encoded, due_ms, period_ms, tick_ms)

@@ -81,7 +81,8 @@ class Durable(Struct, metaclass=_DurableMeta, forbid_unknown_fields=True):
 
         def __setattr__(self, name, value):
             super().__setattr__(name, value)
-            if (turn := running.get()) is not None:
+            turn = running.get()
+            if turn is not None:
                 turn.has_assigned = True
 
     @classmethod
@@ -200,8 +201,10 @@ class Method:
         first = next(iter(read_signature(getattr(cls, name)).parameters.values()), None)
         if first is None or (first.name != "self" and first.kind is not first.VAR_POSITIONAL):
             raise ConfigError(f"{cls.__name__}.{name}: the first parameter must be self: `async def {name}(self, ...)`")
-        self.function = function = Function(MethodType(getattr(cls, name), cls), f"{cls.__name__}.{name}")
+
+        function = Function(MethodType(getattr(cls, name), cls), f"{cls.__name__}.{name}")
         function.allows_files = False
+        self.function = function
         self.uses = function.pop_injected(Use)
         self.is_query = hasattr(getattr(cls, name), QUERY)
         if self.is_query and self.uses:
@@ -214,7 +217,8 @@ class Method:
             return self.arguments.encode(args, kwargs)
         except ValueError as error:
             text = f"{self.function.subject}: {error}"
-            if options := (kwargs.keys() & {"timeout", "idempotency_key"}) - self.function.parameters.keys():
+            options = (kwargs.keys() & {"timeout", "idempotency_key"}) - self.function.parameters.keys()
+            if options:
                 text += f"; keyword arguments go to the method, so set this option with ref.options({min(options)}=...)"
             raise TaskArgumentError(text) from None
 
@@ -265,15 +269,16 @@ class ActorType:
         cls = self.cls
         self.path = f"{self.service}/{self.name}"
         self._check()
+
         names = [name for name in dir(cls) if not name.startswith("_") and _is_async(inspect.getattr_static(cls, name))]
         self.methods = {name: Method(cls, name) for name in names}
         # A base class's function also identifies the method that overrides it.
-        self.by_function = {
-            vars(base)[name]: self.methods[name]
-            for base in cls.__mro__
-            for name in names
-            if _is_async(vars(base).get(name))
-        }
+        self.by_function: dict[Callable[..., Any], Method] = {}
+        for base in cls.__mro__:
+            for name, method in self.methods.items():
+                if _is_async(vars(base).get(name)):
+                    self.by_function[vars(base)[name]] = method
+
         subject = Function(cls.upgrade, f"actor {self.name}")
         subject.allows_files = False
         if not names:
@@ -296,12 +301,14 @@ class ActorType:
             raise ConfigError(
                 f"actor {self.name}: a default does not match its field's type: {reason(error)}"
             ) from error
-        self.fields = [(each.name, each.type, has_untyped_parts(each.type)) for each in fields(self.cls)]
+        self.fields = [(field.name, field.type, has_untyped_parts(field.type)) for field in fields(self.cls)]
+
         annotated = {name for base in self.cls.__mro__ for name in inspect.get_annotations(base)}
         for name in dir(self.cls):
             value = inspect.getattr_static(self.cls, name)
             is_field = name in self.cls.__struct_fields__
-            is_exempt = name.startswith("_") or name.isupper() or name in annotated or callable(value)
+            is_private_or_constant = name.startswith("_") or name.isupper()
+            is_exempt = is_private_or_constant or name in annotated or callable(value)
             # Fields, properties and class methods are descriptors, unless a subclass has assigned a plain value.
             if not hasattr(value, "__get__") and (is_field or not is_exempt):
                 raise ConfigError(
@@ -316,8 +323,10 @@ class ActorType:
             raise ConfigError(f"{subject}: use a name of 1-100 letters, digits and _ . -", code="invalid_name")
         if cls in _types:
             raise ConfigError(f"{subject} is already registered; use a subclass to register it again", code="duplicate")
+
         reserved = {name for name in vars(Durable) if not name.startswith("_")} - {"upgrade"}
-        if taken := [name for name in reserved if inspect.getattr_static(cls, name) is not vars(Durable)[name]]:
+        taken = [name for name in reserved if inspect.getattr_static(cls, name) is not vars(Durable)[name]]
+        if taken:
             raise ConfigError(f"{subject}: the name {min(taken)!r} is used by Durable; rename this field or method")
         if not isinstance(inspect.getattr_static(cls, "upgrade"), classmethod) or _is_async(cls.upgrade.__func__):
             raise ConfigError(f"{subject}: define upgrade with @classmethod and `def`")
@@ -327,6 +336,7 @@ class ActorType:
             raise ConfigError(f"{subject}: remove omit_defaults, because a new default would change the stored states")
         if any(isinstance(default, Field) for default in cls.__struct_defaults__):
             raise ConfigError(f"{subject}: dataclasses.field is not supported as a default; use msgspec.field instead")
+
         if type(self.version) is not int or self.version < 1:
             raise ConfigError(f"{subject}: version must be a positive integer, not {self.version!r}")
         if not 0 < self.time_limit < math.inf:
@@ -345,16 +355,18 @@ class ActorType:
 
     def method(self, function: Callable[..., Any]) -> Method:
         """Return the message that a bound or unbound method defines. Raises `ConfigError` for any other value."""
-        if (found := self.by_function.get(getattr(function, "__func__", function))) is None:
-            given = getattr(function, "__qualname__", repr(function))
-            if inspect.iscoroutine(function):
-                function.close()
-                raise ConfigError(
-                    f"pass the method {self.name}.{function.__name__} without calling it, followed by its arguments"
-                )
-            known = ", ".join(f"{self.cls.__name__}.{name}" for name in self.methods)
-            raise ConfigError(f"{given} is not a public async method of actor {self.name}; pass one of: {known}")
-        return found
+        method = self.by_function.get(getattr(function, "__func__", function))
+        if method is not None:
+            return method
+
+        if inspect.iscoroutine(function):
+            function.close()
+            raise ConfigError(
+                f"pass the method {self.name}.{function.__name__} without calling it, followed by its arguments"
+            )
+        function_name = getattr(function, "__qualname__", repr(function))
+        choices = ", ".join(f"{self.cls.__name__}.{name}" for name in self.methods)
+        raise ConfigError(f"{function_name} is not a public async method of actor {self.name}; pass one of: {choices}")
 
 
 def _is_async(value: object) -> bool:
@@ -363,19 +375,19 @@ def _is_async(value: object) -> bool:
 
 def type_of(cls: type[Durable]) -> ActorType:
     """Return the registration of an actor class. Raises `ConfigError` if it has none."""
-    if (found := _types.get(cls)) is None:
+    if cls not in _types:
         raise ConfigError(
             f"{getattr(cls, '__name__', repr(cls))} is not registered with a service; decorate it with `@service.actor`"
         )
-    return found
+    return _types[cls]
 
 
 def dead_letter_names(function: Callable[..., Any]) -> set[str]:
     """Return the names that a method's dead letters can have, one for each registered class that has the method."""
-    found = ((kind.name, kind.by_function.get(function)) for kind in _types.values())
-    if not (names := {f"{actor}.{method.name}" for actor, method in found if method is not None}):
+    kinds = [kind for kind in _types.values() if function in kind.by_function]
+    if not kinds:
         raise ConfigError(f"{function!r} is neither a task nor a public async method of a registered actor")
-    return names
+    return {f"{kind.name}.{kind.by_function[function].name}" for kind in kinds}
 
 
 def _attribute_error(ref: object, name: str, kind: ActorType | None) -> AttributeError:
@@ -411,7 +423,8 @@ class ActorRef(Generic[A]):
     if not TYPE_CHECKING:  # A type checker would accept every attribute if it saw this method.
 
         def __getattr__(self, name):
-            raise _attribute_error(self, name, None if name.startswith("_") else self._type)
+            kind = None if name.startswith("_") else self._type
+            raise _attribute_error(self, name, kind)
 
     def options(
         self, *, timeout: Duration | None = None, idempotency_key: str | None = None, delay_s: Duration | None = None
@@ -437,7 +450,8 @@ class ActorRef(Generic[A]):
             raise ConfigError(f"timeout must be a positive number of seconds up to one year, not {timeout!r}")
         if idempotency_key is not None:
             check_key("idempotency key", idempotency_key)
-        if not 0 <= (delay_s := self._delay_s if delay_s is None else to_seconds(delay_s)) <= MAX_DELAY_S:
+        delay_s = self._delay_s if delay_s is None else to_seconds(delay_s)
+        if not 0 <= delay_s <= MAX_DELAY_S:
             raise ConfigError(f"delay_s must be from 0 to {MAX_DELAY_S:.0f} seconds, not {delay_s!r}")
         key = idempotency_key or self._idempotency_key
         return replace(self, _timeout=timeout or self._timeout, _idempotency_key=key, _delay_s=delay_s)
@@ -498,15 +512,17 @@ class ActorRef(Generic[A]):
             UsageError: The caller is itself a turn, and the method is not a query. This could cause a deadlock.
             FogError: Any error that `tell` raises.
         """
-        found = self._type.method(method)
-        message = self._message(found, args, kwargs, self._timeout)
+        target = self._type.method(method)
+        message = self._message(target, args, kwargs, self._timeout)
         if self._delay_s:
-            raise ConfigError(f"cannot ask {found.function.subject} with delay_s; use tell, or remove the delay")
+            raise ConfigError(f"cannot ask {target.function.subject} with delay_s; use tell, or remove the delay")
         client = self._type.client()
-        if found.is_query:
-            return await self._query(found, message, await client.read(message.address, None, self._timeout))
-        _check_may_wait(found)
-        return found.decode_reply(await client.send(message))
+        if target.is_query:
+            snapshot = await client.read(message.address, None, self._timeout)
+            return await self._query(target, message, snapshot)
+        _check_may_wait(target)
+        reply = await client.send(message)
+        return target.decode_reply(reply)
 
     async def wait_until(
         self,
@@ -536,30 +552,40 @@ class ActorRef(Generic[A]):
             UsageError: The caller is a turn.
             FogError: Any error that `ask` raises.
         """
-        found = self._type.method(method)
+        target = self._type.method(method)
         client = self._type.client()
         deadline = loop_time() + self._timeout
-        if not found.is_query:
-            raise ConfigError(f"wait_until requires a query; decorate {found.function.subject} with @fogactors.query")
-        _check_may_wait(found)
-        message = self._message(found, args, kwargs, self._timeout)
+        if not target.is_query:
+            raise ConfigError(f"wait_until requires a query; decorate {target.function.subject} with @fogactors.query")
+        _check_may_wait(target)
+        message = self._message(target, args, kwargs, self._timeout)
+
         snapshot = await client.read(message.address, None, self._timeout)
-        while not condition(value := await self._query(found, replace_fields(message, id=random_hex(12)), snapshot)):
-            known = snapshot.record
-            while snapshot.record == known:
-                if (rest_s := deadline - loop_time()) <= 0:
+        while True:
+            value = await self._query(target, replace_fields(message, id=random_hex(12)), snapshot)
+            if condition(value):
+                return value
+
+            last_record = snapshot.record
+            while snapshot.record == last_record:
+                rest_s = deadline - loop_time()
+                if rest_s <= 0:
                     raise AskTimeout(
-                        f"{found.function.subject} of actor {message.address} did not meet the condition within "
+                        f"{target.function.subject} of actor {message.address} did not meet the condition within "
                         f"{self._timeout:g} s; its last result was {value!r:.200}"
                     )
-                snapshot = await client.read(message.address, known, rest_s)
-        return value
+                snapshot = await client.read(message.address, last_record, rest_s)
 
     async def _query(self, method: Method, message: ActorMessage, snapshot: ActorSnapshot) -> Any:
-        if (loaded := load(self._type, snapshot)) is not None:
-            return await run_query(method, message, *loaded, snapshot)
+        loaded = load(self._type, snapshot)
+        if loaded is not None:
+            actor, record = loaded
+            return await run_query(method, message, actor, record, snapshot)
+
+        # This process cannot decode the state, so a worker must run the query.
         _check_may_wait(method)
-        return method.decode_reply(await self._type.client().send(message))
+        reply = await self._type.client().send(message)
+        return method.decode_reply(reply)
 
     def _message(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any], timeout: float) -> ActorMessage:
         return ActorMessage(
@@ -573,7 +599,8 @@ class ActorRef(Generic[A]):
 
 
 def _check_may_wait(method: Method) -> None:
-    if (turn := current_turn()) is not None:
+    turn = current_turn()
+    if turn is not None:
         raise UsageError(
             f"actor {turn.address} cannot ask {method.function.subject}, because actors that wait for each other can "
             "deadlock; use tell and have the other actor reply with another tell, or use ask with a @query method",
@@ -598,7 +625,8 @@ class BlockingActorRef(Generic[A]):
     if not TYPE_CHECKING:  # See `ActorRef.__getattr__`.
 
         def __getattr__(self, name):
-            raise _attribute_error(self, name, None if name.startswith("_") else self._ref._type)
+            kind = None if name.startswith("_") else self._ref._type
+            raise _attribute_error(self, name, kind)
 
     def tell(self, method: Callable[Concatenate[A, P], Awaitable[Any]], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Send a message, and block until it is stored. See `ActorRef.tell`.

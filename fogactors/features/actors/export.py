@@ -32,7 +32,8 @@ async def copy_actor(
     """Copy an actor, unless it has been copied before. Return `False` if it conflicts with the target's data."""
     timer_count = 0
     with suppress(IndexError, *BAD_VALUE):  # The record has no timers, or cannot be decoded.
-        timer_count = len(json.decode(json.decode(record, type=list[Raw])[2], type=dict[str, Raw]))
+        encoded_timers = json.decode(record, type=list[Raw])[2]
+        timer_count = len(json.decode(encoded_timers, type=dict[str, Raw]))
     digest = hashlib.sha256(msgpack.encode((record, bodies))).hexdigest()[:16]
     is_copied = await _COPY.run(
         target,
@@ -55,22 +56,27 @@ class ActorSource:
     """
 
     def __init__(self, source: Keyspace) -> None:
-        read = self._read = source.execute
-        self._timers = defaultdict[str, list[tuple[str, str]]](list)
+        read = source.execute
+        self._read = read
+
         addresses = {key.removeprefix(f"{PREFIX}box:".encode()) for key in read("KEYS", f"{PREFIX}box:*")}
         for key in read("KEYS", f"{PREFIX}state:*"):
             name = key.removeprefix(f"{PREFIX}state:".encode())
-            addresses.update(b"%b/%b" % (name, each) for each in source.database.collection("hash", key).fields)
+            addresses.update(b"%b/%b" % (name, field) for field in source.database.collection("hash", key).fields)
         self.addresses: list[bytes] = sorted(addresses)
-        for service in sorted({each.partition(b"/")[0].decode() for each in addresses}):
+
+        self._timers: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)
+        for service in sorted({address.partition(b"/")[0].decode() for address in addresses}):
             if read("PUBLISH", wake_channel(service), "{}"):  # The reply is the number of subscribed workers.
                 raise FogError(
                     f"cannot migrate while a worker is running the actors of service {service}; "
                     "stop `fogactors up`, and run `fogactors migrate` again"
                 )
-            words = [each.decode() for each in read("ZRANGE", f"{PREFIX}timers:{service}", 0, -1, "WITHSCORES")]
+            words = [word.decode() for word in read("ZRANGE", f"{PREFIX}timers:{service}", 0, -1, "WITHSCORES")]
             for name, due_ms in zip(words[::2], words[1::2], strict=True):
-                self._timers[name.partition("\n")[0]].append((name, f"{float(due_ms) + source.offset_s * 1000:.0f}"))
+                address = name.partition("\n")[0]
+                target_ms = float(due_ms) + source.offset_s * 1000
+                self._timers[address].append((name, f"{target_ms:.0f}"))
 
     async def copy(self, target: Transport, address: str) -> bool:
         """Copy one actor. See `copy_actor`."""

@@ -24,11 +24,13 @@ from fogactors.wire.work import actor_queue, work_topology
 BATCH_TYPE: Final = "actor_batch"
 """The AMQP `type` of an `ActorBatch`."""
 RETRY_S: Final = 0.2
+PREFETCH: Final = 16
 
 
 def batch_item(message: ActorMessage, body: bytes) -> tuple[str, str, str]:
     """Return a message in the form that `Batch.items` requires."""
-    return message.address, body.decode(), reply_id(message) if message.idempotency_key else ""
+    kept_reply_id = reply_id(message) if message.idempotency_key else ""
+    return message.address, body.decode(), kept_reply_id
 
 
 @dataclass(eq=False)
@@ -46,9 +48,10 @@ class FallbackQueue:
     async def has_backlog(self) -> bool:
         """Return whether any batches may still be on their way to the store."""
         try:
-            return (await self.bus.inspect(actor_queue(self.service))).ready > 0 or self.unposted > 0
+            queue = await self.bus.inspect(actor_queue(self.service))
         except BusError:
             return True
+        return queue.ready > 0 or self.unposted > 0
 
 
 class FallbackConsumer(ConsumerActor):
@@ -64,7 +67,7 @@ class FallbackConsumer(ConsumerActor):
         queue = actor_queue(self._service)
         await self.bus.declare(work_topology(queue.partition(".")[2], levels=True))
         self._queue.unposted = 0
-        await self.consume(queue, self._receive, prefetch=16)
+        await self.consume(queue, self._receive, prefetch=PREFETCH)
 
     def _receive(self, delivery: Delivery) -> None:
         self._queue.unposted += 1
@@ -91,7 +94,7 @@ class FallbackConsumer(ConsumerActor):
     def _read(self, body: bytes) -> Batch:
         batch = decode(body, ActorBatch)
         bodies = json.decode(batch.messages, type=list[Raw])
-        items = [batch_item(json.decode(each, type=ActorMessage), bytes(each)) for each in bodies]
+        items = [batch_item(json.decode(raw, type=ActorMessage), bytes(raw)) for raw in bodies]
         for address, _, _ in items:
             if not (address.startswith(f"{self._service}/") and address.count("/") >= 2 and address.isprintable()):
                 raise WireError(f"{address!r} is not the address of an actor of service {self._service}")

@@ -72,13 +72,15 @@ class Handoff:
             is_incompatible: Whether this worker's code is incompatible with the message or the actor's state. If true,
                 the worker ignores offers for the same message until it clears its record (see `FORGET_S`).
         """
-        self._tried[offer.address] = offer, math.inf if is_incompatible else min(offer.waited_s / 4, MAX_BACKOFF_S)
+        backoff_s = math.inf if is_incompatible else min(offer.waited_s / 4, MAX_BACKOFF_S)
+        self._tried[offer.address] = (offer, backoff_s)
         self._outgoing.append(offer)
 
     def take_notification(self) -> str:
         """Remove and encode the outgoing offers. Return an empty string if there are none."""
         if monotonic() >= self._forget_at or len(self._tried) > MAX_OFFERS:
-            self._tried, self._forget_at = {}, monotonic() + FORGET_S
+            self._tried = {}
+            self._forget_at = monotonic() + FORGET_S
         offers = self._outgoing
         self._outgoing = []
         return json.encode(ActorsReady(offers)).decode() if offers else ""

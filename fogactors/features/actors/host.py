@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import anyio
 from msgspec import Raw
@@ -65,6 +65,8 @@ SLOTS: Final = 256
 CLAIM_S: Final = 1.0
 """The time after which a claimed actor starts no more turns and is released, in seconds."""
 RENEW_S: Final = 1.0
+OVERDUE_S: Final = 1.5 * RENEW_S
+"""The time in seconds since the last step after which a thread renews the lease instead."""
 POLL_S: Final = 2.0
 """The interval between an idle worker's steps. It is shorter than a lease, so the worker notices each lease in time."""
 RETRY_S: Final = 0.2
@@ -110,6 +112,14 @@ class HostConfig:
     pardoned: list[str] = field(default_factory=list[str])
 
 
+class _ClaimLimits(NamedTuple):
+    """The fields of a `HostStep` that limit which actors it claims. By default, it claims none."""
+
+    slots: int = 0
+    suspect_slots: int = 0
+    is_isolated: bool = False
+
+
 class Host(Actor[Any]):
     """The local actor that runs one service's durable actors in a worker.
 
@@ -125,32 +135,46 @@ class Host(Actor[Any]):
     def __init__(self, config: HostConfig) -> None:
         self.config = config
         self.clock = ActorClock(config.now, lambda: config.store.clock.offset)
-        self.accepts_state = self.holds_timers = True
-        self._had_outage = asyncio.Event()
-        self._has_timer_memory = True
-        self._spare = self._overdraft = 0
-        self.is_store_full = self.is_interrupted = False
         self._types = {kind.path: kind for kind in config.types}
         self.handoff = Handoff(self._types)
+
+        # The lease.
         self._id = random_hex(8)
-        self._token = self._number = 0
+        self._token = 0
+        self._step_number = 0
         self._renewed_at = monotonic()
+
+        # The claimed actors.
         self._running: dict[asyncio.Task[None], Activation] = {}
-        self._free = {kind.path: kind.concurrency for kind in config.types}
+        self._free_slots = {kind.path: kind.concurrency for kind in config.types}
         """The number of free slots for each actor type. Outboxes do not occupy slots."""
         self._slots = SLOTS
         self._suspects: set[Activation] = set()
         self._isolation = config.budget.isolation
-        self._needs_isolation = self._was_excluded = False
+        self._needs_isolation = False
+        self._was_excluded = False
+
+        # The step that is in flight, and the next commit.
         self._pending: HostStep | None = None
+        self._step_started = asyncio.Event()
         self._reports: dict[str, TurnReport] = {}
         self._report_bytes = 0
-        self._step_started = asyncio.Event()
-        self._replies = defaultdict[str, dict[str, float]](dict)
+        self._replies: defaultdict[str, dict[str, float]] = defaultdict(dict)
         """The replies in the next commit, grouped by sender. Each reply maps to the timeout of its ask."""
         self._committed_replies: list[Replies] = []
-        self._wake = asyncio.Event()
         self._has_replies = asyncio.Event()
+
+        # The condition of the store, as of the last step.
+        self.accepts_state = True
+        self.is_store_full = False
+        self.holds_timers = True
+        self._has_timer_memory = True
+        self._spare_bytes = 0
+        self._overdraft_bytes = 0
+        self._had_outage = asyncio.Event()
+
+        self.is_interrupted = False
+        self._wake = asyncio.Event()
         self._stopped = threading.Event()
         self._warned_at: dict[str, float] = {}
         self._bug: BaseException | None = None
@@ -169,7 +193,9 @@ class Host(Actor[Any]):
     def report_for(self, address: str) -> TurnReport:
         """Return an actor's part of the next commit. It is only valid until the caller awaits."""
         self._wake.set()
-        return self._reports.get(address) or self._reports.setdefault(address, TurnReport(address))
+        if address not in self._reports:
+            self._reports[address] = TurnReport(address)
+        return self._reports[address]
 
     def reserve(self, size: int, depth: int) -> bool:
         """Reserve `size` bytes of the store's memory for a turn's messages. Return whether they were available.
@@ -178,9 +204,9 @@ class Host(Actor[Any]):
         may therefore also use half of the overdraft that was unavailable to the previous turn. This is a structured
         buffer pool, as in K. D. Günther, "Prevention of deadlocks in packet-switched data transport systems" (1981).
         """
-        if self.is_store_full or size > self._spare + self._overdraft * (1 - 0.5**depth):
+        if self.is_store_full or size > self._spare_bytes + self._overdraft_bytes * (1 - 0.5**depth):
             return False
-        self._spare -= size
+        self._spare_bytes -= size
         return True
 
     def add_bytes(self, size: int) -> None:
@@ -194,16 +220,17 @@ class Host(Actor[Any]):
             self.ctx.emit(ActorBlocked(address=address, error=error))
 
     def _may_warn(self, topic: str) -> bool:
-        if is_due := monotonic() - self._warned_at.get(topic, -math.inf) >= REPEAT_S:
-            self._warned_at[topic] = monotonic()
-        return is_due
+        if monotonic() - self._warned_at.get(topic, -math.inf) < REPEAT_S:
+            return False
+        self._warned_at[topic] = monotonic()
+        return True
 
     # -- the interface for `Isolation`
 
     @property
     def has_turns(self) -> bool:
         is_claiming = self._pending is not None and self._pending.slots > 0
-        return is_claiming or not all(each.is_outbox for each in self._running.values())
+        return is_claiming or not all(activation.is_outbox for activation in self._running.values())
 
     @property
     def has_suspects(self) -> bool:
@@ -224,12 +251,15 @@ class Host(Actor[Any]):
                 await self.ctx.wait_stop()
                 draining.deadline = loop_time() + self.config.timings.event_drain_s + RELEASE_S
                 self._wake.set()
-                await anyio.sleep(self.config.timings.event_drain_s if self._running else 0)
+                drain_s = self.config.timings.event_drain_s if self._running else 0
+                await anyio.sleep(drain_s)
                 self._interrupt()
 
             async with background(self._listen, self._notify, self._watch_loss, self._wait_for_backlog, watch_stop):
                 while not (self.is_interrupted or (self.ctx.stop_requested and not self._running)):
-                    await self._idle((await self._step()).wait_ms / 1000)
+                    wait_s = await self._step()
+                    await self._idle(wait_s)
+
                 draining.deadline = loop_time() + RELEASE_S
                 await self._step(is_last=True)
                 with suppress(StoreError):  # The other workers may not know about the timers that this one has set.
@@ -255,7 +285,8 @@ class Host(Actor[Any]):
 
     async def _idle(self, due_s: float) -> None:
         """Wait until a turn finishes, an actor becomes ready, a wakeup or timer is due, or the lease needs renewal."""
-        timeout_s = min(due_s, RENEW_S if self._token else self.config.timings.idle_s(POLL_S))
+        interval_s = RENEW_S if self._token else self.config.timings.idle_s(POLL_S)
+        timeout_s = min(due_s, interval_s)
         if self._isolation.owner is not None or self._was_excluded:
             timeout_s = min(timeout_s, RETRY_S)
         timer = asyncio.get_running_loop().call_later(timeout_s, self._wake.set)
@@ -269,87 +300,118 @@ class Host(Actor[Any]):
 
     # -- steps
 
-    async def _step(self, *, is_last: bool = False) -> Stepped:
-        config = self.config
-        is_open = not self.ctx.stop_requested
+    async def _step(self, *, is_last: bool = False) -> float:
+        """Commit the finished turns, and claim more actors. Return the seconds until a timer or a wakeup is due."""
         self._wake.clear()
+        step = self._next_step(is_last=is_last)
+        replies = self._take_replies()
+        self._pending = step
+
+        stepped = await self._until_stored(step, replies)
+
+        if replies and not self.config.store.transport.publishes_after_commit:
+            self._committed_replies += replies
+            self._has_replies.set()
+        self._apply(step, stepped)
+        self._emit(step.reports, stepped)
+        return stepped.wait_ms / 1000
+
+    def _next_step(self, *, is_last: bool) -> HostStep:
+        """Create a step from the reports that have been collected, and start collecting for the following one."""
+        config = self.config
         reports = list(self._reports.values())
         self._reports = {}
         self._report_bytes = 0
         self._step_started.set()
-        self._number, self._slots = self._number + 1, min(SLOTS, self._slots + 1)
-        replies = self._take_replies()
-        slots, suspect_slots, is_isolated = self._claim_limits() if is_open else (0, 0, False)
-        may_fire = self._has_timer_memory and not self.holds_timers
-        self._pending = step = HostStep(
+        self._step_number += 1
+        self._slots = min(SLOTS, self._slots + 1)
+
+        if self.ctx.stop_requested:
+            limits = _ClaimLimits()
+            outbox_slots = 0
+        else:
+            limits = self._claim_limits()
+            outbox_slots = SLOTS
+        timers_until = 0
+        if self._has_timer_memory and not self.holds_timers:
+            timers_until = self.clock.latest_ms() + round(SLOW_STEP_S * 1000)
+        former = [*config.former, self._id] if is_last else config.former
+
+        return HostStep(
             service=config.service,
             worker=self._id,
             token=self._token,
-            number=self._number,
+            number=self._step_number,
             reports=reports,
             types=list(self._types),
-            slots=slots,
-            suspect_slots=suspect_slots,
-            outbox_slots=SLOTS if is_open else 0,
-            class_slots=list(self._free.values()),
-            is_isolated=is_isolated,
-            timers_until=self.clock.latest_ms() + round(SLOW_STEP_S * 1000) if may_fire else 0,
-            former=[*config.former, self._id] if is_last else config.former,
+            slots=limits.slots,
+            suspect_slots=limits.suspect_slots,
+            outbox_slots=outbox_slots,
+            class_slots=list(self._free_slots.values()),
+            is_isolated=limits.is_isolated,
+            timers_until=timers_until,
+            former=former,
             pardoned=config.pardoned,
             offers=self.handoff.take_notification(),
             # Offered actors get at most half of the free slots. If the number is odd, round up in every other step.
-            wanted=self.handoff.take_wanted((slots + self._number % 2) // 2),
+            wanted=self.handoff.take_wanted((limits.slots + self._step_number % 2) // 2),
         )
-        stepped = await self._until_stored(step, replies)
-        if replies and not config.store.transport.publishes_after_commit:
-            self._committed_replies += replies
-            self._has_replies.set()
+
+    def _apply(self, step: HostStep, stepped: Stepped) -> None:
+        """Update the host with the outcome of a step, and activate the actors that it has claimed."""
+        config = self.config
         config.former = []
         config.pardoned = []
-        if reports:
+        if step.reports:
             self._loss.touch()
-        if self.handoff.requeue(step.wanted[stepped.checked :]) and slots > len(stepped.claims):
+        has_offers = self.handoff.requeue(step.wanted[stepped.checked :])
+        if has_offers and step.slots > len(stepped.claims):
             self._wake.set()
-        self._token, self._renewed_at = stepped.token, monotonic()
+        self._token = stepped.token
+        self._renewed_at = monotonic()
+
         if not stepped.fires_timers and self._may_warn("timers"):
             self.ctx.emit(ActorTimersDelayed(service=config.service, error="the store is full; run `fogactors status`"))
         self.accepts_state = stepped.accepts_state
         self.is_store_full = stepped.is_full
-        self._spare = stepped.spare - self._report_bytes
-        self._overdraft = stepped.overdraft
+        self._spare_bytes = stepped.spare - self._report_bytes
+        self._overdraft_bytes = stepped.overdraft
+
         for claim in stepped.claims:
             self._activate(claim)
-        self._pending, self._needs_isolation = None, stepped.needs_isolation and not self._runs_alone()
-        self._emit(reports, stepped)
-        return stepped
+        self._needs_isolation = stepped.needs_isolation and not self._runs_alone()
+        self._pending = None
 
-    def _claim_limits(self) -> tuple[int, int, bool]:
-        """Return the `slots`, `suspect_slots` and `is_isolated` of the next step."""
+    def _claim_limits(self) -> _ClaimLimits:
         isolation = self._isolation
         budget = self.config.budget
         if self._runs_alone():
-            return 0, 0, False
+            return _ClaimLimits()
+
         if not self._needs_isolation:
             self._end_isolation()
         elif isolation.owner in (None, self):
             budget.join_line(self, lambda: None)  # Executors start no tasks until the host leaves the line.
             if isolation.acquire(self, has_tasks=not budget.is_idle):
-                return 0, 1, True
+                return _ClaimLimits(suspect_slots=1, is_isolated=True)
+
         self._was_excluded = isolation.owner is not None
-        if self._was_excluded:
-            return 0 if isolation.is_pausing else self._slots, 0, False
-        return self._slots, SUSPECT_GROUP - len(self._suspects), False
+        if not self._was_excluded:
+            return _ClaimLimits(self._slots, suspect_slots=SUSPECT_GROUP - len(self._suspects))
+        if isolation.is_pausing:
+            return _ClaimLimits()
+        return _ClaimLimits(self._slots)
 
     def _runs_alone(self) -> bool:
-        return any(each.crashes == ALONE_CRASHES for each in self._suspects)
+        return any(suspect.crashes == ALONE_CRASHES for suspect in self._suspects)
 
     def _end_isolation(self) -> None:
         self._isolation.release(self)
         self.config.budget.leave_line(self)
 
     def _take_replies(self) -> list[Replies]:
-        id_ = f"{self._id}.{self._number}"
-        replies = list[Replies]()
+        id_ = f"{self._id}.{self._step_number}"
+        replies: list[Replies] = []
         while self._replies:
             sender, timeouts = self._replies.popitem()
             body = f'["{id_}",[{",".join(timeouts)}]]'
@@ -369,7 +431,9 @@ class Host(Actor[Any]):
                 stepped = await actors.step(step, replies, publishes=store.transport.publishes_after_commit)
             except LeaseLost:
                 if outage.is_active:  # Another worker has counted a crash, but only the connection was lost.
-                    held = {each.address for each in (*self._running.values(), *step.reports, *self._reports.values())}
+                    held = {activation.address for activation in self._running.values()}
+                    held.update(report.address for report in step.reports)
+                    held.update(self._reports)
                     self.config.pardoned = sorted(held)
                 raise
             except StoreError as error:
@@ -392,12 +456,12 @@ class Host(Actor[Any]):
                 return stepped
 
     def _emit(self, reports: list[TurnReport], stepped: Stepped) -> None:
-        turns = Counter[str]()
+        turns: Counter[str] = Counter()
         for report in reports:
             service, name, key = report.address.split("/", 2)
-            if not key.startswith(OUTBOX):
+            if report.done and not key.startswith(OUTBOX):
                 turns[f"{service}/{name}"] += report.done
-        if turns := +turns:
+        if turns:
             self.ctx.emit(TurnsCommitted(turns=turns))
         if stepped.gaps:
             text = f"messages did not arrive within {GAP_S} s, so later ones were delivered; was the queue purged?"
@@ -409,7 +473,8 @@ class Host(Actor[Any]):
         activation = Activation(self, self._types[f"{service}/{name}"], address, claim)
         if activation.crashes >= SUSPECT_CRASHES:
             self._suspects.add(activation)
-        self._free[activation.path] -= not activation.is_outbox
+        if not activation.is_outbox:
+            self._free_slots[activation.path] -= 1
         # Use a plain task, because user code expects asyncio's cancellation semantics.
         task = asyncio.create_task(self._run(activation, self._renewed_at + CLAIM_S), name=address)
         self._running[task] = activation
@@ -417,16 +482,23 @@ class Host(Actor[Any]):
     async def _run(self, activation: Activation, deadline: float) -> None:
         try:
             await activation.run(deadline)
-        except (Exception, asyncio.CancelledError) as error:
-            if not self.is_interrupted:  # The actor would otherwise stay claimed forever.
-                self._bug = error if isinstance(error, Exception) else RuntimeError("an activation was cancelled")
+        except Exception as error:
+            self._fail_host(error)
+        except asyncio.CancelledError:
+            self._fail_host(RuntimeError("an activation was cancelled"))
         finally:
             del self._running[cast("asyncio.Task[None]", asyncio.current_task())]
-            self._free[activation.path] += not activation.is_outbox
+            if not activation.is_outbox:
+                self._free_slots[activation.path] += 1
             self._suspects.discard(activation)
             if not activation.has_started:  # This worker claims more than it can run, while others may be idle.
                 self._slots = max(1, self._slots - 1)
             self._wake.set()
+
+    def _fail_host(self, error: Exception) -> None:
+        """Fail the host after an activation has failed, because the actor would otherwise stay claimed forever."""
+        if not self.is_interrupted:
+            self._bug = error
 
     # -- notifications and the lease
 
@@ -447,10 +519,15 @@ class Host(Actor[Any]):
             with anyio.move_on_after(BACKLOG_S):
                 while True:
                     self._had_outage.clear()
-                    has_backlog = await self.config.has_backlog()
-                    await anyio.sleep(RETRY_S if has_backlog else settle_s)
-                    if not (has_backlog or self._had_outage.is_set() or await self.config.has_backlog()):
+                    if await self.config.has_backlog():
+                        await anyio.sleep(RETRY_S)
+                        continue
+                    await anyio.sleep(settle_s)
+                    if self._had_outage.is_set():
+                        continue
+                    if not await self.config.has_backlog():
                         break
+
             self.holds_timers = False
             self._had_outage.clear()
             self._wake.set()
@@ -461,7 +538,8 @@ class Host(Actor[Any]):
         await self._loss.run(self._wake.set, lambda: False)
 
     async def _notify(self) -> None:
-        while await self._has_replies.wait():
+        while True:
+            await self._has_replies.wait()
             self._has_replies.clear()
             with suppress(StoreError):  # Callers also poll for their replies.
                 await self._send_replies()
@@ -470,8 +548,8 @@ class Host(Actor[Any]):
         """Publish committed replies. Some stores can still lose a commit in a crash just after its script finishes."""
         replies = self._committed_replies
         self._committed_replies = []
-        for each in replies:
-            await self.config.store.notify(each.channel, each.body)
+        for batch in replies:
+            await self.config.store.notify(batch.channel, batch.body)
 
     def _keep_lease(self) -> None:
         """Renew the lease while steps are overdue, so that a turn may block the event loop up to its time limit."""
@@ -479,7 +557,7 @@ class Host(Actor[Any]):
         transport = self.config.store.transport.blocking()
         try:
             while not self._stopped.wait(RENEW_S):
-                if self._token and 1.5 * RENEW_S < monotonic() - self._renewed_at < limit_s + RENEW_S:
+                if self._token and OVERDUE_S < monotonic() - self._renewed_at < limit_s + RENEW_S:
                     with suppress(StoreError):
                         renew_lease(transport, self._id)
         finally:

@@ -72,10 +72,10 @@ class ActorInspection(FeatureStore):
 
     async def ready(self, actor_type: str) -> list[str]:
         """Return the addresses of a type's ready actors and outboxes."""
-        found = list[bytes]()
+        addresses: list[bytes] = []
         for kind in ("ready", "suspects", "outboxes"):
-            found += await self.transport.command("list actors", "LRANGE", f"{PREFIX}{kind}:{actor_type}", 0, -1)
-        return [each.decode(errors="replace") for each in found]
+            addresses += await self.transport.command("list actors", "LRANGE", f"{PREFIX}{kind}:{actor_type}", 0, -1)
+        return [address.decode(errors="replace") for address in addresses]
 
     async def slowest(self, actor_type: str) -> tuple[str, float]:
         """Return the address of the sampled actor whose next message has waited longest, and the wait in seconds."""
@@ -96,18 +96,19 @@ class ActorInspection(FeatureStore):
 
     async def is_overdue(self, service: str, late_s: float) -> bool:
         """Return whether a timer or a wakeup is `late_s` seconds overdue while no worker holds the service's actors."""
-        return bool(
-            await _IS_OVERDUE.run(self.transport, "find overdue timers", service=service, late_s=late_s, durable=False)
+        reply = await _IS_OVERDUE.run(
+            self.transport, "find overdue timers", service=service, late_s=late_s, durable=False
         )
+        return bool(reply)
 
     async def read(self, address: str, limit: int) -> StoredActor:
         """Return an actor's data, with up to `limit` messages."""
-        return StoredActor(
-            *await _READ.run(self.transport, "read an actor", address=address, count=limit, durable=False)
-        )
+        fields = await _READ.run(self.transport, "read an actor", address=address, count=limit, durable=False)
+        return StoredActor(*fields)
 
     async def resume(self, address: str, expected: bytes, problem: bytes) -> bool:
         """Replace a paused actor's problem if it equals `expected`, and resume the actor. Return `True` on success."""
-        return bool(
-            await _RESUME.run(self.transport, "resume an actor", address=address, expected=expected, problem=problem)
+        reply = await _RESUME.run(
+            self.transport, "resume an actor", address=address, expected=expected, problem=problem
         )
+        return bool(reply)

@@ -51,12 +51,14 @@ def load(kind: ActorType, snapshot: ActorSnapshot) -> tuple[Durable, ActorRecord
     if not snapshot.record:
         return kind.cls(), ActorRecord(kind.version, Raw())
     with suppress(Exception):  # `upgrade` and validators may raise anything.
-        if (record := json.decode(snapshot.record, type=ActorRecord)).version > kind.version:
+        record = json.decode(snapshot.record, type=ActorRecord)
+        if record.version > kind.version:
             return None
         state = record.state
         if record.version < kind.version:
             upgraded = to_json(kind.cls.upgrade(record.version, from_json(state)))
             state = keep_unset(upgraded, bytes(state))
+
         # Workers are deployed first, and may have added fields. A query saves nothing, so it can ignore those fields.
         fields = json.decode(state, type=dict[str, Raw]).items()
         known = {name: value for name, value in fields if name in kind.cls.__struct_encode_fields__}
@@ -75,7 +77,8 @@ async def run_query(
     args, kwargs = method.arguments.decode(message.args)
     token = running.set(turn)
     try:
-        value = method.result.encode_result(await getattr(actor, method.name)(*args, **kwargs))
+        returned = await getattr(actor, method.name)(*args, **kwargs)
+        value = method.result.encode_result(returned)
     except Exception as error:
         info = error_info(error)
         raise RemoteError(info.type, info.message, traceback=info.traceback) from error
@@ -88,7 +91,8 @@ async def run_query(
 
 def check_read_only(method: Method, turn: Turn, actor: Durable, before: bytes) -> None:
     """Raise `UsageError` if a query had any effect. `before` is the encoded state from before the query ran."""
-    if turn.tells or turn.timers or turn.forgets or to_json(actor) != before:
+    has_effects = bool(turn.tells or turn.timers or turn.forgets)
+    if has_effects or to_json(actor) != before:
         raise UsageError(
             f"{method.function.subject} is a query, but it changed the actor or sent something, which was discarded; "
             "remove @query from the method"

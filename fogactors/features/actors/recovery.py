@@ -23,18 +23,17 @@ def release_actors(database: Database) -> None:
     for prefix in ("ready:", "outboxes:", "held:", "holders:", "fence:"):
         for key in _keys(database, PREFIX + prefix):
             database.delete(key)
+
     actors = PREFIX.encode()
     for box in _keys(database, f"{PREFIX}box:"):
         address = box.removeprefix(actors + b"box:")
         service = address.partition(b"/")[0]
         name = b"/".join(address.split(b"/")[:2])
         is_paused = b"paused " + address in database.collection("zset", actors + b"wakeups:" + service).fields
-        if not is_paused and address not in database.collection("list", actors + b"suspects:" + name).fields.values():
-            rpush(
-                database,
-                actors + (b"outboxes:" if is_outbox(address.decode(errors="replace")) else b"ready:") + name,
-                address,
-            )
+        if is_paused or address in database.collection("list", actors + b"suspects:" + name).fields.values():
+            continue
+        ready_list = b"outboxes:" if is_outbox(address.decode(errors="replace")) else b"ready:"
+        rpush(database, actors + ready_list + name, address)
 
 
 def damaged_classes(database: Database, loss: Loss) -> list[str]:

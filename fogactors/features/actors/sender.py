@@ -69,6 +69,8 @@ WATCH_S: Final = 30.0
 """The interval in seconds at which a client that is watching a state renews its request for change notifications."""
 POSITION_S: Final = 86_400
 """The lifetime of a closed sender's position, in seconds. The store must keep the sender's record for longer."""
+MAX_RECEIVED: Final = 1000
+"""The maximum number of received reply batches that one request deletes from the store. Any others expire."""
 
 _decode_reply: Final = json.Decoder(ActorReply).decode
 
@@ -90,6 +92,13 @@ class _Call(Struct, eq=False):
     def fail(self, error: FogError) -> None:
         if not self.outcome.done():
             self.outcome.set_exception(copy(error))
+
+
+class _StoreOutage(NamedTuple):
+    """The last error from the store, and the event loop time until which batches go directly to the broker."""
+
+    error: StoreUnavailable
+    until: float
 
 
 class _Position(NamedTuple):
@@ -128,30 +137,38 @@ class Sender:
         now: Callable[[], datetime] | None = None,
     ) -> None:
         self.location = location
-        self._clock = ActorClock(now or store.clock.now, lambda: store.clock.offset)
         self._service = service
         self._store = store
+        self._actors = ActorStore(store, idempotency_ttl_s)
         self._bus = bus
         self._timings = timings
+        self._clock = ActorClock(now or store.clock.now, lambda: store.clock.offset)
         self._has_own_clock = now is not None
-        self._actors = ActorStore(store, idempotency_ttl_s)
-        self._watchers: dict[str, set[asyncio.Event]] = {}
-        self._has_watched = asyncio.Event()
-        self._id = random_hex(8)
         self._loop = asyncio.get_running_loop()
-        self._number = self._after = 0
+
+        # Batches.
+        self._id = random_hex(8)
+        self._number = 0
+        self._after = 0
+        """The number of the last batch that may still be in the fallback queue, or 0 if there is none."""
         self._unsent: deque[_Call] = deque()
         self._has_unsent = asyncio.Event()
+        self._outage: _StoreOutage | None = None
+
+        # Replies.
+        self._waiting: dict[str, list[_Call]] = {}
         self._has_asked = asyncio.Event()
         self._poll_now = asyncio.Event()
-        self._outage: tuple[StoreUnavailable, float] | None = None
-        """The last error from the store, and the time until which batches go directly to the broker."""
-        self._waiting: dict[str, list[_Call]] = {}
         self._expiry = anyio.CancelScope()
         """The scope in which `_expire` waits for the earliest deadline."""
-        self._received: deque[str] = deque(maxlen=1000)
+        self._received: deque[str] = deque(maxlen=MAX_RECEIVED)
         """The IDs of the `Replies` that the next request deletes from the store."""
-        self._closed = StoreUnavailable(f"service {service} was disconnected; the message may still be handled")
+
+        # Queries.
+        self._watchers: dict[str, set[asyncio.Event]] = {}
+        self._has_watched = asyncio.Event()
+
+        self._closed_error = StoreUnavailable(f"service {service} was disconnected; the message may still be handled")
         self._is_closed = False
 
     @asynccontextmanager
@@ -164,16 +181,17 @@ class Sender:
                 yield self
             finally:
                 self._is_closed = True
-                self._settle(len(self._unsent), self._closed)
+                self._settle(len(self._unsent), self._closed_error)
                 for call in chain.from_iterable(self._waiting.values()):
-                    call.fail(self._closed)
+                    call.fail(self._closed_error)
                 self._wake_watchers()
 
     @asynccontextmanager
     async def _keeping_position(self) -> AsyncGenerator[None]:
         """Restore the previous sender's position, and save the new position after the last batch is numbered."""
         key = os.getpid(), self._service, self.location
-        if (last := _positions.pop(key, None)) and unix_time() - last.closed_at < POSITION_S:
+        last = _positions.pop(key, None)
+        if last is not None and unix_time() - last.closed_at < POSITION_S:
             self._id = last.id
             self._number = last.number
             self._after = last.after
@@ -187,7 +205,9 @@ class Sender:
         """Send a message, and return its reply if it has a timeout. See `ActorRef.ask` for the errors."""
         if not message.timeout_s:
             return await self._post(message).outcome
-        message.reply_to, key = self._id, reply_id(message)
+
+        message.reply_to = self._id
+        key = reply_id(message)
         call = self._post(message)
         calls = self._waiting.setdefault(key, [])
         calls.append(call)
@@ -195,25 +215,30 @@ class Sender:
         if call.deadline < self._expiry.deadline:
             self._expiry.deadline = call.deadline
         try:
-            if reply := await call.outcome:
+            reply = await call.outcome
+            if reply is not None:
                 return reply
         finally:
             calls.remove(call)
             if not calls:
                 del self._waiting[key]
+
         verb = "will" if call.is_stored else "may"
+        explanation = await self._explain(message.address)
         raise AskTimeout(
             f"actor {message.address} did not reply to {message.method} within {message.timeout_s:g} s, and the "
-            f"message {verb} still be handled; {await self._explain(message.address)}"
+            f"message {verb} still be handled; {explanation}"
         )
 
     def _post(self, message: ActorMessage) -> _Call:
         if self._is_closed:
-            raise copy(self._closed)
+            raise copy(self._closed_error)
         message.sent_ms = self._stamp()
         body = json.encode(message)
         check_size(f"the message {message.method} for actor {message.address}", len(body), MAX_MESSAGE_BYTES)
-        deadline = self._loop.time() + message.timeout_s if message.timeout_s else math.inf
+        deadline = math.inf
+        if message.timeout_s:
+            deadline = self._loop.time() + message.timeout_s
         call = _Call(batch_item(message, body), len(body), deadline, self._loop.create_future())
         self._unsent.append(call)
         self._has_unsent.set()
@@ -221,21 +246,31 @@ class Sender:
 
     def _stamp(self) -> int | None:
         """Return the send time. It is unknown until the store's clock is read, because the local one may be wrong."""
-        if not self._has_own_clock and (steady_s := self._store.clock.steady_now()) is not None:
-            return round(steady_s * 1000)
-        return self._clock.to_ms(self._clock.now()) if self._store.clock.is_shared else None
+        if not self._has_own_clock:
+            steady_s = self._store.clock.steady_now()
+            if steady_s is not None:
+                return round(steady_s * 1000)
+        if not self._store.clock.is_shared:
+            return None
+        return self._clock.to_ms(self._clock.now())
 
     async def _explain(self, address: str) -> str:
         with anyio.move_on_after(self._timings.store_timeout_s):
             try:
-                if problem := await self._actors.problem(address):
-                    found = json.decode(problem, type=ActorProblem)
-                    note = "; an ask that no worker accepts in time becomes a dead letter" * bool(found.unknown_s)
-                    return f"the actor is waiting: {found.error}{note}"
+                stored = await self._actors.problem(address)
+                if stored:
+                    problem = json.decode(stored, type=ActorProblem)
+                    text = f"the actor is waiting: {problem.error}"
+                    if problem.unknown_s:
+                        text += "; an ask that no worker accepts in time becomes a dead letter"
+                    return text
             except (StoreError, *BAD_VALUE) as error:
                 return str(error)
-            cause = f"it was queued in the broker ({self._outage[0]}); " if self._after and self._outage else ""
-            return f"{cause}check that a worker runs the actor, or run `fogactors actor show {address}`"
+
+            fix = f"check that a worker runs the actor, or run `fogactors actor show {address}`"
+            if self._after and self._outage is not None:
+                return f"it was queued in the broker ({self._outage.error}); {fix}"
+            return fix
         return "the store is not responding"
 
     # -- queries
@@ -251,14 +286,18 @@ class Sender:
         cause = "the store is not responding"
         watchers = self._watchers.setdefault(address, set())
         watchers.add(changed)
-        if (watch_s := None if known is None else 2 * WATCH_S) is not None:
+        watch_s = None
+        if known is not None:
+            watch_s = 2 * WATCH_S
             self._has_watched.set()
+
         try:
             with anyio.move_on_after(timeout_s):
                 while not self._is_closed:
                     changed.clear()
                     try:
-                        record = (await self._actors.record(address, watch_s)).decode(errors="replace")
+                        stored = await self._actors.record(address, watch_s)
+                        record = stored.decode(errors="replace")
                         wait_s = WATCH_S
                     except StoreUnavailable as error:
                         cause = str(error)
@@ -273,6 +312,7 @@ class Sender:
             watchers.remove(changed)
             if not watchers:
                 del self._watchers[address]
+
         if record is None:
             raise StoreUnavailable(f"could not read the state of actor {address} within {timeout_s:g} s: {cause}")
         return ActorSnapshot(record, self._clock.now(), self._store.clock.offset or 0.0)
@@ -288,8 +328,11 @@ class Sender:
         )
 
     def _wake_watchers(self, address: str | None = None) -> None:
-        for event in self._watchers.get(address, ()) if address else chain.from_iterable(self._watchers.values()):
-            event.set()
+        """Wake the watchers of one actor, or by default those of all actors."""
+        addresses = [address] if address else self._watchers
+        for watched in addresses:
+            for event in self._watchers.get(watched, ()):
+                event.set()
 
     # -- batches
 
@@ -298,21 +341,29 @@ class Sender:
             while self._after and not self._has_unsent.is_set():
                 await self._confirm_while_idle()
             await self._has_unsent.wait()
-            count = size = 0
-            for each in self._unsent:
-                count = count + 1
-                size = size + each.size
-                if count >= BATCH_MESSAGES or size >= BATCH_BYTES:
-                    break
+
+            calls = self._next_batch()
+            count = len(calls)  # `_post_batch` removes the rejected calls from the list.
             self._number += 1
             try:
-                await self._send_batch([self._unsent[index] for index in range(count)])
+                await self._send_batch(calls)
             except FogError as error:
                 self._settle(len(self._unsent), error)  # The other messages would only wait for the same error.
             else:
                 self._settle(count, None)
             if not self._unsent:
                 self._has_unsent.clear()
+
+    def _next_batch(self) -> list[_Call]:
+        """Return the unsent calls that fit in one batch, without removing them."""
+        calls: list[_Call] = []
+        size = 0
+        for call in self._unsent:
+            calls.append(call)
+            size += call.size
+            if len(calls) >= BATCH_MESSAGES or size >= BATCH_BYTES:
+                break
+        return calls
 
     async def _confirm_while_idle(self) -> None:
         """Post an empty batch. Otherwise, this sender's record may expire, and its next batch would appear early."""
@@ -321,7 +372,8 @@ class Sender:
             return
         self._number += 1
         with suppress(StoreError):
-            if (await self._actors.post(Batch(self._id, self._number, self._after, []))).status != "early":
+            posted = await self._actors.post(Batch(self._id, self._number, self._after, []))
+            if posted.status != "early":
                 self._after = 0
                 self._outage = None
 
@@ -336,27 +388,29 @@ class Sender:
 
     async def _send_batch(self, unsent: list[_Call]) -> None:
         """Return once the store or the broker has confirmed every message that was not rejected."""
-        if self._outage is None or loop_time() >= self._outage[1]:
+        if self._outage is None or loop_time() >= self._outage.until:
             try:
                 if await self._post_batch(unsent):
                     self._after = 0
                     self._outage = None
                     return
-                early = StoreUnavailable("earlier messages are still in the broker")
-                self._outage = self._outage[0] if self._outage else early, 0.0
+                if self._outage is None:
+                    self._outage = _StoreOutage(StoreUnavailable("earlier messages are still in the broker"), until=0.0)
             except StoreUnavailable as error:
                 if self._bus is None:
                     raise
-                self._outage = error, loop_time() + self._timings.retry_s
+                self._outage = _StoreOutage(error, until=loop_time() + self._timings.retry_s)
+
         try:
             await self._queue_batch(unsent)
         except BusError as error:
-            cause = self._outage[0]
+            cause = self._outage.error
             raise type(cause)(f"{cause}; the broker did not confirm the message either: {error}") from error
         self._after = self._number
 
     async def _queue_batch(self, unsent: list[_Call]) -> None:
-        messages = Raw(f"[{','.join(each.item[1] for each in unsent)}]".encode())
+        bodies = ",".join(call.item[1] for call in unsent)
+        messages = Raw(f"[{bodies}]".encode())
         batch = ActorBatch(sender=self._id, number=self._number, after=self._after, messages=messages)
         assert self._bus is not None  # noqa: S101
         await self._bus.publish(TASK_QUEUES, actor_queue(self._service), Message(encode(batch), type=BATCH_TYPE))
@@ -364,12 +418,13 @@ class Sender:
     async def _post_batch(self, unsent: list[_Call]) -> bool:
         """Store a batch, and reject the messages that do not fit. Return `False` if an earlier batch is missing."""
         while unsent:
-            batch = Batch(self._id, self._number, self._after, [each.item for each in unsent])
+            batch = Batch(self._id, self._number, self._after, [call.item for call in unsent])
             status, full = await self._actors.post(batch, self._take_received())
             if status == "duplicates":  # The reply to the original message may already be stored.
                 self._poll_now.set()
             if not full:
                 return status != "early"
+
             for call in unsent:
                 address, _, key = call.item
                 if address in full:
@@ -379,7 +434,7 @@ class Sender:
                 elif key in full:
                     text = "idempotency keys have reached their share of the store's memory"
                     call.fail(StoreFull(f"{text}, so the message to {address} was rejected; run `fogactors status`"))
-            unsent[:] = [each for each in unsent if each.item[0] not in full and each.item[2] not in full]
+            unsent[:] = [call for call in unsent if call.item[0] not in full and call.item[2] not in full]
         return True
 
     # -- replies
@@ -390,7 +445,9 @@ class Sender:
             self._deliver(reply)
 
     def _take_received(self) -> list[str]:
-        return [self._received.popleft() for _ in range(len(self._received))]
+        received = list(self._received)
+        self._received.clear()
+        return received
 
     def _deliver(self, reply: ActorReply) -> None:
         for call in self._waiting.get(reply.id, ()):
@@ -401,7 +458,8 @@ class Sender:
         while True:
             with self._expiry:
                 await anyio.sleep_forever()
-            self._expiry, now = anyio.CancelScope(), self._loop.time()
+            self._expiry = anyio.CancelScope()
+            now = self._loop.time()
             for call in chain.from_iterable(self._waiting.values()):
                 if call.deadline <= now:
                     call.finish()
@@ -425,12 +483,14 @@ class Sender:
             earlier = set(self._waiting)
             with anyio.move_on_after(self._timings.result_poll_s):
                 await self._poll_now.wait()
-            ids = [each for each in self._waiting if self._poll_now.is_set() or each in earlier]
-            is_due = bool(ids) or self._poll_now.is_set()
+            is_requested = self._poll_now.is_set()
             self._poll_now.clear()
-            if is_due:
+
+            ids = [id_ for id_ in self._waiting if is_requested or id_ in earlier]
+            if is_requested or ids:
+                keyed = [id_ for id_ in ids if "\n" in id_]  # See `reply_id`.
                 with suppress(StoreError, *BAD_VALUE):
-                    await self._read_replies([each for each in ids if "\n" in each])
+                    await self._read_replies(keyed)
 
     async def _read_replies(self, keyed: list[str]) -> None:
         """Deliver this sender's stored replies, and the replies that are kept for the given idempotency keys."""

@@ -32,7 +32,7 @@ Fencing tokens are described in Martin Kleppmann's "How to do distributed lockin
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import chain, starmap
+from itertools import chain
 from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct, json
@@ -362,7 +362,7 @@ class ActorStore(FeatureStore):
         status, *full = await _POST.run(
             self.transport, "send to actors", batch=batch, received=received, idempotency_ms=self._idempotency_ms
         )
-        return Posted(status.decode(), frozenset(each.decode() for each in full))
+        return Posted(status.decode(), frozenset(name.decode() for name in full))
 
     async def post_queued(self, service: str, batch: Batch, *, is_ordered: bool = False) -> None:
         """Append a batch that the broker has confirmed, even to full mailboxes, or keep it if it is early.
@@ -394,17 +394,22 @@ class ActorStore(FeatureStore):
         if reply is None:
             raise LeaseLost("the lease on this worker's actors has expired; their uncommitted turns will run again")
         token, claims, *numbers, flags = reply
-        return Stepped._make((token, list(starmap(ActorClaim, claims)), *numbers, *map(bool, flags)))
+        claimed = [ActorClaim(*fields) for fields in claims]
+        return Stepped._make((token, claimed, *numbers, *map(bool, flags)))
 
     async def record(self, address: str, watch_s: float | None = None) -> bytes:
         """Return an actor's record in the format of `ActorClaim`. Enable change notifications for `watch_s` seconds."""
-        return await _QUERY.run(self.transport, "query an actor", address=address, watch_ms=watch_s and ttl_ms(watch_s))
+        watch_ms = None if watch_s is None else ttl_ms(watch_s)
+        return await _QUERY.run(self.transport, "query an actor", address=address, watch_ms=watch_ms)
 
     async def keys(self, name: str, cursor: str = "", kind: str = "state") -> KeyPage:
         """Return a page of the fields of the hash `<kind>:<name>`. By default, these are a type's stored actor keys."""
         key = f"{PREFIX}{kind}:{name}"
         following, fields = await _SCAN.run(self.transport, "list actors", key=key, cursor=cursor or 0, durable=False)
-        return KeyPage(sorted(each.decode(errors="replace") for each in fields), str(int(following) or ""))
+        keys = sorted(field.decode(errors="replace") for field in fields)
+        if int(following) == 0:
+            return KeyPage(keys, cursor="")
+        return KeyPage(keys, cursor=str(int(following)))
 
     async def replies(self, sender: str, received: Sequence[str] = ()) -> list[bytes]:
         """Delete the `Replies` that a sender has `received`, and return the bodies of the remaining ones."""
@@ -414,7 +419,7 @@ class ActorStore(FeatureStore):
 
     async def kept_replies(self, ids: Sequence[str]) -> dict[str, bytes]:
         """Return the committed replies to messages that have an idempotency key, by ID. A reply may be `NOT_KEPT`."""
-        keys = [f"{PREFIX}reply:{each}" for each in ids]
+        keys = [f"{PREFIX}reply:{id_}" for id_ in ids]
         bodies = await self.transport.command("read actor replies", "MGET", *keys)
         return {id_: body for id_, body in zip(ids, bodies, strict=True) if body}
 

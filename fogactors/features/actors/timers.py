@@ -25,6 +25,9 @@ from fogactors.wire.messages import ActorMessage, Headers
 
 INTERNAL: Final = "$"
 """The name prefix of the timers for delayed messages and outcomes."""
+MIN_CHECK_MS: Final = 2000
+MAX_CHECK_MS: Final = 600_000
+"""The longest interval between polls for an outcome. Below this limit, it is half of the time since the submission."""
 
 
 class Awaited(Struct, array_like=True, frozen=True):
@@ -80,7 +83,8 @@ def next_tick(timer: ActorTimer, now_ms: int, *, was_skipped: bool) -> ActorTime
     """Return a timer that is set for its next tick, or `None` if it is not periodic. Missed ticks are dropped."""
     if not timer.period_ms:
         return None
-    due_ms = timer.tick_ms + ((now_ms - timer.tick_ms) // timer.period_ms + 1) * timer.period_ms
+    elapsed_periods = (now_ms - timer.tick_ms) // timer.period_ms
+    due_ms = timer.tick_ms + (elapsed_periods + 1) * timer.period_ms
     return replace(rescheduled(timer, due_ms), tick_ms=due_ms, attempts=0, was_skipped=was_skipped)
 
 
@@ -91,7 +95,9 @@ def rescheduled(timer: ActorTimer, due_ms: int) -> ActorTimer:
 
 def next_check(timer: ActorTimer, awaited: Awaited, now_ms: int) -> ActorTimer:
     """Return a timer that is set for the next poll for an outcome. Recording the result usually makes it due sooner."""
-    return replace(timer, awaited=awaited, due_ms=now_ms + min(max(2000, (now_ms - awaited.since_ms) // 2), 600_000))
+    age_ms = now_ms - awaited.since_ms
+    interval_ms = min(max(MIN_CHECK_MS, age_ms // 2), MAX_CHECK_MS)
+    return replace(timer, awaited=awaited, due_ms=now_ms + interval_ms)
 
 
 def overtaken(timers: Mapping[str, ActorTimer], sent_ms: int, later: Iterable[ActorMessage]) -> ActorTimer | None:
@@ -105,14 +111,19 @@ def overtaken(timers: Mapping[str, ActorTimer], sent_ms: int, later: Iterable[Ac
     due = [timer for timer in timers.values() if timer.due_ms < sent_ms and timer.awaited is None]
     if not due:
         return None
+
     following = list(later)
     # An outcome is due when its result is recorded. Only the timer's message has that time.
-    woken = {each.id: each.due_ms for each in following if each.due_ms is not None}
+    woken = {message.id: message.due_ms for message in following if message.due_ms is not None}
     for timer in timers.values():
         if timer.awaited is not None and timer.awaited.checked_ms < woken.get(timer.id, 0):
             due.append(replace(timer, due_ms=woken[timer.id]))
+
     first = min(due, key=lambda timer: timer.due_ms)
-    return first if all((each.sent_ms or 0) > first.due_ms for each in following if each.due_ms is None) else None
+    for message in following:
+        if message.due_ms is None and (message.sent_ms or 0) <= first.due_ms:
+            return None
+    return first
 
 
 class ActorClock:

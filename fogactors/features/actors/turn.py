@@ -7,7 +7,6 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
-from itertools import count
 from typing import Final
 
 from msgspec import Raw, Struct, json
@@ -104,17 +103,23 @@ class Turn(Struct):
         if name in self.timers:
             return self.timers[name]
         timer = self.stored_timers.get(name)
-        is_running = timer is not None and timer.series == self.message.id.partition(".")[0]
-        return next_tick(timer, self.clock.latest_ms(), was_skipped=False) if timer and is_running else timer
+        if timer is not None and timer.series == self.message.id.partition(".")[0]:  # This turn is the timer's run.
+            return next_tick(timer, self.clock.latest_ms(), was_skipped=False)
+        return timer
 
     def unused_ms(self, due_ms: int, name: str = "") -> int:
         """Return the first due time from `due_ms` that no timer except `name` has, so that timers keep their order."""
-        taken = {timer.due_ms for each, timer in (self.stored_timers | self.timers).items() if timer and each != name}
-        return next(each for each in count(due_ms) if each not in taken)
+        timers = self.stored_timers | self.timers
+        timers.pop(name, None)
+        taken = {timer.due_ms for timer in timers.values() if timer is not None}
+        while due_ms in taken:
+            due_ms += 1
+        return due_ms
 
     def tell(self, address: str, body: bytes) -> None:
         """Add a message for an actor."""
-        if (size := self.size + len(body)) > MAX_TURN_BYTES:
+        size = self.size + len(body)
+        if size > MAX_TURN_BYTES:
             raise MessageTooLarge(
                 f"the turn sends {size} bytes, over the limit of {MAX_TURN_BYTES}; spread the work over several turns"
             )
@@ -133,7 +138,8 @@ class Turn(Struct):
         service, name, key = self.address.split("/", 2)
         if message.holder is not None:  # The release of a hold must not overtake the hold.
             self.outboxes[message.holder] = destination
-        self.tell(f"{service}/{name}/{OUTBOX}{zlib.crc32(key.encode()) % OUTBOXES}{destination}", json.encode(message))
+        number = zlib.crc32(key.encode()) % OUTBOXES
+        self.tell(f"{service}/{name}/{OUTBOX}{number}{destination}", json.encode(message))
 
 
 running: Final[ContextVar[Turn | None]] = ContextVar("fogactors turn", default=None)
@@ -163,7 +169,9 @@ def outside_turn() -> Generator[None]:
 
 def reply_id(message: ActorMessage) -> str:
     """Return the ID under which a message's reply is stored. Messages with the same idempotency key share it."""
-    return f"{message.address}\n{message.idempotency_key}" if message.idempotency_key else message.id
+    if message.idempotency_key:
+        return f"{message.address}\n{message.idempotency_key}"
+    return message.id
 
 
 def check_key(what: str, key: object, reserved: str = "") -> None:
