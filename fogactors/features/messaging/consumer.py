@@ -67,7 +67,9 @@ class ConcurrentConsumer(ConsumerActor):
 
     def failure_of(self, error: BaseException) -> BaseException | None:
         """Return the error to report for a handler, or `None` if this actor cancelled the handler while stopping."""
-        return None if self._jobs.is_closed and isinstance(error, asyncio.CancelledError) else user_failure(error)
+        if self._jobs.is_closed and isinstance(error, asyncio.CancelledError):
+            return None
+        return user_failure(error)
 
     async def handle(self, message: Any) -> None:
         if isinstance(message, Exception):  # A job failed, which indicates a bug in fogactors.

@@ -55,9 +55,9 @@ class Event(Generic[T]):
 
     def to_dict(self) -> dict[str, Any]:
         """Return the attributes as a dictionary, with the timestamp in ISO 8601 format."""
-        return {each.name: getattr(self, each.name) for each in fields(self)} | {
-            "timestamp": self.timestamp.isoformat()
-        }
+        values = {attribute.name: getattr(self, attribute.name) for attribute in fields(self)}
+        values["timestamp"] = self.timestamp.isoformat()
+        return values
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> Event[Any]:
@@ -73,7 +73,7 @@ class Event(Generic[T]):
             TypeError: `event_type` or `data` is missing.
             ValueError: The timestamp is invalid.
         """
-        values = {each.name: data[each.name] for each in fields(Event) if each.name in data}
+        values = {attribute.name: data[attribute.name] for attribute in fields(Event) if attribute.name in data}
         if "timestamp" in values:
             values["timestamp"] = datetime.fromisoformat(values["timestamp"])
         return Event(**values)

@@ -71,6 +71,7 @@ This limit must be below the broker's consumer timeout of 1,800 seconds.
 """
 EXTRA_PREFETCH: Final = 9
 """The number of events to prefetch in addition to `concurrency`, so that handlers do not wait for the broker."""
+MAX_PREFETCH: Final = 10_000
 FORGET_S: Final = 20.0
 """The maximum time, in seconds, to wait for pending retries before a consumer group's queue is deleted."""
 
@@ -168,9 +169,11 @@ class EventBus(Connected, EventBusOptions):
             stack.push_async_callback(close_store, self._store)
             try:
                 await self._store.check(STORE_CHECK_S)
-            except StoreError as error:
-                if isinstance(error, StoreUnsupported):  # Other errors must not prevent publishing.
-                    raise
+            except StoreUnsupported:
+                raise
+            except StoreError:
+                pass  # Other errors must not prevent publishing.
+
         opened = Session.open(
             self.broker, self.source, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events
         )
@@ -196,11 +199,11 @@ class EventBus(Connected, EventBusOptions):
             with suppress(ActorError):  # If this fails, the actor is stopped when the session closes.
                 await self.session.stop(id_)
 
-        ending = self._subscriptions
+        subscriptions = self._subscriptions
         self._subscriptions = {}
         with anyio.CancelScope(shield=True):
             async with anyio.create_task_group() as drains:
-                for id_ in ending:
+                for id_ in subscriptions:
                     drains.start_soon(stop, id_)
 
     async def publish(
@@ -233,9 +236,8 @@ class EventBus(Connected, EventBusOptions):
             QueueFull: The broker rejected the event because a queue is full.
             MessageTooLarge: The message exceeds `max_body` or the broker's size limit.
         """
-        timeout = to_seconds(timeout)
+        timeout = self.publish_timeout_s if timeout is None else to_seconds(timeout)
         wire = create_event(self.source, event_type, data, event_id, correlation_id)
-        timeout = self.publish_timeout_s if timeout is None else timeout
         async with sending(wire, self.exchange):
             await self.session.attach(wire, "data", Holder(f"event {wire.event_id}", "event"))
             message = Message(encode(wire), type="event", correlation_id=wire.correlation_id)
@@ -291,9 +293,11 @@ class EventBus(Connected, EventBusOptions):
         if group is not None:
             check_group(group)
         prefetch = checked_prefetch(concurrency, prefetch, time_limit)
-        name = queue or (group_queue(group, pattern) if group is not None else "")
+
+        name = queue or ""
+        if not name and group is not None:
+            name = group_queue(group, pattern)
         id_ = name or f"{pattern} {next(self._numbers)}"
-        until = self.handled.setdefault(name, OrderedDict()) if name and self.handled is not None else None
         subscription = Subscription(
             bus=self,
             id=id_,
@@ -307,8 +311,9 @@ class EventBus(Connected, EventBusOptions):
             concurrency=concurrency,
             prefetch=prefetch,
             time_limit=time_limit,
-            seen=Deduplicator(f"@event:{name}", self.dedup_window_s, self._store if name else None, until=until),
+            seen=self._deduplicator(name),
         )
+
         try:
             await self.session.start(child(subscription), timeout=self.connect_timeout_s)
         except SpecError as error:
@@ -317,6 +322,16 @@ class EventBus(Connected, EventBusOptions):
             ) from error
         self._subscriptions[id_] = subscription
         return subscription
+
+    def _deduplicator(self, queue: str) -> Deduplicator:
+        """Create a subscription's record of handled events. Only a durable queue's record is shared."""
+        name = f"@event:{queue}"
+        if not queue:
+            return Deduplicator(name, self.dedup_window_s)
+        until = None
+        if self.handled is not None:
+            until = self.handled.setdefault(queue, OrderedDict())
+        return Deduplicator(name, self.dedup_window_s, self._store, until=until)
 
     async def unsubscribe(self, subscription: Subscription, *, forget: bool = False) -> None:
         """Stop a subscription, if it is still active. Running handlers have 10 seconds to finish.
@@ -374,9 +389,10 @@ def checked_prefetch(concurrency: int, prefetch: int | None, time_limit: float) 
         )
     if prefetch is None:
         prefetch = min(concurrency + EXTRA_PREFETCH, concurrency * int(MAX_HOLD_S // time_limit))
-    if not 1 <= concurrency <= prefetch <= 10_000:
+    if not 1 <= concurrency <= prefetch <= MAX_PREFETCH:
         raise ConfigError(
-            f"expected 1 <= concurrency <= prefetch <= 10,000, got concurrency {concurrency} and prefetch {prefetch}"
+            f"expected 1 <= concurrency <= prefetch <= {MAX_PREFETCH:,}, "
+            f"got concurrency {concurrency} and prefetch {prefetch}"
         )
     longest_s = time_limit * math.ceil(prefetch / concurrency)
     if longest_s > MAX_HOLD_S:

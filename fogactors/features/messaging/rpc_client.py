@@ -58,6 +58,8 @@ FIRST_CHECK_S: Final = 1.0
 """Seconds that a call waits for a reply before the client checks that the RPC server is still running."""
 CHECK_INTERVAL_S: Final = 5.0
 TICK_S: Final = 0.25
+MIN_TIMEOUT_S: Final = 0.001
+"""The timeout of a request whose deadline has already passed when it is sent."""
 
 T = TypeVar("T")
 
@@ -174,6 +176,7 @@ class RPCClient(Connected):
             args = Raw(to_json(request))
         except BAD_VALUE as error:
             raise WireError(f"call to {service}: the request is not JSON serializable: {reason(error)}") from error
+
         _ = self.session  # This raises `UsageError` if the client is not open.
         wire = RpcRequest(
             id=self.replies.new_id(),
@@ -190,10 +193,11 @@ class RPCClient(Connected):
             if may_need_payloads(args, self.session.max_body):
                 with _transferring(wire, deadline, "the request was not sent"):
                     await self.session.attach(wire, "args", Holder(f"call {wire.id}", ttl_s=timeout))
-                wire.timeout_s = max(deadline - loop_time(), 0.001)
-            return await self._value(wire, await self._ask(wire), deadline, returns)
+                wire.timeout_s = max(deadline - loop_time(), MIN_TIMEOUT_S)
+            delivery = await self._ask(wire)
+            return await self._read_reply(wire, delivery, deadline, returns)
 
-    async def _value(self, request: RpcRequest, delivery: Delivery, deadline: float, returns: type[T] | None) -> T:
+    async def _read_reply(self, request: RpcRequest, delivery: Delivery, deadline: float, returns: type[T] | None) -> T:
         """Return the value of a reply, and release the payloads of the call."""
         reply = decode(delivery.body, RpcReply, delivery.content_type)
         session = self.session
@@ -203,7 +207,7 @@ class RPCClient(Connected):
                 pins = await session.fetch(reply.value)
         if session.payloads is not None and (pins or has_references(request.args)):
             await session.payloads.release(f"call {request.id}")
-        return _value(request.service, reply, returns)
+        return _decode_reply(request.service, reply, returns)
 
     async def _ask(self, request: RpcRequest) -> Delivery:
         """Set a request's reply key and remaining timeout, then publish it and wait for the reply."""
@@ -216,13 +220,19 @@ class RPCClient(Connected):
         replies = self.replies
         if not self._is_ready(service):
             await self._prepare(service, deadline)
-        id = request.id  # noqa: A001
-        left = max(deadline - clock(), 0.001)
-        request.reply_to, request.created, request.timeout_s = replies.key, utc_now(), left
-        message = Message(encode(request), type="rpc_request", correlation_id=id, reply_to=replies.key, expiration=left)
+
+        left = max(deadline - clock(), MIN_TIMEOUT_S)
+        request.reply_to = replies.key
+        request.created = utc_now()
+        request.timeout_s = left
+        message = Message(
+            encode(request), type="rpc_request", correlation_id=request.id, reply_to=replies.key, expiration=left
+        )
+
         waiter = session.actors.new_waiter()
         bucket = timers.expire_at(deadline, waiter)
-        call = replies.pending[id] = Call(service, waiter, clock() + FIRST_CHECK_S)
+        call = Call(service, waiter, clock() + FIRST_CHECK_S)
+        replies.pending[request.id] = call
         try:
             try:
                 await session.publish(self.exchange, service, message, timeout=left)
@@ -239,7 +249,8 @@ class RPCClient(Connected):
             outcome = await call.waiter
         finally:
             timers.forget(bucket, waiter)
-            del replies.pending[id]
+            del replies.pending[request.id]
+
         if outcome is TIMED_OUT:
             raise CallTimeout(f"call to {service}: no reply within {timeout:g} s; the handler may have run")
         if isinstance(outcome, FogError):
@@ -264,7 +275,8 @@ class RPCClient(Connected):
                     except BusUnavailable:  # The broker may still be failing over.
                         await anyio.sleep(TICK_S)
                         continue
-                    if missing := await _missing(self.session, service):
+                    missing = await _missing(self.session, service)
+                    if missing:
                         raise _no_server_error(service, missing)
                     self._served[service] = self.replies.key
                 return
@@ -319,13 +331,14 @@ def _transferring(request: RpcRequest, deadline: float, state: str) -> Generator
         raise CallTimeout(f"call to {request.service}: the transfer of a large value or a file timed out; {state}")
 
 
-def _value(service: str, reply: RpcReply, returns: type[T] | None) -> T | Any:
+def _decode_reply(service: str, reply: RpcReply, returns: type[T] | None) -> T | Any:
     if reply.error is not None:
         code = "mismatch" if reply.error.code == "mismatch" else None
         raise RemoteError(reply.error.type, reply.error.message, traceback=reply.error.traceback, code=code)
     if reply.value is None:
         raise WireError(f"call to {service}: the reply has neither a value nor an error")
+    value_type = Any if returns is None else returns
     try:
-        return decode_value(reply.value, Any if returns is None else returns)
+        return decode_value(reply.value, value_type)
     except BAD_VALUE as error:
         raise WireError(f"call to {service}: the reply does not match the `returns` type: {reason(error)}") from error

@@ -23,7 +23,7 @@ import dataclasses
 import math
 import re
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
@@ -50,7 +50,7 @@ from fogactors.features.messaging.consumer import ConcurrentConsumer
 from fogactors.features.messaging.log_events import RequestDropped
 from fogactors.features.messaging.session import Connected, Session
 from fogactors.tasks.events import RequestFailed
-from fogactors.tasks.interception import intercept
+from fogactors.tasks.interception import Interceptor, intercept
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.local import private_directory
 from fogactors.tasks.payloads.references import has_references
@@ -81,6 +81,10 @@ These requests may have been waiting in the socket buffer during the stall.
 """
 MIN_REPLY_S: Final = 1.0
 """The minimum timeout for publishing a reply."""
+MAX_PREFETCH: Final = 65_535
+"""The largest prefetch count that AMQP allows."""
+DEADLINE_TOLERANCE_S: Final = 0.001
+"""The time in seconds by which a handler's time limit may expire before the caller's deadline."""
 
 _LATE: Final = ErrorInfo(type="TimeLimitExceeded", message="the caller's timeout expired")
 
@@ -158,8 +162,10 @@ class RPCServer(Connected, RPCServerOptions):
         convert_durations(self)
         check_service(self.service)
         self._prefetch = self.concurrency if self.prefetch is None else self.prefetch
-        if not 1 <= self.concurrency <= self._prefetch <= 65_535:
-            text = f"expected 1 <= concurrency <= prefetch <= 65535, got {self.concurrency} and {self._prefetch}"
+        if not 1 <= self.concurrency <= self._prefetch <= MAX_PREFETCH:
+            text = (
+                f"expected 1 <= concurrency <= prefetch <= {MAX_PREFETCH}, got {self.concurrency} and {self._prefetch}"
+            )
             raise ConfigError(f"{self.service}: {text}")
         if not 0 <= self.drain_s < math.inf:
             raise ConfigError(f"{self.service}: drain_s must be finite and at least 0, not {self.drain_s}")
@@ -289,34 +295,41 @@ class RequestHandler:
         self.is_async = function.is_async
         self.uses = function.pop_injected(Use)
         self._fn = fn
-        self._takes: Arguments | Decoder
+
+        self._decoder: Arguments | Decoder
         first = next(iter(function.parameters.values()), None)
-        if by_name or len(function.parameters) > 1 or (first and first.kind is first.KEYWORD_ONLY):
-            self._takes = Arguments(function)
+        is_keyword_only = first is not None and first.kind is first.KEYWORD_ONLY
+        if by_name or is_keyword_only or len(function.parameters) > 1:
+            self._decoder = Arguments(function)
         elif first is None or first.kind in (first.VAR_POSITIONAL, first.VAR_KEYWORD):
             raise function.definition_error("the handler must take one request parameter, or one parameter per field")
         else:
-            self._takes = Decoder(function, lambda: function.typed("request", function.hint(first.annotation)))
+            self._decoder = Decoder(function, lambda: function.typed("request", function.hint(first.annotation)))
+
+        def return_type() -> Any:
+            return function.typed("return value", function.hint(function.returns))
+
         # The server never decodes replies, so the return type need not be defined at run time.
         with suppress(NameError):
-            function.typed("return value", function.hint(function.returns))
+            return_type()
         # `RemoteFunction.call` decodes the reply as the annotated return type. Other callers specify their own reply
         # type.
-        self.result_codec = Decoder(
-            function, lambda: function.typed("return value", function.hint(function.returns)) if by_name else Any
-        )
+        if by_name:
+            self.result_codec = Decoder(function, return_type)
+        else:
+            self.result_codec = Decoder(function, lambda: Any)
 
     def ready(self) -> None:
         """Resolve the handler's parameter annotations. Raises `ConfigError` if they are invalid."""
-        self._takes.ready()
+        self._decoder.ready()
 
     def decode(self, args: Raw) -> Callable[[], Any]:
         """Bind the handler to a request's arguments. Raises `WireError` if they do not match its signature."""
         try:
-            if isinstance(self._takes, Decoder):
-                return partial(self._fn, decode_value(args, self._takes.ready(), self._takes.decode))
-            given, named = decode_arguments(self._takes, args)
-            return partial(self._fn, *given, **named)
+            if isinstance(self._decoder, Decoder):
+                return partial(self._fn, decode_value(args, self._decoder.ready(), self._decoder.decode))
+            positional, named = decode_arguments(self._decoder, args)
+            return partial(self._fn, *positional, **named)
         except BAD_VALUE as error:
             raise WireError(f"the request does not match {self.name}: {reason(error)}") from error
 
@@ -348,7 +361,9 @@ class _ServerActor(ConcurrentConsumer):
         self._prefetch = prefetch
         self._slots = anyio.Semaphore(server.concurrency, fast_acquire=True)
         self._last_tick = 0.0
-        self._stall = (0.0, 0.0)
+        self._stall_s = 0.0
+        """The duration of the last stall, which applies to the requests that arrive before `_delayed_until`."""
+        self._delayed_until = 0.0
 
     async def on_start(self) -> None:
         self._last_tick = self.ctx.now()
@@ -371,14 +386,18 @@ class _ServerActor(ConcurrentConsumer):
         while True:
             self._last_tick = self.ctx.now()
             await anyio.sleep(TICK_S)
-            if (stall_s := self.ctx.now() - self._last_tick) > STALL_S:
-                self._stall = (stall_s, self.ctx.now() + UNREAD_S)
+            stall_s = self.ctx.now() - self._last_tick
+            if stall_s > STALL_S:
+                self._stall_s = stall_s
+                self._delayed_until = self.ctx.now() + UNREAD_S
 
     def _unread_s(self, now: float) -> float:
-        if (stall_s := now - self._last_tick) > STALL_S:
+        stall_s = now - self._last_tick
+        if stall_s > STALL_S:
             return stall_s
-        stall_s, until = self._stall
-        return stall_s if now < until else 0.0
+        if now < self._delayed_until:
+            return self._stall_s
+        return 0.0
 
     # -- one request
 
@@ -426,14 +445,17 @@ class _ServerActor(ConcurrentConsumer):
             return True
         if received.unread_s >= request.timeout_s and not delivery.redelivered:
             return False  # Requeue the request. The broker will drop it if it has expired.
+
         deadline = received.at + request.timeout_s
         left = deadline - self.ctx.now()
         if left <= 0:
             self._dropped(request, "expired")
             return True
+
         try:
-            with anyio.fail_after(left) if has_references(request.args) else nullcontext():
-                _pins = has_references(request.args) and await self._session.fetch(request.args)
+            if has_references(request.args):
+                with anyio.fail_after(left):
+                    _pins = await self._session.fetch(request.args)  # This keeps the payloads until the method returns.
             call = handler.decode(request.args)
         except TimeoutError:
             self._dropped(request, "expired")
@@ -444,33 +466,48 @@ class _ServerActor(ConcurrentConsumer):
         except WireError as error:
             await self._reply(request, ErrorInfo(type=BAD_REQUEST, message=str(error), code="mismatch"), left)
             return True
+
         slot: ThreadSlot | None = None
         if not handler.is_async:
             with self.waiting(left) as waiting:  # A timed-out handler may still be occupying the thread.
                 slot = await self._threads.acquire(self.pool)
             if waiting.cancelled_caught:
-                if not self.is_stopping:
-                    self._dropped(request, "expired")
-                return not self.is_stopping
+                if self.is_stopping:
+                    return False
+                self._dropped(request, "expired")
+                return True
+
         join(request.correlation_id or request.id, request.id, request.traceparent)
-        interceptor = intercept(request, delivery.queue, mode="async" if handler.is_async else "thread")
+        mode = "async" if handler.is_async else "thread"
+        interceptor = intercept(request, delivery.queue, mode=mode)
         called = self.call_handler(call, handler.name, deadline - self.ctx.now(), interceptor, slot, handler.uses)
         outcome = await self._run(request, called, deadline)
-        if interceptor is not None and not isinstance(outcome, Raw):
-            await interceptor.report(outcome or _LATE, "failed" if outcome else "time_limit", is_final=True)
-        if outcome is None:
-            self._dropped(request, "late")
-        elif (rejected := await self._reply(request, outcome, deadline - self.ctx.now())) and interceptor is not None:
-            await interceptor.report(rejected, "failed", is_final=True)
+        await self._finish(request, outcome, interceptor, deadline)
         return True
+
+    async def _finish(
+        self, request: RpcRequest, outcome: Raw | ErrorInfo | None, interceptor: Interceptor | None, deadline: float
+    ) -> None:
+        """Send the outcome of `_run` to the caller, and report any failure to the middleware."""
+        if outcome is None:
+            if interceptor is not None:
+                await interceptor.report(_LATE, "time_limit", is_final=True)
+            self._dropped(request, "late")
+            return
+
+        if isinstance(outcome, ErrorInfo) and interceptor is not None:
+            await interceptor.report(outcome, "failed", is_final=True)
+        rejected = await self._reply(request, outcome, deadline - self.ctx.now())
+        if rejected is not None and interceptor is not None:
+            await interceptor.report(rejected, "failed", is_final=True)
 
     async def _run(self, request: RpcRequest, call: Awaitable[Any], deadline: float) -> Raw | ErrorInfo | None:
         """Return the handler's encoded result or its error, or `None` if it timed out."""
         try:
             value = await call
         except BaseException as error:
-            if isinstance(error, TimeLimitExceeded) and self.ctx.now() > deadline - 0.001:  # The caller has left.
-                return None
+            if isinstance(error, TimeLimitExceeded) and self.ctx.now() > deadline - DEADLINE_TOLERANCE_S:
+                return None  # The caller has timed out.
             failure = self.failure_of(error)
             if failure is None:
                 raise
@@ -518,17 +555,18 @@ class _ServerActor(ConcurrentConsumer):
         return None
 
     async def _send(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> None:
-        is_error = isinstance(outcome, ErrorInfo)
         reply = RpcReply(
             id=request.id,
-            value=None if is_error else outcome,
-            error=replace(outcome, traceback=None) if is_error else None,  # Hide tracebacks from untrusted callers.
             server=self._session.name,
             correlation_id=request.correlation_id,
             traceparent=request.traceparent,
         )
-        if not is_error:
+        if isinstance(outcome, ErrorInfo):
+            reply.error = replace(outcome, traceback=None)  # Hide tracebacks from untrusted callers.
+        else:
+            reply.value = outcome
             await self._session.attach(reply, "value", Holder(f"call {request.id}", "result", ttl_s=request.timeout_s))
+
         message = Message(encode(reply), type="rpc_reply", correlation_id=request.id, persistent=False)
         timeout = max(left, MIN_REPLY_S)
         # Publish without the `mandatory` flag, because the caller may already have disconnected.

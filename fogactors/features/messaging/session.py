@@ -66,6 +66,8 @@ ATTEMPT_TIMEOUT_S: Final = 5.0
 
 It prevents one unresponsive host from using up the overall connection timeout.
 """
+MIN_ATTEMPT_S: Final = 0.1
+"""The shortest timeout for a connection attempt, which applies when the overall timeout has nearly expired."""
 
 
 @dataclass(eq=False, repr=False)
@@ -158,11 +160,13 @@ class Session:
 
         :meta private:
         """
-        if may_need_payloads(raw := getattr(message, field), self.max_body):
-            if self.payloads is not None:
-                await self.payloads.attach(message, field, self.max_body, holder)
-            elif has_references(raw):
-                raise MessageTooLarge(NO_STORE)
+        raw = getattr(message, field)
+        if not may_need_payloads(raw, self.max_body):
+            return
+        if self.payloads is not None:
+            await self.payloads.attach(message, field, self.max_body, holder)
+        elif has_references(raw):
+            raise MessageTooLarge(NO_STORE)
 
     async def fetch(self, raw: Raw) -> object:
         """Download the payloads of a received value. See `Payloads.fetch`.
@@ -204,7 +208,9 @@ class Session:
         Raises:
             TopologyMismatch: An exchange is missing.
         """
-        if missing := await self.bus.check(Topology(exchanges=tuple(Exchange(name, "topic") for name in names))):
+        exchanges = tuple(Exchange(name, "topic") for name in names)
+        missing = await self.bus.check(Topology(exchanges=exchanges))
+        if missing:
             raise TopologyMismatch(f"{self.name}: {missing[0]}; run `fogactors topology apply`")
 
     async def ensure_queues(self, routes: TaskRoutes) -> None:
@@ -220,13 +226,17 @@ class Session:
             BusUnavailable: The broker did not reply.
         """
         fix = "declare it in actors.toml and run `fogactors topology apply`"
-        if (topology := routes.topology) is not None:
+        topology = routes.topology
+        if topology is not None:
             # Submitters lack permission to declare queues, because that permission would also give them read access.
             with suppress(AccessRefused):
                 await self.bus.declare(topology)
                 return
             fix = f"user {self.bus.user} lacks permission to create it; start a worker first"
-        if missing := await self.bus.check(Topology(queues=tuple(map(Queue, routes.queues)))):
+
+        queues = tuple(Queue(name) for name in routes.queues)
+        missing = await self.bus.check(Topology(queues=queues))
+        if missing:
             raise TopologyMismatch(f"{routes.name}: {'; '.join(missing)}; {fix}", code="no_queue")
 
     async def start(self, child: ChildSpec, *, timeout: float = 10.0) -> Ref[Any]:
@@ -308,7 +318,7 @@ class Session:
         """Stop a child after a cancelled `start` call. Otherwise, the child would keep running without an owner."""
         supervisors = self.actors.supervisors
         root = supervisors.get(self._root.path)
-        if root is None or all(each.spec is not spec for each in root.children.values()):
+        if root is None or all(child.spec is not spec for child in root.children.values()):
             return  # The supervisor either rejected the start request or will skip it because it was abandoned.
         starting = supervisors.get(f"{self._root.path}/{spec.id}")
         if starting is not None:
@@ -408,13 +418,16 @@ async def _connect(bus: Bus, timeout: float) -> None:
     attempt = 0
     deadline = loop_time() + timeout
     while True:
+        attempt_s = min(ATTEMPT_TIMEOUT_S, deadline - loop_time())
         try:
-            await bus.open(timeout=max(0.1, min(ATTEMPT_TIMEOUT_S, deadline - loop_time())))
+            await bus.open(timeout=max(MIN_ATTEMPT_S, attempt_s))
             return
         except AccessRefused:
             raise
         except BusUnavailable as error:
             if loop_time() >= deadline:
                 raise BusUnavailable(f"{error} (waited {timeout:g} s)") from error
-        await anyio.sleep(min(RECONNECT.delay(attempt, rng), max(0.0, deadline - loop_time())))
+
+        rest_s = max(0.0, deadline - loop_time())
+        await anyio.sleep(min(RECONNECT.delay(attempt, rng), rest_s))
         attempt += 1

@@ -137,9 +137,9 @@ class Deduplicator:
         self._store = store if window_s > 0 else None
         self._clock = clock
         self._max_ids = max_ids
-        self._me = random_hex(8)
-        self._until = OrderedDict[str, float]() if until is None else until
-        self._holder: dict[str, str] = {}
+        self._claimant = random_hex(8)
+        self._until: OrderedDict[str, float] = OrderedDict() if until is None else until
+        self._claim_owners: dict[str, str] = {}
         round_trip = store.round_trip if store else RoundTrip()
         self._breaker = CircuitBreaker(STORE_TIMEOUT_S, DEFAULT_TIMINGS.retry_s, round_trip=round_trip)
 
@@ -151,27 +151,29 @@ class Deduplicator:
         store = self._store
         if store is None:
             return False
-        claim = await self._breaker.try_call(lambda: store.claim(self._key(event_id), self._me, ttl_s=self._window_s))
+        claim = await self._breaker.try_call(
+            lambda: store.claim(self._key(event_id), self._claimant, ttl_s=self._window_s)
+        )
         if claim is None:
             return False
         if claim.confirmed:
             self._remember(event_id)
             return True
         # The claim may belong to a crashed process. Save the claim's owner, which `mark` needs to confirm the claim.
-        self._holder[event_id] = claim.task_id
+        self._claim_owners[event_id] = claim.task_id
         return False
 
     async def mark(self, event_id: str) -> None:
         """Record an event as handled."""
         self._remember(event_id)
         store = self._store
-        holder = self._holder.pop(event_id, None)
+        holder = self._claim_owners.pop(event_id, None)
         if store is not None and holder is not None:
             await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
     def leave(self, event_id: str) -> None:
         """Discard the local copy of the claim for an event that was not handled. The store keeps the claim."""
-        self._holder.pop(event_id, None)
+        self._claim_owners.pop(event_id, None)
 
     def _key(self, event_id: str) -> str:
         return f"{self._name} {event_id}"
@@ -184,7 +186,10 @@ class Deduplicator:
 
     def _forget(self) -> None:
         now = self._clock()
-        while self._until and (next(iter(self._until.values())) <= now or len(self._until) > self._max_ids):
+        while self._until:
+            earliest_expiry = next(iter(self._until.values()))
+            if earliest_expiry > now and len(self._until) <= self._max_ids:
+                return
             self._until.popitem(last=False)
 
 
@@ -274,7 +279,8 @@ class Subscription:
 
     def count_survived(self, delivery: Delivery) -> int:
         """Record a redelivery, and return how many earlier redeliveries of that message this process has survived."""
-        count = self._redelivered.get(key := hash(delivery.body), 0)
+        key = hash(delivery.body)
+        count = self._redelivered.get(key, 0)
         self._redelivered[key] = count + 1
         if len(self._redelivered) > MAX_REDELIVERED:
             self._redelivered.popitem(last=False)
@@ -345,18 +351,25 @@ class Subscriber(ConcurrentConsumer):
                 continue  # The subscriber would not be idle if the queue had messages.
             self._has_received = False
             with suppress(BusError):
-                if (ready := (await self.bus.inspect(self._queue)).ready) >= limit:
-                    spec.stats.full = total = spec.stats.full + 1
-                    if total & (total - 1) == 0:
-                        self.ctx.emit(EventGroupFull(at=utc_now(), queue=self._queue, ready=ready, total=total))
+                queue = await self.bus.inspect(self._queue)
+                if queue.ready >= limit:
+                    self._report_full(queue.ready)
+
+    def _report_full(self, ready: int) -> None:
+        stats = self._spec.stats
+        stats.full += 1
+        is_power_of_two = stats.full.bit_count() == 1
+        if is_power_of_two:
+            self.ctx.emit(EventGroupFull(at=utc_now(), queue=self._queue, ready=ready, total=stats.full))
 
     # -- one event
 
     async def _work(self, delivery: Delivery) -> None:
         start_by = self._start_deadline()
         failed = delivery.delivery_count or 0
+        survived = self._spec.count_survived(delivery) if failed else 0
         try:
-            if failed and 0 < self._spec.count_survived(delivery) < MAX_SURVIVED and failed >= RECYCLE_AFTER:
+            if failed >= RECYCLE_AFTER and 0 < survived < MAX_SURVIVED:
                 return await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])
             if failed < SUSPECT:
                 async with self._slots:
@@ -389,16 +402,19 @@ class Subscriber(ConcurrentConsumer):
         return None
 
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
-        while (other := self._in_progress.get(wire.event_id)) is not None:
+        while wire.event_id in self._in_progress:
             # Another copy of the event is being handled. Wait for it, because this copy is a duplicate if the other one
             # succeeds.
-            await other.wait()
-        done = self._in_progress[wire.event_id] = anyio.Event()
+            await self._in_progress[wire.event_id].wait()
+
+        done = anyio.Event()
+        self._in_progress[wire.event_id] = done
         try:
             if await self._spec.seen.handled(wire.event_id):
                 self._spec.stats.duplicates += 1
                 return await self._ack(delivery)
-            if (crashes := delivery.delivery_count or 0) >= CRASH_LIMIT and not self._has_dead_lettered:
+            crashes = delivery.delivery_count or 0
+            if crashes >= CRASH_LIMIT and not self._has_dead_lettered:
                 # Dead-letter only the first event that reaches the limit. The others may not have caused the crashes.
                 self._has_dead_lettered = True
                 error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
@@ -420,7 +436,10 @@ class Subscriber(ConcurrentConsumer):
     async def _run_handler(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         spec = self._spec
         try:
-            _pins = has_references(wire.data) and await self._options.session.fetch(wire.data)
+            if has_references(wire.data):
+                _pins = await self._options.session.fetch(
+                    wire.data
+                )  # This keeps the payloads until the method returns.
             event = spec.decode(wire)
         except PERMANENT as error:
             return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
@@ -428,6 +447,7 @@ class Subscriber(ConcurrentConsumer):
             return await self._postpone(delivery, wire, error, "failed", DOWNLOAD_RETRY_S)
         except WireError as error:
             return await self._republish_unknown(delivery, wire, str(error))
+
         slot: ThreadSlot | None = None
         if not spec.function.is_async:
             # A handler that timed out may still occupy the thread. Time spent waiting for the thread does not count
@@ -435,12 +455,11 @@ class Subscriber(ConcurrentConsumer):
             with self.waiting(start_by - loop_time()) as waiting:
                 slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
+                if self.is_stopping:
+                    return None
                 error = TimeLimitExceeded(f"no thread is free: earlier calls to {spec.function.name} have not returned")
-                return (
-                    None
-                    if self.is_stopping
-                    else await self._postpone(delivery, wire, error, "time_limit", RETRY_STEPS_S[0])
-                )
+                return await self._postpone(delivery, wire, error, "time_limit", RETRY_STEPS_S[0])
+
         join(event.correlation_id or event.event_id, event.event_id, wire.traceparent)
         interceptor = self._intercept(wire, is_started=True)
         try:
@@ -457,6 +476,7 @@ class Subscriber(ConcurrentConsumer):
                 return await self._failed(delivery, wire, failure, interceptor)
             finally:
                 del failure  # Break the reference cycle between the exception and this frame.
+
         self._spec.stats.handled += 1
         await self._spec.seen.mark(wire.event_id)
         return await self._ack(delivery)
@@ -472,9 +492,11 @@ class Subscriber(ConcurrentConsumer):
     async def _failed(
         self, delivery: Delivery, wire: EventMessage, error: BaseException, interceptor: Interceptor | None
     ) -> None:
-        if (wait_s := delay_after(error, self._spec.retry, wire.attempt, self.ctx.system.rng)) is None:
+        wait_s = delay_after(error, self._spec.retry, wire.attempt, self.ctx.system.rng)
+        if wait_s is None:
             reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "failed"
             return await self._fail_permanently(delivery, wire, reason, error_info(error), interceptor)
+
         if interceptor is not None:
             await interceptor.report(error_info(error), reason_of(type(error).__name__), is_final=False)
         if self._spec.queue:
@@ -493,10 +515,12 @@ class Subscriber(ConcurrentConsumer):
         if not self._spec.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))
             return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
-        if (now := self.ctx.now()) >= self._next_mismatch_report:
+
+        now = self.ctx.now()
+        if now >= self._next_mismatch_report:
             self._next_mismatch_report = now + MISMATCH_REPORT_S
-            about = self._event_fields(wire.event_id, wire.event_type, wire)
-            self.ctx.emit(MessageUnknown(**about, mismatch=mismatch, timeout_s=timeout_s))
+            fields = self._event_fields(wire.event_id, wire.event_type, wire)
+            self.ctx.emit(MessageUnknown(**fields, mismatch=mismatch, timeout_s=timeout_s))
         step = step_for(min(timeout_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
         return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
@@ -560,8 +584,11 @@ class Subscriber(ConcurrentConsumer):
         error: ErrorInfo,
         interceptor: Interceptor | None = None,
     ) -> None:
-        if interceptor := interceptor or self._intercept(wire, is_started=False):
+        if interceptor is None:
+            interceptor = self._intercept(wire, is_started=False)
+        if interceptor is not None:
             await interceptor.report(error, reason, is_final=True)
+
         dead_letter = DeadLetter(
             id=f"{wire.event_id}@{self._queue}",  # Each group gets a separate dead letter.
             reason=reason,
@@ -578,7 +605,8 @@ class Subscriber(ConcurrentConsumer):
             correlation_id=wire.correlation_id,
             traceparent=wire.traceparent,
         )
-        if self._spec.queue and (payloads := self._options.session.payloads) and has_references(wire.data):
+        payloads = self._options.session.payloads
+        if self._spec.queue and payloads is not None and has_references(wire.data):
             await payloads.renew(payloads.known(wire.data), Holder(dead_letter.id, "dead", ttl_s=0))
         await self._dead_letter(delivery, dead_letter, wire.event_id, wire.event_type)
 
@@ -589,13 +617,15 @@ class Subscriber(ConcurrentConsumer):
             self._spec.stats.dead_lettered += 1
         else:
             self._spec.stats.abandoned += 1
+
+        trace = dead_letter.error.traceback if dead_letter.error else None
         self.ctx.emit(
             MessageDeadLettered(
                 **self._event_fields(event_id, event_type, dead_letter),
                 reason=dead_letter.reason,
                 error=brief(dead_letter.error),
                 kept=kept,
-                traceback=dead_letter.error and dead_letter.error.traceback,
+                traceback=trace,
             )
         )
         await self._ack(delivery)
