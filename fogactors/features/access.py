@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import chain
 from typing import Final
 
 from fogactors.features.actors.inspection import INSPECTION_GRANTS
@@ -36,8 +35,12 @@ _READ_FORMAT: Final = "~fog:format +get"  # Every process checks the format of t
 
 def redis_selectors(role: AccessRole) -> list[str]:
     """Return a role's ACL selectors."""
-    added = (selectors for grants in REDIS_GRANTS for roles, selectors in grants.items() if role in roles)
-    return [*GRANTS[role].redis, *chain.from_iterable(added)]
+    selectors = list(GRANTS[role].redis)
+    for grants in REDIS_GRANTS:
+        for roles, added in grants.items():
+            if role in roles:
+                selectors += added
+    return selectors
 
 
 def redis_rules(user: User) -> str:

@@ -32,4 +32,7 @@ BACKLOGS: Final = [
 
 async def read_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
     """Return the backlogs of all limits. Raises `StoreError`."""
-    return tuple([each for read in BACKLOGS for each in await read(store)])
+    backlogs: list[LimitBacklog] = []
+    for read in BACKLOGS:
+        backlogs += await read(store)
+    return tuple(backlogs)

@@ -43,6 +43,7 @@ PREFETCH: Final = 64
 The value is low because a single record can be 1-2 MB.
 """
 SWEEP_TIMEOUT_S: Final = 10.0
+CLOSE_TIMEOUT_S: Final = 3.0
 
 T = TypeVar("T")
 
@@ -97,7 +98,8 @@ class _Lookahead:
             self.updates[key] = update
 
     def updates_for(self, records: list[DeadLetterEntry | DeadLetterUpdate]) -> list[DeadLetterUpdate]:
-        return [update for each in records if (update := self.updates.get((each.id, each.generation)))]
+        keys = [(record.id, record.generation) for record in records]
+        return [self.updates[key] for key in keys if key in self.updates]
 
 
 class CheckPosition(Struct, frozen=True):
@@ -133,12 +135,14 @@ class DLQIndexer(Actor[IndexerMessage]):
     def __init__(self, bus: Bus, store: Store, config: ExecutorConfig, dlq: DlqConfig, _: HistoryWriter | None) -> None:
         self._bus = bus
         self._store = store
+        self._index = DeadLetterIndex(store)
         self._timings = config.timings
         self._worker = config.worker
         self._dlq = dlq
         self._publish_s = config.publish_timeout_s
         self._result_ttl_s = config.result_ttl_s
         self._now = config.now
+
         self._consumer: Consumer | None = None
         self._waiting: deque[Delivery] = deque()
         self._position: int | None = None
@@ -161,7 +165,7 @@ class DLQIndexer(Actor[IndexerMessage]):
         await super().run()
 
     async def on_stop(self, exit: Exit) -> None:  # noqa: A002
-        with anyio.move_on_after(3.0, shield=True), suppress(BusError):
+        with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True), suppress(BusError):
             await self._close()
 
     async def handle(self, message: IndexerMessage) -> None:
@@ -178,8 +182,10 @@ class DLQIndexer(Actor[IndexerMessage]):
                 await self._check_position()
             case Sweep():
                 await self._sweep()
-            case RecordsArrived(is_lookahead):
-                await (self._read_ahead() if is_lookahead else self._work())
+            case RecordsArrived(is_lookahead=True):
+                await self._read_ahead()
+            case RecordsArrived():
+                await self._work()
             case StreamLost(waiting):  # The consumer may have been replaced in the meantime.
                 if waiting is self._waiting:
                     await self._close()
@@ -196,7 +202,7 @@ class DLQIndexer(Actor[IndexerMessage]):
 
     async def _check_position(self) -> None:
         """Compare the cached stream position with the one stored in the index. Raises `StoreError` or `BusError`."""
-        position = await self._call_store(DeadLetterIndex(self._store).position())
+        position = await self._call_store(self._index.position())
         if self._consumer is None:
             await self._open(position)
         elif self._waiting:
@@ -205,13 +211,16 @@ class DLQIndexer(Actor[IndexerMessage]):
             await self._work()
         elif self._is_behind(position):
             await self._reread(position)
-        elif (
-            self._unverified_since is not None
-            and self.ctx.now() - self._unverified_since >= self._timings.index_verify_s
-        ):
+        elif self._is_verification_overdue():
             await self._open(self._position, rewind=True)
         elif position is not None:
             self._position = position
+
+    def _is_verification_overdue(self) -> bool:
+        """Return whether the record at `_position` has failed to arrive, which means that the stream ends before it."""
+        if self._unverified_since is None:
+            return False
+        return self.ctx.now() - self._unverified_since >= self._timings.index_verify_s
 
     async def _work(self) -> None:
         """Apply the buffered records to the index.
@@ -225,13 +234,17 @@ class DLQIndexer(Actor[IndexerMessage]):
                 self._unverified_since = None
                 if is_recreated:
                     return await self._open(self._position, rewind=True)
-            known = -1 if self._rewound or self._position is None else self._position
-            fresh = [each for each in batch if stream_offset(each) > known]
-            if fresh and not await self._apply(fresh):
-                continue
-            for each in batch:
+
+            last_applied = -1 if self._rewound or self._position is None else self._position
+            fresh = [delivery for delivery in batch if stream_offset(delivery) > last_applied]
+            if fresh:
+                is_applied = await self._apply(fresh)
+                if not is_applied:
+                    continue
+
+            for delivery in batch:
                 self._waiting.popleft()
-                await each.ack()
+                await delivery.ack()
         return None
 
     async def _is_recreated(self, first: Delivery) -> bool:
@@ -239,7 +252,8 @@ class DLQIndexer(Actor[IndexerMessage]):
         offset = stream_offset(first)
         if offset != self._position:
             return self._position is not None and offset < self._position
-        return await self._call_store(DeadLetterIndex(self._store).checksum(offset)) not in ("", _checksum(first))
+        indexed_checksum = await self._call_store(self._index.checksum(offset))
+        return indexed_checksum not in ("", _checksum(first))
 
     async def _apply(self, fresh: list[Delivery]) -> bool:
         """Apply records to the index. Return false if the index was not at the expected stream position."""
@@ -249,13 +263,12 @@ class DLQIndexer(Actor[IndexerMessage]):
         upto = stream_offset(fresh[-1])
         checksum = _checksum(fresh[-1])
         try:
-            position = await self._call_store(
-                DeadLetterIndex(self._store).apply(self._position, records, upto, checksum)
-            )
+            position = await self._call_store(self._index.apply(self._position, records, upto, checksum))
         except StoreFull:
             if self._lookahead is None:
                 await self._open_lookahead(stream_offset(fresh[0]))
             raise
+
         if position is not None and self._lookahead is not None and position >= self._lookahead.offset:
             await self._close_lookahead(self._lookahead)
         if position == upto:
@@ -282,10 +295,10 @@ class DLQIndexer(Actor[IndexerMessage]):
             return entry_of(decode(delivery.body, DeadLetter, delivery.content_type), offset)
         except Exception as error:
             self._skipped += 1
-            at = self._now()
-            text = str(error)
             self.ctx.emit(
-                DeadLetterRecordSkipped(at=at, worker=self._worker, offset=offset, error=text, total=self._skipped)
+                DeadLetterRecordSkipped(
+                    at=self._now(), worker=self._worker, offset=offset, error=str(error), total=self._skipped
+                )
             )
             return None
 
@@ -312,14 +325,18 @@ class DLQIndexer(Actor[IndexerMessage]):
         self._waiting = waiting
         self._position = position
         self._rewound = rewind
-        from_start = rewind or position is None
-        self._unverified_since = None if from_start else self.ctx.now()
+        if rewind or position is None:
+            offset = "first"
+            self._unverified_since = None
+        else:
+            offset = position
+            self._unverified_since = self.ctx.now()
         self._consumer = await self._bus.consume(
             DLQ_STREAM,
             take,
             prefetch=PREFETCH,
             on_lost=lambda _: self._post(StreamLost(waiting)),
-            offset="first" if from_start else position,
+            offset=offset,
         )
 
     async def _close(self) -> None:
@@ -334,7 +351,8 @@ class DLQIndexer(Actor[IndexerMessage]):
     # -- reading ahead
 
     async def _open_lookahead(self, offset: int) -> None:
-        lookahead = self._lookahead = _Lookahead(offset)
+        lookahead = _Lookahead(offset)
+        self._lookahead = lookahead
 
         def take(delivery: Delivery) -> None:
             lookahead.waiting.append(delivery)
@@ -354,7 +372,8 @@ class DLQIndexer(Actor[IndexerMessage]):
 
         Raises `BusError` or `StoreError`. After a `StoreError`, the remaining records stay in the buffer.
         """
-        if (lookahead := self._lookahead) is None:
+        lookahead = self._lookahead
+        if lookahead is None:
             return
         # Limit the work per message, so that a long stream does not delay the other messages.
         for delivery in list(lookahead.waiting):
@@ -362,8 +381,9 @@ class DLQIndexer(Actor[IndexerMessage]):
                 with suppress(WireError):  # `_read` reports the record later.
                     update = decode(delivery.body, DeadLetterUpdate, delivery.content_type)
                     lookahead.remember(update)
-                    if await self._call_store(DeadLetterIndex(self._store).get(update.id)) is not None:
-                        await self._call_store(DeadLetterIndex(self._store).mark(update))
+                    entry = await self._call_store(self._index.get(update.id))
+                    if entry is not None:
+                        await self._call_store(self._index.mark(update))
             lookahead.offset = stream_offset(lookahead.waiting.popleft())
             await delivery.ack()
         if lookahead.waiting:
@@ -384,20 +404,21 @@ class DLQIndexer(Actor[IndexerMessage]):
         Any that cannot be removed in time are left for the next sweep. Raises `StoreError`.
         """
         now = self._now()
-        index = DeadLetterIndex(self._store)
-        if (epochs := self._store.clock.epochs) is not None:  # Time that the clock has skipped is not retention time.
+        epochs = self._store.clock.epochs
+        if epochs is not None:  # Time that the clock has skipped is not retention time.
             now -= timedelta(seconds=epochs.skipped_since(now.timestamp() - epochs.offset - self._dlq.retention_s))
-        await self._call_store(index.sweep(now - timedelta(seconds=self._dlq.retention_s)))
+        await self._call_store(self._index.sweep(now - timedelta(seconds=self._dlq.retention_s)))
+
         if not any(policy.retention_s for policy in self._dlq.policies.values()):
             return
         with anyio.move_on_after(SWEEP_TIMEOUT_S), suppress(BusError):
-            updates = [
-                DeadLetterUpdate(id=entry.id, generation=entry.generation, state="purged", at=now, by=self._worker)
-                async for batch in index.scan()
-                for entry in batch
-                if self._dlq.policy(entry.reason).purges(entry, now)
-            ]
-            for update in updates:
+            expired: list[DeadLetterEntry] = []
+            async for batch in self._index.scan():
+                expired += [entry for entry in batch if self._dlq.policy(entry.reason).purges(entry, now)]
+            for entry in expired:
+                update = DeadLetterUpdate(
+                    id=entry.id, generation=entry.generation, state="purged", at=now, by=self._worker
+                )
                 await publish_update(self._bus, update, timeout=self._publish_s)
                 await self._call_store(mark_purged(self._store, update, self._result_ttl_s))
 

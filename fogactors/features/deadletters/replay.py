@@ -59,12 +59,20 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
     if not dead_letter.body:
         raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: it has no body")
     task = try_decode_task(dead_letter)
-    origin = dead_letter.origin or (task.origin if task is not None else None)
+    origin = dead_letter.origin
+    if not origin and task is not None:
+        origin = task.origin
     if not origin:
         raise FogError(f"dead letter {dead_letter.id!r} cannot be replayed: its original queue is not known")
+
+    rest_s = 0.0
+    if not_before is not None and now is not None:
+        rest_s = (not_before - now).total_seconds()
+
     body = dead_letter.body
-    rest_s = (not_before - now).total_seconds() if not_before is not None and now is not None else 0.0
+    message_type = ""
     if task is not None:
+        message_type = _TASK
         changes: dict[str, Any] = {
             "generation": dead_letter.generation + 1,
             "attempt": 1,
@@ -77,9 +85,10 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
             "wait_s": rest_s or None,
         }
         body = amend(body, changes, dead_letter.content_type)
+
     message = Message(
         body,
-        type=_TASK if task is not None else "",
+        type=message_type,
         content_type=dead_letter.content_type,
         correlation_id=dead_letter.correlation_id,
     )
@@ -91,7 +100,8 @@ def replay_of(dead_letter: DeadLetter, *, not_before: datetime | None = None, no
 def delayed(message: Message, task: TaskMessage | None, queue: str, delay_s: float) -> Replay:
     """Address a message to the delay queue that forwards it to `queue` after at most about `delay_s` seconds."""
     # Only tasks in user-defined queues have a priority level, and each of those queues has a dedicated delay queue.
-    key = work_delay_queue(queue) if task is not None and task.level is not None else due_queue(queue)
+    has_level = task is not None and task.level is not None
+    key = work_delay_queue(queue) if has_level else due_queue(queue)
     return Replay(retry_exchange(step_for(delay_s, RETRY_STEPS_S)), key, message)
 
 

@@ -118,8 +118,8 @@ class DeadLetterIndex(FeatureStore):
     async def checksum(self, offset: int) -> str:
         """Return the checksum of the last applied record, or an empty string if that record is not at `offset`."""
         last = await self._run("read the last indexed record", _LAST) or b""
-        at, _, checksum = last.decode(errors="replace").partition(" ")
-        return checksum if at == str(offset) else ""
+        last_offset, _, checksum = last.decode(errors="replace").partition(" ")
+        return checksum if last_offset == str(offset) else ""
 
     async def apply(
         self, after: int | None, records: Sequence[DeadLetterEntry | DeadLetterUpdate], upto: int, checksum: str = ""
@@ -157,7 +157,8 @@ class DeadLetterIndex(FeatureStore):
 
     async def get(self, id: str) -> DeadLetterEntry | None:  # noqa: A002
         """Return the index entry for a dead letter, or `None` if there is none."""
-        return _decode_entry(*await self._run("read a dead letter", _GET, id=id))
+        body, offset, update_body = await self._run("read a dead letter", _GET, id=id)
+        return _decode_entry(body, offset, update_body)
 
     async def scan(self, batch: int = BATCH) -> AsyncGenerator[list[DeadLetterEntry]]:
         """Yield all entries in offset order, `batch` at a time. Concurrent updates may or may not be included."""
@@ -166,22 +167,22 @@ class DeadLetterIndex(FeatureStore):
         # `seen` filters out the resulting duplicates.
         offset = b"-inf"
         skip = 0
-        seen = set[bytes]()
+        seen: set[bytes] = set()
         page = min(batch, LARGEST_PAGE)
         while True:
             ranked, entries, updates = await self._run("read dead letters", _PAGE, offset=offset, skip=skip, count=page)
             ids = ranked[::2]
             offsets = ranked[1::2]
-            found = [
-                _decode_entry(entry, at, update)
-                for id, entry, at, update in zip(ids, entries, offsets, updates, strict=True)  # noqa: A001
+            unseen = [
+                _decode_entry(entry, entry_offset, update)
+                for id, entry, entry_offset, update in zip(ids, entries, offsets, updates, strict=True)  # noqa: A001
                 if id not in seen
             ]
             seen.update(ids)
-            if found:
+            if unseen:
                 offset = offsets[-1]
                 skip = 0
-                yield [entry for entry in found if entry is not None]
+                yield [entry for entry in unseen if entry is not None]
             elif len(ids) < page:
                 return
             else:
@@ -219,11 +220,14 @@ def _decode_entry(body: bytes | None, offset: bytes | None, update_body: bytes |
         entry.offset = int(float(offset))
     except (WireError, ValueError, OverflowError):
         return None
+
+    if update_body is None:
+        return entry
     try:
-        update = decode(update_body, DeadLetterUpdate) if update_body is not None else None
+        update = decode(update_body, DeadLetterUpdate)
     except WireError:
         return entry
-    if update is not None and update.generation == entry.generation:
+    if update.generation == entry.generation:
         entry.state = update.state
         entry.since = update.at
         entry.by = update.by

@@ -34,8 +34,10 @@ async def mark_purged(store: Store, update: DeadLetterUpdate, result_ttl_s: floa
     """Remove a dead letter from the index, and expire the steps that were kept for its replay. Raises `StoreError`."""
     entry = await DeadLetterIndex(store).get(update.id)
     await DeadLetterIndex(store).mark(update)
+    if entry is None or not entry.task_id:
+        return
     # A task that has been replayed may be running, in which case it still needs its steps.
-    if entry is not None and entry.task_id and (entry.state, entry.generation) == ("parked", update.generation):
+    if entry.state == "parked" and entry.generation == update.generation:
         await StepStore(store).expire(entry.task_id, result_ttl_s)
 
 

@@ -59,9 +59,10 @@ class StepHooks(ExecutorHooks):
         self._store = executor.store
         self._ttl_s = executor.config.step_ttl_s
         self._loop = asyncio.get_running_loop()
-        self._pins = defaultdict[str, list[object]](list)
+
+        self._pins: defaultdict[str, list[object]] = defaultdict(list)
         """The pins of the payloads that each task's steps have returned."""
-        self._users: set[str] = set()
+        self._tasks_with_steps: set[str] = set()
         """The IDs of the tasks that have run steps and are not yet settled."""
         self._is_writable = True
         self._writes: set[asyncio.Task[str]] = set()
@@ -82,8 +83,9 @@ class StepHooks(ExecutorHooks):
 
     def forget(self, held: HeldTask) -> None:
         self._pins.pop(held.task.id, None)
-        if has_steps := held.task.id in self._users:
-            self._users.remove(held.task.id)
+        has_steps = held.task.id in self._tasks_with_steps
+        self._tasks_with_steps.discard(held.task.id)
+
         if held.result is not None:
             must_expire = has_steps
         else:  # A cancelled task may have run steps in an earlier attempt.
@@ -93,11 +95,14 @@ class StepHooks(ExecutorHooks):
             self._executor.jobs.start(self._expire(held.task.id))
 
     async def get(self, task_id: str, name: str) -> str | None:
-        self._users.add(task_id)
-        if upload := self._uploads.get((task_id, name)):  # An earlier attempt has run the step.
+        self._tasks_with_steps.add(task_id)
+        upload = self._uploads.get((task_id, name))
+        if upload is not None:  # An earlier attempt has run the step.
             return await self._wait_for_upload(task_id, name, upload)
         value = await _with_retry(name, self._timings, partial(self._get, task_id, name))
-        return value and await self._fetched(task_id, name, value)
+        if not value:
+            return value
+        return await self._fetched(task_id, name, value)
 
     async def put(self, task_id: str, name: str, value: str) -> str:
         """Store a step's result. The step has had its effects, so the write continues if the caller is cancelled."""
@@ -117,7 +122,10 @@ class StepHooks(ExecutorHooks):
         if not upload.done():
             rest_s = self._deadlines.get(task_id, 0.0) - loop_time() - REQUEUE_MARGIN_S
             wait = partial(asyncio.wait, [upload], timeout=max(0.0, rest_s))
-            await (slot.waiting(wait) if len(self._uploads) <= MAX_WAITING_UPLOADS else wait())
+            if len(self._uploads) <= MAX_WAITING_UPLOADS:
+                await slot.waiting(wait)
+            else:
+                await wait()
         if not upload.done():
             raise StepStoreUnavailable(f"step {name!r} ran, and its result is still being uploaded")
         return upload.result()
@@ -127,7 +135,8 @@ class StepHooks(ExecutorHooks):
         task_ids = _TASK_ID.findall(value)
         holder = Holder(f"steps {task_id}", "result", [steps_key(task_id)], ttl_s=2 * self._timings.step_wait_s)
         try:
-            value = bytes(await self._executor.payloads.put(Raw(value), config.result_inline_bytes, holder)).decode()
+            raw = await self._executor.payloads.put(Raw(value), config.result_inline_bytes, holder)
+            value = bytes(raw).decode()
         except StoreUnreachable as error:
             raise StepStoreUnavailable(f"step {name!r}: {error}") from error
         except (StoreError, *PERMANENT) as error:
@@ -137,12 +146,13 @@ class StepHooks(ExecutorHooks):
 
     async def _fetched(self, task_id: str, name: str, value: str) -> str:
         """Download the payloads of a step's result, and return the result."""
-        if has_references(raw := value.encode()):
+        raw = value.encode()
+        if has_references(raw):
             try:
                 pins = await self._executor.payloads.fetch(raw, may_borrow=True)
             except StoreError as error:  # An outage must not use up an attempt.
                 raise StepStoreUnavailable(f"step {name!r}: {error}") from error
-            if task_id in self._users:
+            if task_id in self._tasks_with_steps:
                 self._pins[task_id].append(pins)
         return value
 
@@ -154,7 +164,8 @@ class StepHooks(ExecutorHooks):
     async def flush(self) -> None:
         """Wait briefly for the remaining writes, and then cancel them."""
         if self._writes:
-            for write in (await asyncio.wait(self._writes, timeout=self._timings.store_timeout_s))[1]:
+            _, unfinished = await asyncio.wait(self._writes, timeout=self._timings.store_timeout_s)
+            for write in unfinished:
                 write.cancel()
 
     async def _get(self, task_id: str, name: str) -> str | None:

@@ -22,7 +22,7 @@ from fogactors.tasks.payloads.values import LARGE_BYTES, decode_value, encode_re
 from fogactors.tasks.process import is_child_process
 from fogactors.tasks.process.channel import channel
 from fogactors.tasks.process.frames import GetStep, PutStep
-from fogactors.tasks.process.relay import current_steps
+from fogactors.tasks.process.relay import StepClient, current_steps
 from fogactors.tasks.task import contains_handle
 from fogactors.tasks.threads import ThreadCall, ThreadScope
 from fogactors.util.bridge import in_event_loop
@@ -47,6 +47,12 @@ class _RelayedSteps:
         return asyncio.run(method(*args))
 
 
+def _step_store() -> StepClient | None:
+    if is_child_process():
+        return _RelayedSteps()
+    return current_steps.get()
+
+
 class Step:
     """A single call to `Context.step`. See that method for the exceptions that can be raised.
 
@@ -61,37 +67,48 @@ class Step:
     def __init__(self, task_id: str, fingerprint: str | None, taken: set[str], name: str, call: partial[Any]) -> None:
         if not isinstance(name, str) or not 0 < len(name) <= NAME_LIMIT or not name.isprintable():  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TaskDefinitionError(f"a step name must be a string of 1 to {NAME_LIMIT} characters, not {name!r:.60}")
+
         self._task_id = task_id
-        self._taken = taken if task_id else set[str]()  # All direct calls share the default context.
         self._name = name
         self._stored_name = f"{name} #{fingerprint}" if fingerprint else name
         self._call = call
-        self._store = (_RelayedSteps() if is_child_process() else current_steps.get()) if task_id else None
+        self._taken: set[str] = taken if task_id else set()  # All direct calls share the default context.
+        self._store = _step_store() if task_id else None
+
         # A built-in function may have no signature.
-        function = Function(
-            (lambda: None) if inspect.isbuiltin(call.func) else call.func, f"step {name!r}", TaskDefinitionError
-        )
-        self._function = function
-        self._encode_result, self._decode_result = _codec_for(function, call)
+        inspected = (lambda: None) if inspect.isbuiltin(call.func) else call.func
+        self._function = Function(inspected, f"step {name!r}", TaskDefinitionError)
+        self._encode_result, self._decode_result = _codec_for(self._function, call)
 
     async def run(self) -> Any:
         """Return the stored result, or call the function and store its result."""
         with self._named():
-            value = await self._store.get(self._task_id, self._stored_name) if self._store else None
-            if value is None:
-                value = self._call() if self._function.is_async else await self._call_in_thread()
-            if not isinstance(value, str):
-                value = self._encode(await value)
-                if self._store is not None:
-                    value = await self._store.put(self._task_id, self._stored_name, value)
+            if self._store is not None:
+                stored = await self._store.get(self._task_id, self._stored_name)
+                if stored is not None:
+                    return self._decode(stored)
+
+            if self._function.is_async:
+                outcome = self._call()
+            else:
+                outcome = await self._call_in_thread()
+            if isinstance(outcome, str):  # The thread has already stored the result.
+                return self._decode(outcome)
+
+            value = self._encode(await outcome)
+            if self._store is not None:
+                value = await self._store.put(self._task_id, self._stored_name, value)
             return self._decode(value)
 
     async def _call_in_thread(self) -> str | Awaitable[Any]:
         """Call the function, and return either its stored result or the awaitable that it returned."""
 
         def call() -> str | Awaitable[Any]:
+            returned = self._call()
+            if inspect.isawaitable(returned):
+                return returned
             # The thread stores the result itself, because it may outlive the attempt.
-            return returned if inspect.isawaitable(returned := self._call()) else self._save_blocking(returned)
+            return self._save_blocking(returned)
 
         scope = ThreadScope()
         thread = ThreadCall(call)
@@ -99,7 +116,8 @@ class Step:
             await scope.run_sync(thread.run, anyio.to_thread.current_default_thread_limiter())
         except asyncio.CancelledError:
             scope.cancel()
-            if (task_slot := slot.current.get()) is not None:
+            task_slot = slot.current.get()
+            if task_slot is not None:
                 thread.abandon(task_slot.abandon_thread)
             raise
         return thread.result()
@@ -110,13 +128,18 @@ class Step:
         if self._function.is_async or (store is not None and in_event_loop()):
             raise self._function.definition_error("blocking_step is for synchronous code; use `await ctx.step(...)`")
         with self._named():
-            value = store.from_thread(store.get, self._task_id, self._stored_name) if store else None
-            return self._decode(self._save_blocking(self._call()) if value is None else value)
+            value = None
+            if store is not None:
+                value = store.from_thread(store.get, self._task_id, self._stored_name)
+            if value is None:
+                value = self._save_blocking(self._call())
+            return self._decode(value)
 
     def _save_blocking(self, returned: object) -> str:
-        store = self._store
         value = self._encode(returned)
-        return value if store is None else store.from_thread(store.put, self._task_id, self._stored_name, value)
+        if self._store is None:
+            return value
+        return self._store.from_thread(self._store.put, self._task_id, self._stored_name, value)
 
     @contextmanager
     def _named(self) -> Generator[None]:
@@ -155,10 +178,18 @@ class Step:
 
 def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
     """Return the encoder and decoder for a step's result. Raises `TaskDefinitionError` for an unsupported type."""
-    if inspect.ismethod(method := call.func) and (decode := getattr(method, "step_decoder", None)):
-        return lambda value: shrink(to_json(value), LARGE_BYTES), lambda stored: decode(
-            method.__self__, inflate(stored), call
-        )
+    method = call.func
+    step_decoder = getattr(method, "step_decoder", None)
+    if inspect.ismethod(method) and step_decoder is not None:
+
+        def encode(value: Any) -> bytes:
+            return shrink(to_json(value), LARGE_BYTES)
+
+        def decode(stored: bytes) -> Any:
+            return step_decoder(method.__self__, inflate(stored), call)
+
+        return encode, decode
+
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
     if contains_handle(decoder.ready()):
         raise function.definition_error(

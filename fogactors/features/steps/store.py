@@ -75,7 +75,10 @@ class StepStore(FeatureStore):
         This also releases the results that the steps hold. See `fogactors.store.holds`.
         """
         keys = {"steps": steps_key(task_id), "held_list": holder_key(task_id)}
-        if await _EXPIRE.run(self.transport, "expire steps", ttl_ms=math.ceil(ttl_s * 1000), durable=True, **keys):
+        has_holds = await _EXPIRE.run(
+            self.transport, "expire steps", ttl_ms=math.ceil(ttl_s * 1000), durable=True, **keys
+        )
+        if has_holds:
             await HoldStore(self.transport).release(task_id, ttl_s)
 
 

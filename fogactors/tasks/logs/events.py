@@ -47,9 +47,13 @@ _get_logger: Final = cache(logging.getLogger)
 def log_event(event: object, level: int | None = None) -> None:
     """Log an event at `level`, which defaults to the event's own level. This function is thread-safe."""
     logger = _get_logger(getattr(event, "logger", _ACTORS))
-    level = level or _LEVELS[getattr(event, "level", "info")]
+    level = level or _level_of(event)
     if logger.isEnabledFor(level):
         _log(logger, level, event)
+
+
+def _level_of(event: object) -> int:
+    return _LEVELS[getattr(event, "level", "info")]
 
 
 @dataclasses.dataclass(slots=True)
@@ -108,17 +112,21 @@ class Log:
 
     def _on_event(self, event: object) -> None:
         if not isinstance(event, ActorEvent):
-            log_event(event, logging.DEBUG if self._is_explained(event) else None)
+            level = logging.DEBUG if self._is_explained(event) else None
+            log_event(event, level)
             return
+
         is_link = event.path.endswith("/link")
         level, extra = self._classify(event, is_link)
-        logger = _get_logger("fogactors.connection" if is_link else _ACTORS)
+        logger_name = "fogactors.connection" if is_link else _ACTORS
+        logger = _get_logger(logger_name)
         if logger.isEnabledFor(level):
             _log(logger, level, event, **extra)
 
     def _is_explained(self, event: object) -> bool:
         """Return whether an event reports a failure caused by a store outage, or a recovery from such a failure."""
-        if (component := getattr(event, "component", None)) is None:
+        component = getattr(event, "component", None)
+        if component is None:
             return False
         key = component, getattr(event, "worker", "")
         if hasattr(event, "error"):
@@ -130,16 +138,24 @@ class Log:
         key = _LINKS if is_link else event.path
         match event:
             case ActorExited(exit=Exit(is_failure=True, error=error)) | RestartFailed(error=error):
-                return self._failed(key, event, type(error)) if is_link or self._is_connected() else (logging.DEBUG, {})
-            case ActorStarted() if (outage := self._outages.pop(key, None)) and outage.since is not None:
-                if is_link:  # Keep the time of the last warning, because the connection may be flapping.
-                    self._outages[key] = dataclasses.replace(outage, since=None)
-                level = logging.INFO if outage.warned_at >= outage.since else logging.DEBUG
-                return level, {"downtime_s": round(event.at - outage.since, 1)}
+                if is_link or self._is_connected():
+                    return self._failed(key, event, type(error))
+                return logging.DEBUG, {}
+            case ActorStarted():
+                return self._started(key, event)
             case SupervisorPaused() if event.pauses > 1 or event.child == "link" or not self._is_connected():
                 return logging.DEBUG, {}
             case _:
-                return _LEVELS[getattr(event, "level", "info")], {}
+                return _level_of(event), {}
+
+    def _started(self, key: str, event: ActorStarted) -> tuple[int, dict[str, float]]:
+        outage = self._outages.pop(key, None)
+        if outage is None or outage.since is None:
+            return _level_of(event), {}
+        if key == _LINKS:  # Keep the time of the last warning, because the connection may be flapping.
+            self._outages[key] = dataclasses.replace(outage, since=None)
+        level = logging.INFO if outage.warned_at >= outage.since else logging.DEBUG
+        return level, {"downtime_s": round(event.at - outage.since, 1)}
 
     def _failed(self, key: str, event: ActorEvent, error: type) -> tuple[int, dict[str, float]]:
         outage = self._outages.setdefault(key, _Outage())
@@ -156,9 +172,11 @@ class Log:
 
 def _log(logger: logging.Logger, level: int, event: object, **extra: float) -> None:
     """Create a log record for an event and pass it to the logger's handlers."""
-    name, (fields, error) = type(event).__name__, describe(event)
+    name = type(event).__name__
+    fields, error = describe(event)
     trace = fields.pop("traceback", None)
     fields |= extra
+
     # Set the trace context, because log record factories and filters read it. Suppress errors from log handlers: such
     # errors cannot be logged, and must not cancel the event subscription or crash the code that emitted the event.
     with traced(getattr(event, "traceparent", None)), suppress(Exception):
@@ -184,6 +202,7 @@ def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
         names = tuple(field.name for field in dataclasses.fields(event))
     else:
         return {"detail": repr(event)}, None
+
     fields: dict[str, Any] = {}
     error = None
     for name in names:
@@ -195,7 +214,8 @@ def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
         if isinstance(value, BaseException):
             error = value
             info = error_info(value)
-            fields["traceback"], value = info.traceback, brief(info)
+            fields["traceback"] = info.traceback
+            value = brief(info)
         elif isinstance(value, ErrorInfo):
             if value.traceback:
                 fields["traceback"] = value.traceback
@@ -209,6 +229,7 @@ def describe(event: object) -> tuple[dict[str, Any], BaseException | None]:
             name = "actor"
         if value is not None and name != "at":
             fields[_FIELD_NAMES.get(name, name)] = value
+
     # A dead letter has an exception even if there is no traceback, so that error trackers treat it as one.
     if error is None and ("traceback" in fields or isinstance(event, MessageDeadLettered)):
         kind, _, detail = fields.get("error", "").partition(": ")

@@ -76,7 +76,10 @@ def _set_default_level(name: str, level: str) -> None:
 
 def log_style() -> LogStyle | None:
     """Return the log style for child processes, or `None` if the application configures logging itself."""
-    return next((each.style for each in logging.root.handlers if isinstance(each, _StderrHandler)), None)
+    for handler in logging.root.handlers:
+        if isinstance(handler, _StderrHandler):
+            return handler.style
+    return None
 
 
 class _StderrHandler(logging.StreamHandler[TextIO]):
@@ -85,15 +88,16 @@ class _StderrHandler(logging.StreamHandler[TextIO]):
         self.style = style
         self.addFilter(lambda record: not self._is_printed(record))
         self.addFilter(add_ids)
-        self.setFormatter((JsonFormatter if style.json else TextFormatter)(common=style.common))
+        formatter_class = JsonFormatter if style.json else TextFormatter
+        self.setFormatter(formatter_class(common=style.common))
 
     def _is_printed(self, record: logging.LogRecord) -> bool:
         """Return whether one of the application's handlers also prints a record to standard error or output."""
         logger = logging.getLogger(record.name)
         while logger is not None:
-            for each in logger.handlers:
-                is_console = each is not self and getattr(each, "stream", None) in (sys.stderr, sys.stdout)
-                if is_console and record.levelno >= each.level and each.filter(record):
+            for handler in logger.handlers:
+                is_console = handler is not self and getattr(handler, "stream", None) in (sys.stderr, sys.stdout)
+                if is_console and record.levelno >= handler.level and handler.filter(record):
                     return True
             logger = logger.parent
         return False
@@ -106,7 +110,8 @@ class _FieldFormatter(logging.Formatter):
 
     def _parts(self, record: logging.LogRecord) -> tuple[str, dict[str, Any]]:
         """Return a log record's event name and fields. The fields include `extra` values and the traceback."""
-        if (fields := _event_fields(record)) is not None:
+        fields = _event_fields(record)
+        if fields is not None:
             event = vars(record)["event"]
             fields = dict(fields)
         else:
@@ -115,10 +120,13 @@ class _FieldFormatter(logging.Formatter):
             fields |= {
                 key: _plain(value) for key, value in vars(record).items() if key not in _NO_EXTRA and value != ""
             }
+
+        exception = record.exc_text
         # A telemetry event without `exc_text` has no traceback, and its error is already among the fields.
-        exc_info = record.exc_info if event == _RECORD else None
-        exception = record.exc_text or (exc_info and self.formatException(exc_info))
-        if trace := "\n".join(filter(None, (exception, record.stack_info))):
+        if not exception and record.exc_info and event == _RECORD:
+            exception = self.formatException(record.exc_info)
+        trace = "\n".join(part for part in (exception, record.stack_info) if part)
+        if trace:
             fields["traceback"] = _plain(trace)
         return event, fields
 
@@ -146,7 +154,11 @@ class TextFormatter(_FieldFormatter):
     def format(self, record: logging.LogRecord) -> str:
         event, fields = self._parts(record)
         trace = printable(fields.pop("traceback", ""), keep="\n\t")
-        head = f"{fields.pop('logger')} {_quoted(fields.pop('message'))}" if event == _RECORD else event
+        head = event
+        if event == _RECORD:
+            logger = fields.pop("logger")
+            message = fields.pop("message")
+            head = f"{logger} {_quoted(message)}"
         tail = format_fields({name: value for name, value in fields.items() if name not in self._common})
         time = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03}"
         line = f"{time} {record.levelname.lower():<7} {head} {tail}"
@@ -160,7 +172,9 @@ def format_fields(fields: Mapping[str, object]) -> str:
 
 def _event_fields(record: logging.LogRecord) -> dict[str, Any] | None:
     """Return the event fields if the log record is for a telemetry event, or `None` otherwise."""
-    return getattr(record, "fields", None) if record.name.startswith("fogactors.") else None
+    if not record.name.startswith("fogactors."):
+        return None
+    return getattr(record, "fields", None)
 
 
 _RECORD: Final = "LogRecord"
