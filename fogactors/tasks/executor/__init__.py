@@ -12,8 +12,9 @@ Decisions are separate from I/O. These modules are pure, so tests and simulation
 
 1. `placements.py` selects the queues, `intake.py` manages the consumers, and `admission.py` decodes each delivery.
 2. `preparation.py` checks for earlier runs, and lets features prepare the task, if necessary.
-3. `attempt.py` runs the task's function.
-4. `settle.py` records the outcome, and then acknowledges the delivery.
+3. `runner.py` starts a job for the attempt, and `attempt.py` calls the task's function in it.
+4. `settle.py` records the outcome, and then acknowledges the delivery. `result_writer.py` batches the successes.
 
+`components.py` creates these parts and connects them, and `drain.py` finishes the tasks when the executor stops.
 Features such as flows and limits take part in these steps only through `hooks.py`.
 """

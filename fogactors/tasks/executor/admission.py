@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from fogactors.bus.base import Delivery
+from fogactors.bus.base import UNCOUNTED_REQUEUE, Delivery
 from fogactors.errors import MessageTooLarge, TaskDefinitionError, TaskExpired, UnknownTask, WireError, WorkerLost
 from fogactors.store.clock import SKEW_WARNING_S, Clock, skew_text
 from fogactors.tasks.deadletter import DIED, from_delivery, from_task
@@ -20,16 +20,26 @@ from fogactors.tasks.executor.outcomes import Early, FailedPermanently, Mismatch
 from fogactors.tasks.executor.sources import QueueConsumer
 from fogactors.tasks.retry import close_enough
 from fogactors.tasks.task import Registry, TaskDecorator, TaskDef
+from fogactors.tasks.tiers import Amount
 from fogactors.tasks.times import delay_error, longest_s, time_limit_error
 from fogactors.tasks.unknown import duration
 from fogactors.wire.calls import brief, error_info
 from fogactors.wire.codec import decode
 from fogactors.wire.ids import FLOW
-from fogactors.wire.messages import DeadLetter, Reason, TaskMessage
+from fogactors.wire.messages import DeadLetter, Priority, Reason, TaskMessage
 from fogactors.wire.topology import delayed_s
 
 GROWTH_BYTES: Final = 1024
 """The allowance in bytes for the counters, timestamp and origin that are added to a message when it is republished."""
+PIN_AFTER: Final = 2
+"""The number of republishes after which a full worker keeps a task instead of returning it to the broker.
+
+This applies only before RabbitMQ 4.3, and only to tasks that declare `cpu` or `memory_mb`.
+"""
+HIGH_PIN_AFTER: Final = 20
+"""The limit that replaces `PIN_AFTER` for high-priority tasks, which full workers requeue within milliseconds."""
+
+_REASONS: Final[dict[type[Exception], Reason]] = {UnknownTask: "unknown_task", WorkerLost: "worker_lost"}
 
 
 @TaskDecorator(Registry())(name="unknown")
@@ -71,9 +81,10 @@ class Admission:
         self._hooks = hooks
         self._registry = executor.registry
         self._tiers = executor.tiers
-        self._capacity = capacity = executor.config.capacity_in(executor.tiers)
-        self._shares = {tier.name: capacity.need(tier) for tier in executor.tiers}
         self._config = executor.config
+        self._bus = executor.bus
+        self._capacity = executor.config.capacity_in(executor.tiers)
+        self._default_amounts = {tier.name: self._capacity.need(tier) for tier in executor.tiers}
         self._clock = executor.store.clock
         self._longest_s = longest_s(executor.config.consumer_timeout_s)
 
@@ -89,58 +100,71 @@ class Admission:
         except Exception as error:  # Even an unexpected error must affect only this delivery.
             info = error_info(error)
             reason = _REASONS.get(type(error), "rejected")
-            ran = task.attempt - 1 + task.crashes
-            dead_letter = from_task(task, delivery, reason, info, attempts=ran, at=self._config.now())
+            runs = task.attempt - 1 + task.crashes
+            dead_letter = from_task(task, delivery, reason, info, attempts=runs, at=self._config.now())
             return Rejection(subscription, delivery, dead_letter, task)
 
     def _hold(
         self, task: TaskMessage, subscription: QueueConsumer[HeldTask], delivery: Delivery, now: float
     ) -> HeldTask:
         definition = self._definition(task)
-        tier = subscription.source.tier
-        is_step = FLOW in task.id
         limit_s = definition.time_limit_of(task) or self._config.time_limit_s
         if definition.binary:  # Schedules and other clients do not set this field.
             task.binary = definition.binary
-        outcome: Outcome | None = None
-        if definition is UNKNOWN_TASK:
-            outcome = Mismatch("")
-        elif (detail := time_limit_error(limit_s, self._longest_s)) is not None:
-            # With this time limit, the broker would redeliver the task before each run could finish.
-            raise TaskDefinitionError(detail)
-        elif not is_step and (detail := definition.mismatch(task.args)):  # A step's input is fetched later.
-            outcome = Mismatch(detail)
-        is_process = definition.mode == "process"
-        if task.cpu is None and task.memory_mb is None and not is_process:
-            amount = self._shares[tier]
-        else:
-            capacity = self._capacity
-            amount = capacity.need(self._tiers.get(tier), task.cpu, task.memory_mb, is_process=is_process)
-            if self._config.runs_everything and not capacity.size.fits(amount):
-                amount = capacity.size
-            elif not capacity.size.fits(amount):
-                outcome = TooLarge(f"the task needs {amount}, but this worker has only {capacity.size}")
+
+        # If there are several reasons not to run the task, the last one takes precedence.
+        outcome: Outcome | None = self._check_definition(task, definition, limit_s)
+        amount = self._amount(task, definition, subscription.source.tier)
+        if _has_custom_size(task, definition) and not self._capacity.size.fits(amount):
+            outcome = TooLarge(f"the task needs {amount}, but this worker has only {self._capacity.size}")
         if task.not_before is not None or task.wait_s:
             outcome = self._check_start_time(task, delivery) or outcome
-        hooks = ()
-        needs_preparation = delivery.redelivered or is_always_registered(task)
-        for each in self._hooks:
-            if each.applies_to(task, definition):
-                hooks = (*hooks, each)
-                needs_preparation = needs_preparation or each.prepares
+
+        task_hooks = [hooks for hooks in self._hooks if hooks.applies_to(task, definition)]
+        needs_hooks = any(hooks.prepares for hooks in task_hooks)
         return HeldTask(
-            (task.id, task.generation, task.attempt, task.submission or task.not_before),
-            subscription,
-            amount,
-            needs_preparation,
+            key=(task.id, task.generation, task.attempt, task.submission or task.not_before),
+            subscription=subscription,
+            amount=amount,
+            needs_preparation=delivery.redelivered or is_always_registered(task) or needs_hooks,
+            is_pinned=self._should_pin(task, subscription.source.priority),
             outcome=outcome,
             task=task,
             definition=definition,
-            hooks=hooks,
+            hooks=task_hooks,
             delivery=delivery,
             since=now,
             limit_s=limit_s,
         )
+
+    def _check_definition(self, task: TaskMessage, definition: TaskDef[..., Any], limit_s: float) -> Mismatch | None:
+        """Return `Mismatch` if a task does not match this worker's code. Raises `TaskDefinitionError`."""
+        if definition is UNKNOWN_TASK:
+            return Mismatch("")
+        if problem := time_limit_error(limit_s, self._longest_s):
+            # With this time limit, the broker would redeliver the task before each run could finish.
+            raise TaskDefinitionError(problem)
+        if FLOW in task.id:  # A step's input is fetched later.
+            return None
+        reason = definition.mismatch(task.args)
+        return Mismatch(reason) if reason else None
+
+    def _amount(self, task: TaskMessage, definition: TaskDef[..., Any], tier: str) -> Amount:
+        """Return the capacity to reserve for a task."""
+        if not _has_custom_size(task, definition):
+            return self._default_amounts[tier]
+        is_process = definition.mode == "process"
+        amount = self._capacity.need(self._tiers.get(tier), task.cpu, task.memory_mb, is_process=is_process)
+        if self._config.runs_everything and not self._capacity.size.fits(amount):
+            return self._capacity.size
+        return amount
+
+    def _should_pin(self, task: TaskMessage, priority: Priority) -> bool:
+        # Before RabbitMQ 4.3, a returned task goes to the back of its queue, so a large task could starve.
+        if task.cpu is None and task.memory_mb is None:
+            return False
+        pin_after = HIGH_PIN_AFTER if priority == "high" else PIN_AFTER
+        return task.hops >= pin_after and self._bus.version < UNCOUNTED_REQUEUE
 
     def _definition(self, task: TaskMessage) -> TaskDef[..., Any]:
         try:
@@ -157,7 +181,8 @@ class Admission:
     def _check_start_time(self, task: TaskMessage, delivery: Delivery) -> Early | FailedPermanently | None:
         rest_s = early_by(task, delivery, self._config.now(), self._clock)
         # Validate the delay only when using the store's clock, because a wrong local clock would reject every task.
-        if self._clock.is_shared and (problem := delay_error(rest_s)) is not None:
+        problem = delay_error(rest_s)
+        if problem is not None and self._clock.is_shared:
             return FailedPermanently("rejected", error_info(TaskDefinitionError(problem)))
         return Early(rest_s) if rest_s > 0 else None
 
@@ -174,12 +199,15 @@ class Admission:
             raise WorkerLost(DIED)
 
 
-_REASONS: Final[dict[type[Exception], Reason]] = {UnknownTask: "unknown_task", WorkerLost: "worker_lost"}
+def _has_custom_size(task: TaskMessage, definition: TaskDef[..., Any]) -> bool:
+    """Return whether a task may need something other than the default share of its tier."""
+    return task.cpu is not None or task.memory_mb is not None or definition.mode == "process"
 
 
 def now_of(task: TaskMessage, now: datetime, clock: Clock) -> datetime:
     """Return the time with which to compare a task's times. It differs from `now` if the store's clock was stepped."""
-    return clock.now_for(task.clock_offset, now, task.created if task.attempt == 1 else None)
+    created = task.created if task.attempt == 1 else None
+    return clock.now_for(task.clock_offset, now, created)
 
 
 def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock) -> float:
@@ -194,8 +222,9 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
         # Only the local clock is available, but the task was certainly created in the past.
         rest_s = (task.not_before - max(now, task.created)).total_seconds()
     elif task.wait_s:
-        death = delivery.death
-        rest_s = task.wait_s - (delayed_s(death.queue) if death is not None else 0)
+        rest_s = task.wait_s
+        if delivery.death is not None:
+            rest_s -= delayed_s(delivery.death.queue)
     else:
         return 0.0
     return 0.0 if close_enough(rest_s) else rest_s
@@ -219,5 +248,5 @@ def expired_outcome(task: TaskMessage, now: datetime, clock: Clock) -> FailedPer
 
 def waited_s(task: TaskMessage, now: datetime) -> float:
     """Return the number of seconds since a task was created or, if it was delayed, since it became due."""
-    ready = task.created if task.not_before is None else max(task.created, task.not_before)
-    return (now - ready).total_seconds() if now > ready else 0.0
+    ready = max(task.created, task.not_before or task.created)
+    return max(0.0, (now - ready).total_seconds())

@@ -1,5 +1,7 @@
 """Run one attempt of a task within its time limit, in the event loop, a thread or a child process.
 
+An attempt binds the task's arguments, invokes its function, and classifies what the function returned or raised.
+
 `Attempt.run` returns an outcome even if the task raises an exception, hangs or exits. If the executor cancels the
 attempt, `run` either raises `CancelledError` or returns an outcome, depending on where the task was interrupted.
 """
@@ -9,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, cast
@@ -28,11 +30,13 @@ from fogactors.errors import (
     StoreFull,
     StoreUnreachable,
     TaskArgumentError,
+    TaskDefinitionError,
     TaskResultError,
     TimeLimitExceeded,
 )
 from fogactors.tasks.context import AttemptInfo
 from fogactors.tasks.executor.held import HeldTask
+from fogactors.tasks.executor.hooks import ExecutorHooks
 from fogactors.tasks.executor.outcomes import (
     AttemptOutcome,
     Crashed,
@@ -50,7 +54,7 @@ from fogactors.tasks.payloads.local import close_directory
 from fogactors.tasks.payloads.references import find_references, has_references
 from fogactors.tasks.process.frames import DeliveryInfo, Done, Failed, Mismatched
 from fogactors.tasks.process.pool import ProcessPool
-from fogactors.tasks.retry import Resubmitted, Retry, RetryPolicy, Skip, next_delay, unwrap_step_outage
+from fogactors.tasks.retry import Resubmitted, Retry, Skip, next_delay, unwrap_step_outage
 from fogactors.tasks.slot import TaskSlot
 from fogactors.tasks.task import Outline, TaskDef, Work
 from fogactors.tasks.threads import ThreadCall, ThreadPool
@@ -61,21 +65,36 @@ from fogactors.wire.ids import node_of
 from fogactors.wire.messages import ErrorInfo, Reason, TaskMessage
 
 _NULL: Final = Raw(b"null")
-_FLOWS: Final = (Work, Outline)
 
 
 def intercept_task(
     task: TaskMessage, queue: str, definition: TaskDef[..., Any] | None, *, is_started: bool
 ) -> Interceptor | None:
     """Return the interceptor for an attempt of a task, or `None` if there is no middleware."""
-    policy, mode = (definition.settings.retry, definition.mode) if definition else (NO_RETRIES, "async")
+    policy = definition.settings.retry if definition else NO_RETRIES
+    mode = definition.mode if definition else "async"
     return intercept(task, queue, policy, is_started=is_started, mode=mode, flow_id=_flow_id(task))
 
 
 def _flow_id(task: TaskMessage) -> str | None:
     """Return the ID of the flow that a step or an error handler belongs to."""
     cause = task.causation_id
-    return cause if cause and task.id.startswith(f"{cause}.") and node_of(cause) else None
+    if cause and task.id.startswith(f"{cause}.") and node_of(cause):
+        return cause
+    return None
+
+
+async def _bind(task: TaskMessage, definition: TaskDef[..., Any]) -> Callable[[], Any]:
+    """Decode a task's arguments, and return its function with the arguments applied."""
+    if has_references(task.args):  # Decoding a large value must not block the event loop.
+        size = sum(reference.size for reference in find_references(task.args) if reference.kind != "file")
+        args, kwargs = await run_local(size, definition.bind, task)
+    else:
+        args, kwargs = definition.bind(task)
+
+    if definition.mode == "thread" and definition.returns_flow:
+        return partial(_outlined, definition, *args, **kwargs)
+    return partial(definition.fn, *args, **kwargs)
 
 
 def _outlined(definition: TaskDef[..., Any], /, *args: Any, **kwargs: Any) -> object:
@@ -94,7 +113,7 @@ class Attempt:
         uploader: The uploader for large results.
         memory_mb: The worker's memory capacity in MiB, which is the default memory limit of a child process.
         rng: The random number generator for retry delays.
-        replace: A function that replaces a task with the flow that it returned.
+        hooks: The features' hooks, one of which replaces a task with the flow that it returned.
     """
 
     pool: ProcessPool
@@ -103,19 +122,27 @@ class Attempt:
     uploader: ResultUploader
     memory_mb: float
     rng: random.Random
-    replace: Callable[[TaskMessage, Outline], Awaitable[AttemptOutcome]]
+    hooks: Sequence[ExecutorHooks]
 
     async def stack_of(self, held: HeldTask) -> str:
         """Return the stack of a running task, or an empty string if it is not in the task's own code."""
         if held.definition.mode == "process":
             return await self.pool.stack_of(held.task.id)
-        if (thread := self.threads.calls.get(held.task.id)) is not None and (stack := thread.stack()):
-            return stack
-        return coroutine_stack(held.job and held.job.get_coro())
+        thread = self.threads.calls.get(held.task.id)
+        stack = thread.stack() if thread is not None else ""
+        if not stack and held.job is not None:
+            stack = coroutine_stack(held.job.get_coro())
+        return stack
 
     async def run(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
         """Run a task once and return the outcome. A thread that cannot be stopped keeps `slot` occupied."""
-        outcome = await self._call(held, slot)
+        task = held.task
+        join(task.correlation_id or task.id, task.id, task.traceparent)
+        if held.definition.mode == "process":
+            outcome = await self._call_in_child(held, slot)
+        else:
+            outcome = await self._call(held, slot)
+
         if slot.directory.path is not None and not held.stuck_threads:
             # The upload may need the space. The cache has links to the files that the task has returned.
             await close_directory(slot.directory)
@@ -123,142 +150,178 @@ class Attempt:
             return await self._upload(held, slot, outcome.value)
         return outcome
 
+    # -- calling the function
+
     async def _call(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
-        task = held.task
-        definition = held.definition
-        limit_s = held.limit_s
-        join(task.correlation_id or task.id, task.id, task.traceparent)
-        policy = definition.settings.retry
-        is_in_user_code = False
-        thread = _InThread(self.threads, task.id, slot.abandon_thread) if definition.mode == "thread" else None
+        """Call a task's function in the event loop or in a thread."""
+        thread = None
+        if held.definition.mode == "thread":
+            thread = _InThread(self.threads, held.task.id, slot.abandon_thread)
+
         try:
-            if definition.mode == "process":
-                return await self._in_process(held, slot)
-            is_in_user_code = True  # Decoding the arguments runs the user's validators.
-            if has_references(task.args):  # Decoding a large value must not block the event loop.
-                args, kwargs = await run_local(
-                    sum(each.size for each in find_references(task.args) if each.kind != "file"), definition.bind, task
-                )
-            else:
-                args, kwargs = definition.bind(task)
-            fn = partial(_outlined, definition) if thread and definition.returns_flow else definition.fn
-            call = partial(fn, *args, **kwargs)
-            returned = await invoke(call, "", limit_s, self.limits, held.interceptor, thread)
-            is_in_user_code = False
-            if isinstance(returned, _FLOWS):
-                returned = definition.outline(cast("object", returned))
-                if isinstance(returned, Outline):
-                    return await self._submit_flow(task, slot, returned)
-        except Skip:
-            return Succeeded(_NULL, skipped=True)
-        except ChildCrashed as error:
-            return Crashed(str(error))
-        except StartFailed as error:  # The worker is at fault, so this must not use up an attempt.
-            return NotRun(str(error), may_have_run=isinstance(error.__cause__, MemoryLimitExceeded))
-        except TaskArgumentError as error:
-            if has_references(task.args) and (mismatch := definition.mismatch(task.args, is_fetched=True)):
-                return Mismatch(mismatch)
-            return FailedPermanently("bad_arguments", error_info(error))
-        except (TimeLimitExceeded, MemoryLimitExceeded) as error:
-            if thread and thread.is_interrupted:
-                error.args = (f"{error} (set process=True to make it killable)",)
-            reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "memory_limit"
-            return self._failed(task, policy, error_info(error), policy.retries(error), None, reason)
+            call = await _bind(held.task, held.definition)  # This runs user code too, namely the validators.
+            returned = await invoke(call, "", held.limit_s, self.limits, held.interceptor, thread)
         except BaseException as error:
             # `sys.exit()` or a panic in user code must fail the task without stopping the executor.
-            if not isinstance(error, Exception) and (not is_in_user_code or (thread and thread.is_interrupted)):
+            is_abandoned = thread is not None and thread.is_interrupted
+            if is_abandoned and not isinstance(error, Exception):
                 raise
-            error = unwrap_step_outage(error)
-            requested_s = error.delay_s if isinstance(error, Retry) else None
-            return self._failed(task, policy, error_info(error), policy.retries(error), requested_s)
+            if is_abandoned and isinstance(error, TimeLimitExceeded | MemoryLimitExceeded):
+                error.args = (f"{error} (set process=True to make it killable)",)
+            return self._classify_error(held, error)
+        return await self._classify_value(held, slot, returned)
+
+    async def _call_in_child(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
+        """Call a task's function in a child process, which also binds its arguments."""
+        task = held.task
+        definition = held.definition
+        try:
+            reply = await self.pool.run(
+                definition.module,
+                definition.name,
+                bytes(task.args),
+                timeout=held.limit_s,
+                cpu=held.amount.cpu,
+                memory_mb=task.memory_mb or self.memory_mb,
+                about=AttemptInfo.of(task),
+                resources=[resource.name for resource in definition.resources.values()],
+                service=definition.service,
+                delivery=DeliveryInfo(held.subscription.source.queue, _flow_id(task), task.headers),
+            )
+            return await self._classify_reply(held, slot, reply)
+        except Exception as error:
+            return self._classify_error(held, error)
+
+    # -- classifying what happened
+
+    async def _classify_value(self, held: HeldTask, slot: TaskSlot, returned: object) -> AttemptOutcome:
+        """Return the outcome of a function that has returned a value or a flow."""
+        definition = held.definition
+        if isinstance(returned, (Work, Outline)):
+            try:
+                returned = definition.outline(cast("object", returned))
+                if isinstance(returned, Outline):
+                    return await self._submit_flow(held.task, slot, returned)
+            except Exception as error:
+                return self._classify_error(held, error)
+
         try:
             try:
                 return Succeeded(definition.encode_result(returned))
             except StoreFull:  # The cache has no space for a large value.
                 encode = partial(run_local, math.inf, definition.encode_result, returned)
-                return Succeeded(await self.uploader.payloads.retry_transfer(encode))
+                value = await self.uploader.payloads.retry_transfer(encode)
+                return Succeeded(value)
         except (TaskResultError, StoreError) as error:
-            return self._not_stored(task, policy, error)
+            return self._not_stored(held, error)
+
+    def _classify_error(self, held: HeldTask, error: BaseException) -> AttemptOutcome:
+        """Return the outcome of an attempt that has raised an exception."""
+        policy = held.definition.settings.retry
+        match error:
+            case Skip():
+                return Succeeded(_NULL, skipped=True)
+            case ChildCrashed():
+                return Crashed(str(error))
+            case StartFailed():  # The worker is at fault, so this must not use up an attempt.
+                return NotRun(str(error), may_have_run=isinstance(error.__cause__, MemoryLimitExceeded))
+            case TaskArgumentError():
+                return _bad_arguments(held, error)
+            case TimeLimitExceeded():
+                return self._failed(held, error_info(error), retryable=policy.retries(error), reason="time_limit")
+            case MemoryLimitExceeded():
+                return self._failed(held, error_info(error), retryable=policy.retries(error), reason="memory_limit")
+            case _:
+                error = unwrap_step_outage(error)
+                requested_s = error.delay_s if isinstance(error, Retry) else None
+                return self._failed(held, error_info(error), retryable=policy.retries(error), requested_s=requested_s)
+
+    async def _classify_reply(
+        self, held: HeldTask, slot: TaskSlot, reply: Done | Failed | Mismatched
+    ) -> AttemptOutcome:
+        """Return the outcome that a child process has reported."""
+        match reply:
+            case Done(nodes=list(nodes)):
+                return await self._submit_flow(held.task, slot, Outline(nodes))
+            case Done(skipped=True):
+                return Succeeded(_NULL, skipped=True)
+            case Done(value, error):
+                if error is not None:
+                    return self._not_stored(held, error.exception())
+                return Succeeded(Raw(value))
+            case Mismatched(reason):
+                return Mismatch(reason)
+            case Failed(error=error, is_import=True) if held.task.submission:  # The adapter has not seen this error.
+                return NotRun(f"a child process cannot import the application: {brief(error)}", may_have_run=False)
+            case Failed(error=error):
+                if held.interceptor is not None:
+                    held.interceptor.reported = reply.reported
+                if error.type == TaskArgumentError.__name__:
+                    return FailedPermanently("bad_arguments", error)
+                is_late = error.type == SoftTimeLimitExceeded.__name__
+                reason = "time_limit" if is_late else "failed"
+                return self._failed(
+                    held, error, retryable=reply.retryable, requested_s=reply.retry_after_s, reason=reason
+                )
+
+    def _not_stored(self, held: HeldTask, error: FogError) -> AttemptOutcome:
+        """Return the outcome of an attempt whose value cannot be stored. It is retried only if that could help."""
+        text = f"the task ran, but its result cannot be stored: {error}"
+        if isinstance(error, StoreUnreachable):  # This worker may be cut off, and another may have finished the task.
+            return NotRun(text)
+        info = ErrorInfo(type=TaskResultError.__name__, message=text[:MESSAGE_LIMIT])
+        return self._failed(held, info, retryable=isinstance(error, StoreError))
+
+    def _failed(
+        self,
+        held: HeldTask,
+        error: ErrorInfo,
+        *,
+        retryable: bool,
+        requested_s: float | None = None,
+        reason: Reason = "failed",
+    ) -> AttemptOutcome:
+        """Apply the retry policy to a failure. `requested_s` is the retry delay that the task asked for, if any."""
+        # A long store outage must not use up the attempts of every queued task.
+        if error.type == StepStoreUnavailable.__name__:
+            return NotRun(error.message)
+        if error.type == Resubmitted.__name__:
+            return RetryLater(error, requested_s or 0.0, is_published=True)
+
+        # The submitter sets the number of attempts. The task definition sets the delays and which errors are retried.
+        policy = replace(held.definition.settings.retry, attempts=max(1, held.task.max_attempts))
+        delay_s = next_delay(policy, held.task.attempt, self.rng, retryable=retryable, requested_s=requested_s)
+        if delay_s is None:
+            return FailedPermanently(reason, error)
+        return RetryLater(error, delay_s)
+
+    # -- storing what the function returned
 
     async def _submit_flow(self, task: TaskMessage, slot: TaskSlot, flow: Outline) -> AttemptOutcome:
         async with self.uploader.releasing_capacity(slot):
-            return await self.replace(task, flow)
+            for hooks in self.hooks:
+                if outcome := await hooks.replace(task, flow):
+                    return outcome
+            raise TaskDefinitionError(f"task {task.name} returned a flow, but this worker does not run flows")
 
     async def _upload(self, held: HeldTask, slot: TaskSlot, value: Raw) -> AttemptOutcome:
         """Upload the payloads of a return value, and return the attempt's outcome."""
         if not self.uploader.payloads.store.is_shared:
             return Succeeded(_NULL, "the value is too large for a task queue without a store")
         try:
-            return Succeeded(await self.uploader.upload(held.task, slot, value))
+            stored = await self.uploader.upload(held.task, slot, value)
         except FogError as error:
-            return self._not_stored(held.task, held.definition.settings.retry, error)
+            return self._not_stored(held, error)
+        return Succeeded(stored)
 
-    def _not_stored(self, task: TaskMessage, policy: RetryPolicy, error: FogError) -> AttemptOutcome:
-        """Return the outcome of an attempt whose value cannot be stored. It is retried only if that could help."""
-        text = f"the task ran, but its result cannot be stored: {error}"
-        if isinstance(error, StoreUnreachable):  # This worker may be cut off, and another may have finished the task.
-            return NotRun(text)
-        info = ErrorInfo(type=TaskResultError.__name__, message=text[:MESSAGE_LIMIT])
-        return self._failed(task, policy, info, isinstance(error, StoreError), None)
 
-    def _failed(
-        self,
-        task: TaskMessage,
-        policy: RetryPolicy,
-        error: ErrorInfo,
-        retryable: bool,
-        requested_s: float | None,
-        reason: Reason = "failed",
-    ) -> AttemptOutcome:
-        # A long store outage must not use up the attempts of every queued task.
-        if error.type == StepStoreUnavailable.__name__:
-            return NotRun(error.message)
-        if error.type == Resubmitted.__name__:
-            return RetryLater(error, requested_s or 0.0, is_published=True)
-        # The submitter sets the number of attempts. The task definition sets the delays and which errors are retried.
-        allowed = replace(policy, attempts=max(1, task.max_attempts))
-        delay_s = next_delay(allowed, task.attempt, self.rng, retryable=retryable, requested_s=requested_s)
-        return FailedPermanently(reason, error) if delay_s is None else RetryLater(error, delay_s)
-
-    async def _in_process(self, held: HeldTask, slot: TaskSlot) -> AttemptOutcome:
-        task = held.task
-        definition = held.definition
-        interceptor = held.interceptor
-        outcome = await self.pool.run(
-            definition.module,
-            definition.name,
-            bytes(task.args),
-            timeout=held.limit_s,
-            cpu=held.amount.cpu,
-            memory_mb=task.memory_mb or self.memory_mb,
-            about=AttemptInfo.of(task),
-            resources=[each.name for each in definition.resources.values()],
-            service=definition.service,
-            delivery=DeliveryInfo(held.subscription.source.queue, _flow_id(task), task.headers),
-        )
-        match outcome:
-            case Done(nodes=list(nodes)):
-                return await self._submit_flow(task, slot, Outline(nodes))
-            case Done(skipped=True):
-                return Succeeded(_NULL, skipped=True)
-            case Done(value, error):
-                policy = definition.settings.retry
-                if error is not None:
-                    return self._not_stored(task, policy, error.exception())
-                return Succeeded(Raw(value))
-            case Mismatched(reason):
-                return Mismatch(reason)
-            case Failed(error=error, is_import=True) if task.submission:  # The adapter has not seen this error.
-                return NotRun(f"a child process cannot import the application: {brief(error)}", may_have_run=False)
-            case Failed(error=error):
-                if interceptor is not None:
-                    interceptor.reported = outcome.reported
-                if error.type == TaskArgumentError.__name__:
-                    return FailedPermanently("bad_arguments", error)
-                policy = definition.settings.retry
-                is_late = error.type == SoftTimeLimitExceeded.__name__
-                reason = "time_limit" if is_late else "failed"
-                return self._failed(task, policy, error, outcome.retryable, outcome.retry_after_s, reason)
+def _bad_arguments(held: HeldTask, error: TaskArgumentError) -> AttemptOutcome:
+    # Admission could not check whether arguments with payloads match, because they had not been downloaded yet.
+    if has_references(held.task.args):
+        reason = held.definition.mismatch(held.task.args, is_fetched=True)
+        if reason:
+            return Mismatch(reason)
+    return FailedPermanently("bad_arguments", error_info(error))
 
 
 class _InThread:
@@ -271,7 +334,8 @@ class _InThread:
         self.is_interrupted = False
 
     async def __call__(self, call: Callable[[], Any]) -> Any:
-        thread = self._threads.calls[self._task_id] = ThreadCall(call)
+        thread = ThreadCall(call)
+        self._threads.calls[self._task_id] = thread
         try:
             await self._threads.run(thread)
         except asyncio.CancelledError:

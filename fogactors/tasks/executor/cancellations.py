@@ -18,7 +18,7 @@ If the store loses data, each executor writes back the cancellations that it rem
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -35,9 +35,9 @@ from fogactors.store.breaker import within
 from fogactors.store.loss import DataLoss
 from fogactors.tasks.events import CancellationsUnknown
 from fogactors.tasks.executor.config import ExecutorConfig
+from fogactors.tasks.executor.loader import Loader
 from fogactors.util.clock import loop_time, utc_now
 from fogactors.util.entropy import random_hex
-from fogactors.util.timings import Timings
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, flow_of, is_replay
 from fogactors.wire.messages import Control, TaskMessage
@@ -55,43 +55,6 @@ STREAM_TIMEOUT_S: Final = 5.0
 """The timeout for receiving the next message from the stream, in seconds."""
 PROBES: Final = 4
 """The number of successful broker checks, one second apart, after which a stalled stream counts as unavailable."""
-
-
-class Loader:
-    """A loop that calls `load` after each `refresh`, and retries it while the store is unavailable."""
-
-    def __init__(self, load: Callable[[], Awaitable[None]], timings: Timings) -> None:
-        self._timings = timings
-        self._call = load
-        self._stale = anyio.Event()
-        self._loaded = anyio.Event()
-
-    async def run(self) -> None:
-        """Reload after each call to `refresh`. This method runs until it is cancelled."""
-        while True:
-            await self._stale.wait()
-            # Replace the event before loading, so that a refresh during the load is not missed.
-            self._stale = anyio.Event()
-            try:
-                with anyio.fail_after(self._timings.store_load_s):
-                    await self._call()
-            except (StoreError, TimeoutError):
-                with anyio.move_on_after(self._timings.retry_s):
-                    await self._stale.wait()
-                self.refresh()
-                continue
-            self._loaded.set()
-
-    async def reload(self) -> None:
-        """Reload from the store and wait for its reply. The caller must apply a timeout."""
-        if self._loaded.is_set():  # Otherwise, another caller may be waiting for this event.
-            self._loaded = anyio.Event()
-        self.refresh()
-        await self._loaded.wait()
-
-    def refresh(self) -> None:
-        """Schedule a reload without waiting for it."""
-        self._stale.set()
 
 
 class Cancellations(Loader):

@@ -81,14 +81,19 @@ class HeldTask(Entry, kw_only=True):
 
     @property
     def is_batchable(self) -> bool:
-        """Return whether the task can share store requests with other tasks, because no feature must prepare it."""
-        return not any(each.prepares for each in self.hooks)
+        """Whether the task can share store requests with other tasks, because no feature must prepare it."""
+        return not any(hooks.prepares for hooks in self.hooks)
 
     @property
     def can_batch_result(self) -> bool:
-        """Return whether a success can be stored in a batch. A batch calls no hooks and does not recount crashes."""
+        """Whether a success can be stored in a batch. A batch calls no hooks and does not recount crashes."""
+        if self.result is not None:  # The store may have saved this result without replying.
+            return False
+        if not self.needs_preparation:
+            return True
         has_new_crashes = self.crashes not in (None, self.task.crashes)
-        return not (has_new_crashes or any(each.prepares and each.settles for each in self.hooks))
+        needs_hooks = any(hooks.prepares and hooks.settles for hooks in self.hooks)
+        return not (has_new_crashes or needs_hooks)
 
     @property
     def may_have_run(self) -> bool:
@@ -98,7 +103,9 @@ class HeldTask(Entry, kw_only=True):
     @property
     def attempts(self) -> int:
         """The number of times that the task has run, including this attempt and those that crashed."""
-        return self.task.attempt - (not self.started) + (self.task.crashes if self.crashes is None else self.crashes)
+        runs = self.task.attempt if self.started else self.task.attempt - 1
+        crashes = self.task.crashes if self.crashes is None else self.crashes
+        return runs + crashes
 
     def adopt(self, redelivery: Self) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         self.subscription = redelivery.subscription
