@@ -42,6 +42,7 @@ SWEEP_LOAD: Final = 0.05
 SWEEP_BATCH: Final = 1000
 SWEEP_S: Final = 600.0
 POLL_S: Final = 0.01
+MAX_CACHED_NAMES: Final = 10_000
 
 
 class Expired(NamedTuple):
@@ -69,15 +70,19 @@ class Backlog:
     ) -> None:
         self.broker = broker
         self.journal = journal
-        self.rejected = self.dropped = self.displaced = 0
+        self.rejected = 0
+        self.dropped = 0
+        self.displaced = 0
         self._settings = settings
-        self._limit = int(settings.budget_mb * 2**20)
+        self._budget_bytes = int(settings.budget_mb * 2**20)
         self._shovels: dict[MemoryQueue, Shovel] = {}
         self._swept_id = 0
         self._sweep_at = 0.0
         self._first_deadline = math.inf
-        self.is_forwarded = lru_cache(10_000)(partial(_is_forwarded, local))
-        journal.put("uplink", "local services", msgspec.json.encode(sorted(local)))  # See `count_stranded`.
+        self.is_forwarded = lru_cache(MAX_CACHED_NAMES)(partial(_is_forwarded, local))
+
+        # `count_stranded` reads this entry if the site later starts without an uplink.
+        journal.put("uplink", "local services", msgspec.json.encode(sorted(local)))
         self._declare_event_queue()
         broker.admit = self._admit
 
@@ -90,9 +95,11 @@ class Backlog:
         """Return the shovel of each queue. Clients can create and delete queues at any time."""
         if EVENT_QUEUE not in self.broker.queues:
             self._declare_event_queue()
-        known = self._shovels
-        self._shovels = {it: known.pop(it, None) or Shovel(self.broker, it.name, "uplink") for it in self._queues()}
-        for shovel in known.values():
+        previous = self._shovels
+        self._shovels = {
+            queue: previous.pop(queue, None) or Shovel(self.broker, queue.name, "uplink") for queue in self._queues()
+        }
+        for shovel in previous.values():
             shovel.close()
         return self._shovels
 
@@ -102,15 +109,20 @@ class Backlog:
         A long backlog is only on disk, so messages are read again only after one of them has expired.
         """
         timeline = self.journal.timeline
-        if (started := timeline.now()) < self._sweep_at or self.size < SWEEP_FROM * self._limit:
+        started = timeline.now()
+        if started < self._sweep_at or self.size < SWEEP_FROM * self._budget_bytes:
             return
         if started >= self._first_deadline:
             self._swept_id = 0
             self._first_deadline = math.inf
+
         queues = [queue for queue in self._queues() if queue.name != EVENT_QUEUE]
         unread = {queue: sorted(id_ for id_ in queue.ids() if id_ > self._swept_id) for queue in queues}
-        # A message that is being sent may be requeued, so the next sweep must not skip it.
-        swept_id = self._swept_id if any(queue.unsettled for queue in queues) else self.journal.last_id
+        swept_id = self.journal.last_id
+        if any(queue.unsettled for queue in queues):
+            # A message that is being sent may be requeued, so the next sweep must not skip it.
+            swept_id = self._swept_id
+
         with anyio.move_on_after(SWEEP_S):
             for queue, ids in unread.items():
                 await self._sweep_queue(queue, ids, record)
@@ -118,13 +130,15 @@ class Backlog:
         self._sweep_at = started + (timeline.now() - started) / SWEEP_LOAD
 
     async def _sweep_queue(self, queue: MemoryQueue, ids: list[int], record: RecordExpired) -> None:
-        sizes = dict[int, int]()
-        at = 0
-        while at < len(ids) and queue.log is not None:
-            last, found = await _read(queue.log, ids[at : at + SWEEP_BATCH])
-            at = bisect_right(ids, last)
-            await record(expired := [each for stored in found.values() if (each := self._as_expired(stored))])
-            sizes |= {each.stored.id: each.stored.size for each in expired}
+        sizes: dict[int, int] = {}
+        position = 0
+        while position < len(ids) and queue.log is not None:
+            last_id, messages = await _read(queue.log, ids[position : position + SWEEP_BATCH])
+            position = bisect_right(ids, last_id)
+            checked = [self._as_expired(stored) for stored in messages.values()]
+            expired = [task for task in checked if task is not None]
+            await record(expired)
+            sizes |= {task.stored.id: task.stored.size for task in expired}
         if sizes:
             queue.remove(sizes)
 
@@ -141,11 +155,16 @@ class Backlog:
 
     def take_excess(self) -> Batch:
         """Take the oldest messages of the lowest priority, if the backlog exceeds its budget in `drop-oldest` mode."""
+        if self._settings.overflow != "drop-oldest":
+            return []
         batch: Batch = []
-        excess = self.size - self._limit if self._settings.overflow == "drop-oldest" else 0
+        excess = self.size - self._budget_bytes
         while excess > 0 and len(batch) < DROP_BATCH:
             shovels = self.shovels()
-            heads = {(-rank_of(it.name), head.id): shovel for it, shovel in shovels.items() if (head := it.peek())}
+            heads: dict[tuple[int, int], Shovel] = {}
+            for queue, shovel in shovels.items():
+                if head := queue.peek():
+                    heads[-rank_of(queue.name), head.id] = shovel
             if not heads or any(queue.is_reading for queue in shovels):
                 break
             for delivery in heads[min(heads)].take(1):
@@ -156,11 +175,12 @@ class Backlog:
     def report(self) -> UplinkReport:
         """Return the size and age of the backlog."""
         queues = self._queues()
+        heads = [queue.peek() for queue in queues]
         return UplinkReport(
             messages=sum(queue.info().ready + queue.unsettled for queue in queues),
             size=self.size,
-            limit=self._limit,
-            age_s=round(max((self.age_s(head) for queue in queues if (head := queue.peek())), default=0.0)),
+            limit=self._budget_bytes,
+            age_s=round(max((self.age_s(head) for head in heads if head), default=0.0)),
             rejected=self.rejected,
             dropped=self.dropped,
             displaced=self.displaced,
@@ -168,7 +188,10 @@ class Backlog:
 
     async def wait_forwarded(self, name: str) -> None:
         """Wait until a queue is empty. The caller must apply a timeout."""
-        while isinstance(queue := self.broker.queues.get(name), MemoryQueue) and queue.size:  # noqa: ASYNC110
+        while True:
+            queue = self.broker.queues.get(name)
+            if not isinstance(queue, MemoryQueue) or not queue.size:
+                return
             await anyio.sleep(POLL_S)
 
     def _declare_event_queue(self) -> None:
@@ -185,7 +208,7 @@ class Backlog:
         if not self.is_forwarded(queue):
             return ""
         kept = self.size if self._settings.overflow == "reject" else 0
-        if kept + len(message.body) > self._limit:
+        if kept + len(message.body) > self._budget_bytes:
             self.rejected += 1
             return f"the uplink backlog has reached its budget of {self._settings.budget_mb:g} MiB ([uplink] budget_mb)"
         return ""
@@ -198,14 +221,17 @@ class Backlog:
 
 def _read(log: QueueLog, ids: list[int]) -> Awaitable[tuple[int, dict[int, StoredMessage]]]:
     reply = asyncio.get_running_loop().create_future()
-    log.read(ids, lambda last, found: resolve(reply, (last, found)))
+    log.read(ids, lambda last_id, messages: resolve(reply, (last_id, messages)))
     return reply
 
 
 def _is_forwarded(local: Collection[str], queue: str) -> bool:
+    if queue == EVENT_QUEUE:
+        return True
+    if queue == ACTORS_PREFIX or not queue.startswith(WORK_PREFIX):
+        return False
     service = actor_service(queue) or queue.removeprefix(WORK_PREFIX)
-    is_local = queue == ACTORS_PREFIX or f"{service}.".startswith(tuple(f"{name}." for name in local))
-    return queue == EVENT_QUEUE or (queue.startswith(WORK_PREFIX) and not is_local)
+    return not any(f"{service}.".startswith(f"{name}.") for name in local)
 
 
 def count_stranded(journal: Journal, services: Collection[str]) -> int:
@@ -217,11 +243,12 @@ def count_stranded(journal: Journal, services: Collection[str]) -> int:
         journal: The journal, before the broker has loaded it.
         services: The names of the services that will run in this process. Their tasks are not counted.
     """
-    if (saved := journal.entries.get("uplink", {}).get("local services")) is None:
+    saved = journal.entries.get("uplink", {}).get("local services")
+    if saved is None:
         return 0
     local = [*services, *msgspec.json.decode(saved[1], type=list[str])]
     count = sum(len(ids) for (queue, _), ids in journal.waiting.items() if _is_forwarded(local, queue))
-    count += sum(_is_forwarded(local, each.queue) for each in journal.returned)
+    count += sum(_is_forwarded(local, message.queue) for message in journal.returned)
     if not count:
         journal.drop("uplink", "local services")
     return count

@@ -22,7 +22,8 @@ def received(blob: Blob, peer: str) -> Path | None:
     """Return the path of a blob that a peer has sent completely, or `None` if there is none."""
     path = local_cache().root / blob.id / _name(blob, peer)
     with suppress(OSError):
-        return path if path.stat().st_mtime == SEALED_AT else None
+        if path.stat().st_mtime == SEALED_AT:
+            return path
     return None
 
 
@@ -35,7 +36,8 @@ async def append(blob: Blob, peer: str, offset: int, data: bytes) -> int:
         PayloadLost: The complete blob does not match its hash.
     """
     cache = local_cache()
-    if blob.size and (offset or not data) and not (cache.root / blob.id).exists():
+    is_first_part = offset == 0 and len(data) > 0
+    if blob.size and not is_first_part and not (cache.root / blob.id).exists():
         return 0
     with writing(cache.root), Pin(cache, blob.id):
         if data and received(blob, peer) is None:

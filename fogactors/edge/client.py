@@ -108,7 +108,8 @@ async def ask_relay(store: Store, request: RelayRequest) -> Any:
     relayed = Relayed(random_hex(8), request)
     while True:
         body = await store.transport.command("reach the center", UPLINK, msgpack.encode(relayed), durable=False)
-        if (reply := msgpack.decode(body, type=RelayReply)).error:
+        reply = msgpack.decode(body, type=RelayReply)
+        if reply.error:
             raise error_of(reply.error, reply.value)
         if not reply.is_pending:
             return reply.value
@@ -128,8 +129,15 @@ async def is_forwarded(store: Store, routes: TaskRoutes) -> bool:
 async def read_uplink(store: Store) -> UplinkStatus | None:
     """Return the state of the uplink if `store` belongs to an edge site. Raises `StoreUnavailable`."""
     with suppress(StoreRejected):  # A store without an uplink does not support the command.
-        return convert(await ask_relay(store, GetUplink()), UplinkStatus) if store.transport.is_embedded else None
+        if store.transport.is_embedded:
+            status = await ask_relay(store, GetUplink())
+            return convert(status, UplinkStatus)
     return None
+
+
+async def _central_status(store: Store, task_id: str) -> TaskStatus:
+    reply = await ask_relay(store, Where(task_id))
+    return json.decode(reply, type=TaskStatus)
 
 
 class OffloadTracker(Tracker):
@@ -139,8 +147,10 @@ class OffloadTracker(Tracker):
         status = await super().where(task_id, wait_s=wait_s)
         with suppress(FogError), anyio.move_on_after(WHERE_S):
             if status.worker == CENTER and not status.is_finished:
-                central = json.decode(await ask_relay(self._store, Where(status.task_id)), type=TaskStatus)
-                return central if central.name else replace(status, state="waiting")
+                central = await _central_status(self._store, status.task_id)
+                if central.name:
+                    return central
+                return replace(status, state="waiting")
         return status
 
 
@@ -148,22 +158,26 @@ class _CentralTracker(Tracker):
     """A tracker for the tasks that a site has submitted to the center."""
 
     async def result(self, task_id: str) -> TaskResult | None:
-        if (result := await super().result(task_id)) is None:
+        result = await super().result(task_id)
+        if result is None:
             with suppress(BusUnavailable):
                 await ask_relay(self._store, Await([task_id]))
         return result
 
     async def cancel(self, task_id: str, *, name: str = "", wait_s: float = COMMAND_WAIT_S) -> Cancellation:
-        if (result := await super().result(task_id)) is not None and result.see is not None:
+        result = await super().result(task_id)
+        if result is not None:
+            if result.see is None:
+                return await super().cancel(task_id, name=name, wait_s=0)
             task_id = result.see
-        elif result is not None:
-            return await super().cancel(task_id, name=name, wait_s=0)
-        return json.decode(await ask_relay(self._store, CancelRequest(task_id, name, wait_s)), type=Cancellation)
+        reply = await ask_relay(self._store, CancelRequest(task_id, name, wait_s))
+        return json.decode(reply, type=Cancellation)
 
     async def where(self, task_id: str, *, wait_s: float = COMMAND_WAIT_S) -> TaskStatus:
-        if (status := await super().where(task_id, wait_s=0)).is_finished:
+        status = await super().where(task_id, wait_s=0)
+        if status.is_finished:
             return status
-        return json.decode(await ask_relay(self._store, Where(status.task_id)), type=TaskStatus)
+        return await _central_status(self._store, status.task_id)
 
 
 class SiteTracker(OffloadTracker):
@@ -177,9 +191,12 @@ class SiteTracker(OffloadTracker):
             reply = await ask_relay(self._store, CancelRequest(local.task_id, name, wait_s))
         except StoreRejected:  # This `fogactors up` is not an edge site.
             return local
-        if (central := json.decode(reply, type=Cancellation)).state != "cancelled":
+        central = json.decode(reply, type=Cancellation)
+        if central.state != "cancelled":
             await self._store.delete_result(local.task_id)
-        return local if task_id.endswith(FLOW) and central.state == "cancelled" else central
+        elif task_id.endswith(FLOW):
+            return local
+        return central
 
 
 class _CentralResultReader(ResultReader):
@@ -187,7 +204,8 @@ class _CentralResultReader(ResultReader):
 
     async def _wake_finished(self, waiters: list[Waiter]) -> list[Waiter]:
         found = await super()._wake_finished(waiters)
-        if task_ids := [each.task_id for each in waiters if not each.finds]:
+        task_ids = [waiter.task_id for waiter in waiters if not waiter.finds]
+        if task_ids:
             try:
                 await ask_relay(self._store, Await(task_ids))
             except BusUnavailable as error:

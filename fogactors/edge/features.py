@@ -43,7 +43,8 @@ def site_flows(service: str, submitter: Submitter) -> RelayedFlows:
                 raise TaskResultError(f"the results of flow {operation.flow_id} have expired")
             case QueryFlow():
                 request = FlowRequest(service, cast("Any", operation.method), operation.flow_id, operation.args)
-                reply = from_json(await ask_relay(store, request), returns)
+                body = await ask_relay(store, request)
+                reply = from_json(body, returns)
                 if operation.method == "resume":  # The site's copy of the failure is out of date.
                     await store.delete_result(operation.flow_id)
                     await store.reuse_id(operation.flow_id)
@@ -63,9 +64,8 @@ class SiteSender(Sender):
     async def send(self, message: ActorMessage) -> ActorReply | None:
         if not message.timeout_s:
             return await super().send(message)
-        return decode(
-            await ask_relay(self._store, CallRequest("ask", json.encode(message), message.timeout_s)), ActorReply
-        )
+        body = await ask_relay(self._store, CallRequest("ask", json.encode(message), message.timeout_s))
+        return decode(body, ActorReply)
 
     async def _send_batch(self, unsent: list[Any]) -> None:
         await self._queue_batch(unsent)

@@ -57,9 +57,13 @@ class _QueueState:
         return len(self.unsent) >= MAX_UNSENT or self.shovel.source.is_reading
 
     @property
-    def rank(self) -> tuple[int, bool, float]:
-        """The sort key: higher priorities come first, and queues with the same priority take turns."""
-        return rank_of(self.shovel.source.name), self.must_wait, self.served_at
+    def rank(self) -> int:
+        return rank_of(self.shovel.source.name)
+
+    @property
+    def sort_key(self) -> tuple[int, bool, float]:
+        """The sending order: higher priorities come first, and queues with the same priority take turns."""
+        return self.rank, self.must_wait, self.served_at
 
     def is_paused(self, now: float) -> bool:
         return self.error is not None and (self.batches > 0 or now < self.retry_at)
@@ -81,8 +85,8 @@ class Forwarder:
     @property
     def errors(self) -> dict[str, FogError]:
         """The error for each paused queue, by queue name."""
-        waiting = (each for each in self._queues.values() if each.batches or each.shovel.remaining)
-        return {each.shovel.source.name: each.error for each in waiting if each.error is not None}
+        waiting = (queue for queue in self._queues.values() if queue.batches or queue.shovel.remaining)
+        return {queue.shovel.source.name: queue.error for queue in waiting if queue.error is not None}
 
     async def run(self) -> None:
         """Forward messages until cancelled. Unconfirmed messages then return to their queues."""
@@ -92,7 +96,7 @@ class Forwarder:
                 while taken := self._take():
                     tasks.start_soon(self._forward, *taken)
                 now = loop_time()
-                retries = (each.retry_at for each in self._queues.values() if each.retry_at > now)
+                retries = (queue.retry_at for queue in self._queues.values() if queue.retry_at > now)
                 with anyio.CancelScope(deadline=min(retries, default=math.inf)):
                     await self._changed.wait()
 
@@ -109,26 +113,32 @@ class Forwarder:
         """Take the next batch, if there is one and the window allows it."""
         window = self._window
         now = loop_time()
-        if not window.has_room(0) or sum(each.batches for each in self._queues.values()) >= MAX_BATCHES:
+        if not window.has_room(0) or sum(queue.batches for queue in self._queues.values()) >= MAX_BATCHES:
             return None
-        self._queues = {each: self._queues.get(each) or _QueueState(each) for each in self._backlog.shovels().values()}
-        ready = (each for each in self._queues.values() if each.shovel.remaining and not each.is_paused(now))
-        if (queue := min(ready, key=lambda each: each.rank, default=None)) is None or queue.must_wait:
+
+        shovels = self._backlog.shovels().values()
+        self._queues = {shovel: self._queues.get(shovel) or _QueueState(shovel) for shovel in shovels}
+        ready = [queue for queue in self._queues.values() if queue.shovel.remaining and not queue.is_paused(now)]
+        if not ready:
             return None
-        if not window.has_room(queue.rank[0]):
+        queue = min(ready, key=lambda queue: queue.sort_key)
+        if queue.must_wait or not window.has_room(queue.rank):
             return None
+
         # Retry with a single message, so that a persistent error does not waste data on a metered link.
         # A large message is sent alone, because its upload must not delay the messages before it.
         max_count = 1 if queue.error else BATCH_SIZE
-        if not (batch := queue.shovel.take(max_count, window.limit / 4, total_size, window.large_bytes)):
+        batch = queue.shovel.take(max_count, window.limit / 4, total_size, window.large_bytes)
+        if not batch:
             return None
-        queue.batches = queue.batches + 1
+        queue.batches += 1
         queue.served_at = now
         queue.unsent.append(asyncio.Event())
         return queue, batch, queue.unsent[:]
 
     async def _forward(self, queue: _QueueState, batch: Batch, unsent: list[asyncio.Event]) -> None:
-        failures, (*earlier, sent) = queue.failures, unsent
+        failures = queue.failures
+        *earlier, sent = unsent
 
         def unblock() -> None:
             if not sent.is_set():
@@ -138,8 +148,8 @@ class Forwarder:
 
         async def send(batch: Batch) -> Errors:
             outgoing = await self._sender.prepare(batch)
-            for each in earlier:
-                await each.wait()
+            for earlier_sent in earlier:
+                await earlier_sent.wait()
             if queue.failures != failures:  # Another batch has failed, and this one must not overtake it.
                 return [queue.error] * len(batch)
             unblock()
@@ -149,6 +159,7 @@ class Forwarder:
             errors = await move(batch, send)
         except FogError as error:
             errors = [error]
+
         queue.batches -= 1
         if not queue.batches:
             queue.unconfirmed = 0
@@ -157,7 +168,8 @@ class Forwarder:
             return  # Another batch has already paused the queue.
         if errors:
             backoff = Backoff(first_s=0.5, max_s=max(RETRY_S, len(batch[0].body) / RETRY_BYTES_PER_S))
-            queue.error, queue.retry_at = errors[0], loop_time() + backoff.delay(failures, self._rng)
+            queue.error = errors[0]
+            queue.retry_at = loop_time() + backoff.delay(failures, self._rng)
             queue.failures += 1
         else:
             queue.error = None
@@ -166,20 +178,22 @@ class Forwarder:
     async def _send(self, queue: _QueueState, outgoing: list[Outbound]) -> Errors:
         after = queue.unconfirmed
         number = next(self._numbers)
-        window = self._window
-        size = _size(outgoing)
-        rank = queue.rank[0]
-        started = loop_time()
         queue.unconfirmed = number
-        window.use(size, rank)
+
+        window = self._window
+        size = _inline_size(outgoing)
+        started = loop_time()
+        window.use(size, queue.rank)
         try:
             errors = await self._sender.send(outgoing, number, after)
         finally:
-            window.use(-size, rank)
+            window.use(-size, queue.rank)
         if not any(errors):
             window.confirmed(size, loop_time() - started, has_backlog=queue.shovel.remaining > 0)
         return errors
 
 
-def _size(outgoing: list[Outbound]) -> int:
-    return sum(len(each.item.body) for each in outgoing if each.item and isinstance(each.item.body, bytes))
+def _inline_size(outgoing: list[Outbound]) -> int:
+    """Return the size of the messages that are sent in the request itself, in bytes."""
+    bodies = [outbound.item.body for outbound in outgoing if outbound.item]
+    return sum(len(body) for body in bodies if isinstance(body, bytes))

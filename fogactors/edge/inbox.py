@@ -24,6 +24,7 @@ from fogactors.bus.base import Bus, Message
 from fogactors.edge.protocol import (
     MAX_COMMANDS,
     MAX_WATCHED,
+    NORMAL_RANK,
     Mail,
     OutcomeRequest,
     Parcel,
@@ -120,11 +121,16 @@ class SiteInbox:
         self.errors.clear()
         self._is_synchronized = False
         """Whether the gateway knows all awaited results and commands, except the new ones."""
-        self._new_results, self._new_tickets, self._saved = list[str](), list[Ticket](), list[str]()
-        self._receiving = defaultdict[str, dict[str, tuple[SiteCommand, float]]](dict)
+        self._new_results: list[str] = []
+        self._new_tickets: list[Ticket] = []
+        self._saved_keys: list[str] = []
+        """The keys of the commands that are on disk, which the next poll confirms."""
+        self._receiving: defaultdict[str, dict[str, tuple[SiteCommand, float]]] = defaultdict(dict)
         """The unsaved commands of each queue by key, with the difference between the site's clock and their clock."""
-        self._unsynced, self._reporting = list[str](), set[str]()
-        self._transfers = defaultdict[int, asyncio.Semaphore](partial(asyncio.Semaphore, TRANSFERS))
+        self._unsynced: list[str] = []
+        """The keys of the commands that are saved, but may not be on disk yet."""
+        self._reporting: set[str] = set()
+        self._transfers: defaultdict[int, asyncio.Semaphore] = defaultdict(partial(asyncio.Semaphore, TRANSFERS))
 
     async def count_restart(self) -> None:
         """Count one attempt for each started command, so that a command that restarts the site cannot loop.
@@ -136,7 +142,10 @@ class SiteInbox:
             now = self._store.clock.now()
             task = TaskMessage(id=task_id, name=ticket.name, generation=ticket.generation, created=now)
             with suppress(StoreError):
-                if await self._has_result(ticket) or not (await self._store.count_starts(start_of(task))).has_started:
+                if await self._has_result(ticket):
+                    continue
+                starts = await self._store.count_starts(start_of(task))
+                if not starts.has_started:
                     continue
                 saved.restarts += 1
                 self._save(saved)
@@ -148,17 +157,22 @@ class SiteInbox:
     def await_results(self, task_ids: Iterable[str]) -> None:
         """Copy the results of the site's central tasks to the site's store, as soon as they exist."""
         for task_id in task_ids:
-            if task_id not in self._awaited and len(self._awaited) < MAX_WATCHED:
+            if task_id not in self._awaited:
+                if len(self._awaited) >= MAX_WATCHED:
+                    continue  # The client repeats its lookup later.
                 self._new_results.append(task_id)
                 self._must_poll.set()
-            elif task_id not in self._awaited:
-                continue  # The client repeats its lookup later.
             self._awaited[task_id] = loop_time()
 
     async def statuses(self) -> list[tuple[Ticket, bytes]]:
         """Return the statuses of the oldest commands that a worker holds."""
         oldest = list(islice(self._commands.values(), MAX_STATUSES))
-        return [(it.ticket, status) for it in oldest if (status := await self._store.statuses.get(it.ticket.task_id))]
+        statuses: list[tuple[Ticket, bytes]] = []
+        for saved in oldest:
+            status = await self._store.statuses.get(saved.ticket.task_id)
+            if status:
+                statuses.append((saved.ticket, status))
+        return statuses
 
     async def run(self) -> None:
         """Poll the gateway for the duration of one connection."""
@@ -171,20 +185,29 @@ class SiteInbox:
             while True:
                 self._must_poll.clear()
                 if not self._is_synchronized:
-                    self._awaited = {id_: at for id_, at in self._awaited.items() if loop_time() < at + AWAITED_S}
-                    self._new_results, numbers = list(self._awaited), count()
-                    self._new_tickets = [each.ticket for each in self._commands.values()]
-                services = self._services if len(self._commands) < MAX_COMMANDS else []
-                receiving = [key for commands in self._receiving.values() for key in commands] + self._unsynced
-                self._latest = Poll(
-                    next(numbers), self._new_results, self._new_tickets, services, receiving, self._saved
-                )
-                self._new_results = []
-                self._new_tickets = []
-                self._saved = []
-                self._is_synchronized = True
-                self._tasks.start_soon(self._poll, self._latest, self._tasks)
+                    self._prepare_full_poll()
+                    numbers = count()
+                self._latest_poll = self._take_poll(next(numbers))
+                self._tasks.start_soon(self._poll, self._latest_poll, self._tasks)
                 await self._must_poll.wait()
+
+    def _prepare_full_poll(self) -> None:
+        """Mark all awaited results and all commands as new. Discard the results that no client awaits anymore."""
+        oldest = loop_time() - AWAITED_S
+        self._awaited = {task_id: asked_at for task_id, asked_at in self._awaited.items() if asked_at > oldest}
+        self._new_results = list(self._awaited)
+        self._new_tickets = [saved.ticket for saved in self._commands.values()]
+
+    def _take_poll(self, number: int) -> Poll:
+        """Return a poll with the changes since the previous one, and clear those changes."""
+        services = self._services if len(self._commands) < MAX_COMMANDS else []
+        receiving = [key for commands in self._receiving.values() for key in commands] + self._unsynced
+        poll = Poll(number, self._new_results, self._new_tickets, services, receiving, self._saved_keys)
+        self._new_results = []
+        self._new_tickets = []
+        self._saved_keys = []
+        self._is_synchronized = True
+        return poll
 
     async def _poll(self, request: Poll, tasks: TaskGroup) -> None:
         try:
@@ -197,13 +220,18 @@ class SiteInbox:
             self._is_synchronized = False
         else:
             self.errors.pop("receive tasks and results", None)
-        if request is self._latest or not self._is_synchronized:
-            self._is_synchronized &= mail != Mail()  # Resend everything after a quiet period, to discard stale IDs.
+
+        if request is self._latest_poll or not self._is_synchronized:
+            if mail == Mail():  # Resend everything after a quiet period, to discard stale IDs.
+                self._is_synchronized = False
             self._must_poll.set()
+
         for command in mail.commands:
-            if not (queued := self._receiving[command.queue]):
+            queued = self._receiving[command.queue]
+            if not queued:
                 tasks.start_soon(self._save_commands, command.queue)
-            queued.setdefault(command.key, (command, self._store.clock.now().timestamp() - command.unix_time))
+            shift_s = self._store.clock.now().timestamp() - command.unix_time
+            queued.setdefault(command.key, (command, shift_s))
         for task_id, parcel in mail.results.items():
             tasks.start_soon(self._save_result, task_id, parcel)
         for task_id in mail.cancelled:
@@ -215,9 +243,8 @@ class SiteInbox:
     async def _save_result(self, task_id: str, parcel: Parcel | None) -> None:
         try:
             if parcel is None:  # Record that the task has finished, so that its handle raises `ResultExpired`.
-                await self._store.record(
-                    TaskResult(task_id=task_id, name="", state="expired", finished=self._store.clock.now()), ttl_s=0
-                )
+                result = TaskResult(task_id=task_id, name="", state="expired", finished=self._store.clock.now())
+                await self._store.record(result, ttl_s=0)
             else:
                 result = await self._download_result(task_id, parcel)
                 result.result_ttl = self.result_ttl_of(task_id)
@@ -230,7 +257,8 @@ class SiteInbox:
 
     async def _download_result(self, task_id: str, parcel: Parcel) -> TaskResult:
         try:
-            result = decode(await self._uplink.unpack(parcel, 1), TaskResult)
+            body = await self._uplink.unpack(parcel, NORMAL_RANK)
+            result = decode(body, TaskResult)
             await store_value(self._uplink.payloads, result, self._settings.bus.max_body_bytes)
         except MessageTooLarge as error:
             return undeliverable(task_id, error, self._store.clock.now())
@@ -253,53 +281,69 @@ class SiteInbox:
                 self._must_poll.set()
             else:
                 self.errors.pop(action, None)
-                self._unsynced.append(queued.pop(command.key)[0].key)
+                del queued[command.key]
+                self._unsynced.append(command.key)
                 if len(self._unsynced) == 1:
                     self._tasks.start_soon(self._confirm_when_synced)
 
     async def _confirm_when_synced(self) -> None:
         while self._unsynced:
             keys = self._unsynced[:]
-            if error := await self._journal.saved():
+            error = await self._journal.saved()
+            if error:
                 self.errors["save tasks"] = StoreUnavailable(error)
                 await anyio.sleep(RETRY_S)
                 continue
             self.errors.pop("save tasks", None)
-            self._saved += keys
+            self._saved_keys += keys
             del self._unsynced[: len(keys)]
             self._must_poll.set()
 
     async def _save_command(self, command: SiteCommand, shift: timedelta) -> None:
         ticket = command.ticket
         rank = rank_of(command.queue)
-        known = self._commands.get(command.ticket.task_id)
-        if known is None or (known.ticket.generation, known.is_queued) < (ticket.generation, True):
-            body = await self._uplink.download_body(command.task, rank)
-            oversized = await self._download_arguments(command, body, rank)
-            task = decode(body, TaskMessage)
-            for name in ("created", "not_before", "deadline"):
-                setattr(task, name, (at := getattr(task, name)) and at + shift)
-            task.tier = Placement.parse(task.tier).size
-            task.clock_offset = self._store.clock.offset
-            task.must_register = True
-            await self._store.holds.hold(_holder(task.id), [task.id], HOLD_S)
-            restarts = known.restarts if known and known.ticket.generation == ticket.generation else 0
-            # Save the entry first. Otherwise, the command could restart the site without the restart being counted.
-            self._save(saved := _Saved(ticket, rank, task.max_attempts - task.attempt + 1, restarts))
-            self._new_tickets.append(ticket)
-            self._has_commands.set()
-            try:
-                if oversized is not None:
-                    raise oversized
-                if not await self._has_result(ticket):
-                    await self._submitter(command.service).resubmit(Message(encode(task)))
-            except FogError as error:
-                if not is_permanent(error):
-                    raise
-                await self._dead_letter(command, task, error)
-            saved.is_queued = True
-            if self._commands.get(task.id) is saved:  # Its outcome may already have been reported.
-                self._save(saved)
+        previous = self._commands.get(ticket.task_id)
+        restarts = 0
+        if previous is not None and previous.ticket.generation >= ticket.generation:
+            if previous.is_queued or previous.ticket.generation > ticket.generation:
+                return
+            restarts = previous.restarts
+
+        body = await self._uplink.download_body(command.task, rank)
+        oversized = await self._download_arguments(command, body, rank)
+        task = decode(body, TaskMessage)
+        self._localize(task, shift)
+        await self._store.holds.hold(_holder(task.id), [task.id], HOLD_S)
+
+        # Save the entry first. Otherwise, the command could restart the site without the restart being counted.
+        saved = _Saved(ticket, rank, task.max_attempts - task.attempt + 1, restarts)
+        self._save(saved)
+        self._new_tickets.append(ticket)
+        self._has_commands.set()
+
+        try:
+            if oversized is not None:
+                raise oversized
+            if not await self._has_result(ticket):
+                await self._submitter(command.service).resubmit(Message(encode(task)))
+        except FogError as error:
+            if not is_permanent(error):
+                raise
+            await self._dead_letter(command, task, error)
+        saved.is_queued = True
+        if self._commands.get(task.id) is saved:  # Its outcome may already have been reported.
+            self._save(saved)
+
+    def _localize(self, task: TaskMessage, shift: timedelta) -> None:
+        """Convert a central task to the site's clock and queues."""
+        task.created += shift
+        if task.not_before is not None:
+            task.not_before += shift
+        if task.deadline is not None:
+            task.deadline += shift
+        task.clock_offset = self._store.clock.offset
+        task.tier = Placement.parse(task.tier).size
+        task.must_register = True
 
     async def _download_arguments(self, command: SiteCommand, body: bytes, rank: int) -> MessageTooLarge | None:
         """Download a command's payloads. Return an error if they are too large for the site's disk."""
@@ -346,8 +390,10 @@ class SiteInbox:
                 await self._has_commands.wait()
             await anyio.sleep(CHECK_S * (1 + len(self._commands) / 100))
             with suppress(StoreError):
-                task_ids = [each for each in self._commands if each not in self._reporting]
-                for task_id in await self._store.finished(task_ids) + await self._store.expired(task_ids):
+                task_ids = [task_id for task_id in self._commands if task_id not in self._reporting]
+                finished = await self._store.finished(task_ids)
+                expired = await self._store.expired(task_ids)
+                for task_id in finished + expired:
                     self._reporting.add(task_id)
                     self._tasks.start_soon(self._report_outcome, task_id, self._commands[task_id])
 
@@ -374,7 +420,8 @@ class SiteInbox:
             result = await final_result(self._store, self._tracker, ticket.task_id)
             if result is None or result.generation < ticket.generation:
                 return False
-            await self._uplink.request(OutcomeRequest(ticket, *await self._uplink.pack(encode(result), saved.rank)))
+            parcel, payload_bytes = await self._uplink.pack(encode(result), saved.rank)
+            await self._uplink.request(OutcomeRequest(ticket, parcel, payload_bytes))
         except FogError as error:
             if not (is_permanent(error) or isinstance(error, PayloadLost)):
                 raise
@@ -388,8 +435,15 @@ class SiteInbox:
         return result is not None and result.generation >= ticket.generation
 
     def _failure(self, ticket: Ticket, error: FogError) -> TaskResult:
-        result = TaskResult(task_id=ticket.task_id, name=ticket.name, state="failed", finished=self._store.clock.now())
-        return replace(result, generation=ticket.generation, error=error_info(error), worker=self._uplink.name)
+        return TaskResult(
+            task_id=ticket.task_id,
+            name=ticket.name,
+            state="failed",
+            generation=ticket.generation,
+            error=error_info(error),
+            worker=self._uplink.name,
+            finished=self._store.clock.now(),
+        )
 
 
 def _holder(task_id: str) -> str:

@@ -11,6 +11,7 @@ IDs are those that the site has chosen. The gateway converts them with `fogactor
 """
 
 # This module does not postpone annotations, because msgspec would recompile them on the first use of each type.
+from datetime import timedelta
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
@@ -33,6 +34,12 @@ MAX_PART_BYTES: Final = 256 * 1024
 MAX_WATCHED: Final = 10_000
 MAX_COMMANDS: Final = 1000
 """The number of central tasks that a site holds before it stops receiving more."""
+NORMAL_RANK: Final = 1
+"""The rank of traffic with normal priority. See `rank_of`."""
+MAX_REMOTE_SPAN: Final = timedelta(days=365)
+"""The longest duration that the gateway accepts when it converts a site's times."""
+MIN_TIMEOUT_S: Final = 0.001
+"""The shortest timeout of a call, in seconds. For an actor message, a timeout of 0 would mean a `tell`."""
 
 Id = Annotated[str, Meta(min_length=1, max_length=900)]
 
@@ -284,7 +291,7 @@ AnyRequest = (
 
 def rank_of(queue: str) -> int:
     """Return 0, 1 or 2 for a queue of high, normal or low priority. Events have normal priority."""
-    return {"high": 0, "low": 2}.get(queue.rpartition(".")[2], 1)
+    return {"high": 0, "low": 2}.get(queue.rpartition(".")[2], NORMAL_RANK)
 
 
 def timeout_of(request: SiteRequest) -> float:
@@ -303,8 +310,9 @@ def timeout_of(request: SiteRequest) -> float:
 def error_of(name: str, text: str) -> errors.FogError:
     """Return the error that has the given class name and message."""
     kind = getattr(errors, name, None)
-    is_known = isinstance(kind, type) and issubclass(kind, errors.FogError) and not issubclass(kind, errors.RemoteError)
-    return kind(text) if is_known else errors.FogError(text)  # pyright: ignore
+    if isinstance(kind, type) and issubclass(kind, errors.FogError) and not issubclass(kind, errors.RemoteError):
+        return kind(text)
+    return errors.FogError(text)
 
 
 def is_permanent(error: Exception) -> bool:

@@ -14,7 +14,16 @@ from msgspec.structs import replace
 from fogactors.edge.backlog import Backlog
 from fogactors.edge.client import Await, GetUplink, IsForwarded, Relayed, RelayReply, RelayRequest, UplinkStatus
 from fogactors.edge.inbox import SiteInbox
-from fogactors.edge.protocol import CallRequest, CancelRequest, FlowRequest, Operation, Parcel, Where
+from fogactors.edge.protocol import (
+    MIN_TIMEOUT_S,
+    NORMAL_RANK,
+    CallRequest,
+    CancelRequest,
+    FlowRequest,
+    Operation,
+    Parcel,
+    Where,
+)
 from fogactors.edge.sender import UplinkSender
 from fogactors.edge.uplink import Uplink
 from fogactors.errors import AskTimeout, BusUnavailable, CallTimeout
@@ -34,7 +43,9 @@ CANCEL_S: Final = 4.0
 """The time in seconds that a cancellation waits for the center before it is deferred."""
 CONCURRENCY: Final = 24
 """The maximum number of operations in transit. The gateway must have spare capacity for the backlog."""
-SAVED: Final = "the uplink is down; it is cancelled if it is still at the site, and otherwise when the uplink recovers"
+DEFERRED_NOTE: Final = (
+    "the uplink is down; it is cancelled if it is still at the site, and otherwise when the uplink recovers"
+)
 
 
 class Relay:
@@ -65,7 +76,8 @@ class Relay:
         """Handle requests until cancelled. They arrive in protocol callbacks, where anyio cannot start a task."""
         async with anyio.create_task_group() as self._tasks:
             while True:
-                self._tasks.start_soon(self._handle, *await self._requests.get())
+                body, respond = await self._requests.get()
+                self._tasks.start_soon(self._handle, body, respond)
 
     async def _handle(self, body: bytes, respond: Callable[[bytes], None]) -> None:
         reply = RelayReply(is_pending=True)
@@ -86,7 +98,8 @@ class Relay:
     async def _start(self, key: str, request: RelayRequest) -> None:
         reply = self._replies[key]
         try:
-            reply.set_result(RelayReply(await self._perform(request)))
+            value = await self._perform(request)
+            reply.set_result(RelayReply(value))
         except Exception as error:
             reply.set_result(RelayReply(str(error), type(error).__name__))
         reply.get_loop().call_later(KEEP_S, self._replies.pop, key, None)
@@ -110,7 +123,8 @@ class Relay:
     async def _ask_gateway(self, request: Operation) -> bytes:
         self._uplink.require_connection()
         async with self._slots:
-            return await self._uplink.unpack(await self._uplink.request(request, Parcel), 1)
+            parcel = await self._uplink.request(request, Parcel)
+            return await self._uplink.unpack(parcel, NORMAL_RANK)
 
     async def _cancel(self, request: CancelRequest) -> bytes:
         await self._sender.cancel(request.task_id)
@@ -118,7 +132,9 @@ class Relay:
             reply = await self._ask_gateway(request)
             self._sender.confirm_cancellation(request.task_id)
             return reply
-        return json.encode(Cancellation(task_id=request.task_id, state="cancelled", found="not held", note=SAVED))
+        return json.encode(
+            Cancellation(task_id=request.task_id, state="cancelled", found="not held", note=DEFERRED_NOTE)
+        )
 
     async def _call(self, request: CallRequest, message: bytes) -> bytes:
         self._uplink.require_connection()
@@ -126,11 +142,11 @@ class Relay:
             if request.kind == "ask":  # An ask must not overtake the messages that were sent before it.
                 service = decode(message, ActorMessage).address.partition("/")[0]
                 await self._backlog.wait_forwarded(actor_queue(service))
-            parcel, _ = await self._uplink.pack(message, 1)
-            rest_s = max(0.001, scope.deadline - loop_time())
+            parcel, _ = await self._uplink.pack(message, NORMAL_RANK)
+            rest_s = max(MIN_TIMEOUT_S, scope.deadline - loop_time())
             scope.deadline += 1  # Prefer the gateway's error, which explains the timeout.
             reply = await self._ask_gateway(replace(request, message=parcel, timeout_s=rest_s))
             await self._uplink.payloads.store_references(reply, Holder(f"reply {random_hex(8)}", ttl_s=KEEP_S))
             return reply
-        kind = AskTimeout if request.kind == "ask" else CallTimeout
-        raise kind(f"the center did not reply within {request.timeout_s:g} s; the message may still be handled")
+        error_type = AskTimeout if request.kind == "ask" else CallTimeout
+        raise error_type(f"the center did not reply within {request.timeout_s:g} s; the message may still be handled")

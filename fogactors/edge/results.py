@@ -24,26 +24,39 @@ from fogactors.wire.messages import TaskResult
 
 async def final_result(store: Store, tracker: Tracker, task_id: str) -> TaskResult | None:
     """Return a task's result with its value, following duplicates and returned flows. Raises `ResultExpired`."""
-    if (first := await _read(tracker, task_id)) is None:
+    first = await _read(tracker, task_id)
+    if first is None:
         return None
     result = first
-    while result is not None and result.see is not None:
+    while result.see is not None:
         result = await _read(tracker, result.see)
-    if result is not None and result.task_id.endswith(FLOW) and result.state == "succeeded" and result.value is None:
-        flows = FlowStore(store)
-        try:
-            if (state := await flows.state(result.task_id)) is not None and state.end is not None and state.end < START:
-                result.value = Raw(await read_value(partial(flows.results, result.task_id), state.end))
-                result.code = result.note = None
-            elif result.code == "gathered":
-                raise ResultExpired
-        except TaskResultError as error:
-            result.state, result.error, result.code = "failed", error_info(error), None
-    return result and replace(result, task_id=task_id, generation=first.generation)
+        if result is None:
+            return None
+    if result.task_id.endswith(FLOW) and result.state == "succeeded" and result.value is None:
+        await _add_flow_value(FlowStore(store), result)
+    return replace(result, task_id=task_id, generation=first.generation)
+
+
+async def _add_flow_value(flows: FlowStore, result: TaskResult) -> None:
+    """If a flow ends in a gather, set the value of its result to the gathered values."""
+    try:
+        state = await flows.state(result.task_id)
+        if state is not None and state.end is not None and state.end < START:
+            value = await read_value(partial(flows.results, result.task_id), state.end)
+            result.value = Raw(value)
+            result.code = None
+            result.note = None
+        elif result.code == "gathered":
+            raise ResultExpired
+    except TaskResultError as error:
+        result.state = "failed"
+        result.error = error_info(error)
+        result.code = None
 
 
 async def _read(tracker: Tracker, task_id: str) -> TaskResult | None:
-    if (result := await tracker.result(task_id)) is None and await tracker.has_expired(task_id):
+    result = await tracker.result(task_id)
+    if result is None and await tracker.has_expired(task_id):
         raise ResultExpired
     return result
 
@@ -57,9 +70,12 @@ def undeliverable(task_id: str, error: Exception, finished: datetime) -> TaskRes
 
 async def store_value(payloads: Payloads, result: TaskResult, limit: int) -> None:
     """Store the payloads of a result that has arrived, and reduce its value to `limit` bytes."""
-    if result.value is not None:
-        keys = [result_key(result.task_id)]
-        if (node := node_of(result.task_id)) is not None:
-            keys += flow_key(node[0]), result_key(node[0])
-        holder = Holder(f"result {result.task_id}", "result", keys, result.generation)
-        result.value = await payloads.put(result.value, limit, holder)
+    if result.value is None:
+        return
+    keys = [result_key(result.task_id)]
+    node = node_of(result.task_id)
+    if node is not None:
+        flow_id, _ = node
+        keys += [flow_key(flow_id), result_key(flow_id)]
+    holder = Holder(f"result {result.task_id}", "result", keys, result.generation)
+    result.value = await payloads.put(result.value, limit, holder)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import anyio
@@ -62,6 +63,7 @@ class UplinkSender:
         self._events = events
         saved = backlog.journal.entries.get(_CANCELLATIONS, {})
         self._cancelled = {task_id: bool(value) for task_id, (_, value) in saved.items()}
+        """Whether the center has confirmed each cancellation, by task ID."""
 
     async def prepare(self, batch: Batch) -> list[Outbound]:
         """Upload the large messages and the payloads. Raises `FogError`."""
@@ -71,14 +73,17 @@ class UplinkSender:
         clock = self._uplink.clock
         if clock.epochs is None or clock.epochs.items[-1].true_offset is not None:  # The center's time may be wrong.
             self._backlog.journal.timeline.verify(clock.now().timestamp())
-        outgoing = [Outbound(each, None if each.queue == EVENT_QUEUE else try_decode_task(each)) for each in batch]
-        wanted = [each for each in outgoing if each.task is None or each.task.id not in self._cancelled]
-        if any(has_references(each.delivery.body) for each in wanted):
-            if error := next(filter(None, await attempt_all(self._pack, wanted)), None):
-                raise error
+
+        outgoing = [Outbound(delivery, _task_of(delivery)) for delivery in batch]
+        wanted = [outbound for outbound in outgoing if not (outbound.task and outbound.task.id in self._cancelled)]
+        if any(has_references(outbound.delivery.body) for outbound in wanted):
+            errors = await attempt_all(self._pack, wanted)
+            for error in errors:
+                if error is not None:
+                    raise error
         else:
-            for each in wanted:
-                await self._pack(each)
+            for outbound in wanted:
+                await self._pack(outbound)
         return outgoing
 
     async def _pack(self, outbound: Outbound) -> None:
@@ -93,26 +98,28 @@ class UplinkSender:
 
     async def send(self, outgoing: Sequence[Outbound], number: int, after: int) -> Errors:
         """Send the messages, and return the error of each one that must be retried. Raises `FogError`."""
-        sent = [each for each in outgoing if each.item is not None]
-        items = [each.item for each in sent if each.item]
-        size = sum(each.payload_bytes for each in sent)
-        reply: Forwarded = await self._uplink.request(
-            Forward(outgoing[0].delivery.queue, items, number, after, size), Forwarded
-        )
+        sent = [outbound for outbound in outgoing if outbound.item is not None]
+        items = [outbound.item for outbound in sent if outbound.item]
+        size = sum(outbound.payload_bytes for outbound in sent)
+        request = Forward(outgoing[0].delivery.queue, items, number, after, size)
+        reply: Forwarded = await self._uplink.request(request, Forwarded)
+
         self._backlog.displaced += reply.displaced
         failures = {sent[index].delivery: error_of(*failure) for index, failure in reply.errors.items()}
-        for each in outgoing:
-            if (error := failures.get(each.delivery)) is None:
-                if each.task is not None and has_references(each.task.args):
-                    await self._uplink.payloads.release(each.task.id)
+        for outbound in outgoing:
+            error = failures.get(outbound.delivery)
+            if error is None:
+                if outbound.task is not None and has_references(outbound.task.args):
+                    await self._uplink.payloads.release(outbound.task.id)
             elif is_permanent(error):
-                await self._dead_letter(each.delivery, failures.pop(each.delivery))
-        return [failures.get(each.delivery) for each in outgoing]
+                await self._dead_letter(outbound.delivery, failures.pop(outbound.delivery))
+        return [failures.get(outbound.delivery) for outbound in outgoing]
 
     async def cancel(self, task_id: str) -> None:
         """Withdraw a task from the backlog, and save the cancellation for `send_cancellations`."""
         self._save_cancellation(task_id, is_sent=False)
-        if error := await self._backlog.journal.saved():
+        error = await self._backlog.journal.saved()
+        if error:
             raise StoreUnavailable(f"the cancellation of {task_id} could not be saved: {error}")
 
     def confirm_cancellation(self, task_id: str) -> None:
@@ -123,9 +130,7 @@ class UplinkSender:
         while True:
             for task_id, is_sent in tuple(self._cancelled.items()):
                 if not is_sent:
-                    [error] = await attempt_all(
-                        lambda each: self._uplink.request(each, Parcel), [CancelRequest(task_id)]
-                    )
+                    [error] = await attempt_all(partial(self._uplink.request, returns=Parcel), [CancelRequest(task_id)])
                     if error is None or is_permanent(error):
                         self.confirm_cancellation(task_id)
                 elif not self._backlog.size:
@@ -136,7 +141,10 @@ class UplinkSender:
     async def drop(self, batch: Batch) -> Errors:
         """Record that the tasks in a batch were dropped from the backlog."""
         text = "it was dropped because the uplink backlog exceeded [uplink] budget_mb"
-        results = [_expired(task, text, each.redelivered) for each in batch if (task := try_decode_task(each))]
+        results: list[TaskResult] = []
+        for delivery in batch:
+            if task := try_decode_task(delivery):
+                results.append(_expired(task, text, delivery.redelivered))
         await attempt_all(self._record, results)  # The budget applies even if the site's store is full.
         self._backlog.dropped += len(batch)
         return [None] * len(batch)
@@ -148,7 +156,7 @@ class UplinkSender:
 
     def _save_cancellation(self, task_id: str, *, is_sent: bool) -> None:
         self._cancelled[task_id] = is_sent
-        self._backlog.journal.put(_CANCELLATIONS, task_id, b"sent" * is_sent)
+        self._backlog.journal.put(_CANCELLATIONS, task_id, b"sent" if is_sent else b"")
 
     def item_of(self, stored: StoredMessage, task: TaskMessage | None, body: Parcel, *, is_resent: bool) -> Item:
         """Return a message with the data that the gateway needs to convert its times."""
@@ -159,16 +167,21 @@ class UplinkSender:
         if task is not None:  # A task keeps its age, and thus the remaining delay and deadline.
             offset = epoch.offset if task.clock_offset is None else task.clock_offset
             shift_s = self._uplink.clock.now().timestamp() - age_s - saved_at - offset
+        elif epoch.true_offset is not None:
+            shift_s = epoch.true_offset - epoch.offset
         else:
-            shift_s = 0.0 if epoch.true_offset is None else epoch.true_offset - epoch.offset
-        return Item(body, stored.message.content_type, shift_s * (abs(shift_s) >= STEP_S), age_s, is_resent)
+            shift_s = 0.0
+        if abs(shift_s) < STEP_S:
+            shift_s = 0.0
+        return Item(body, stored.message.content_type, shift_s, age_s, is_resent)
 
     async def _dead_letter(self, delivery: MemoryDelivery, error: FogError) -> None:
         """Move a message that the center can never accept to the site's dead letters."""
         settings = self._local.settings
         worker = f"{settings.node.name}/uplink"
         dead_letter = replace(unhandled(delivery, error, utc_now(), worker), attempts=0)
-        if (result := result_of(dead_letter, try_decode_task(delivery))) is not None:
+        result = result_of(dead_letter, try_decode_task(delivery))
+        if result is not None:
             await self._record(result)
         bus = await self._local.open_bus()
         await publish_dead_letter(bus, DLX, dead_letter, timeout=settings.bus.publish_timeout_s)
@@ -184,9 +197,16 @@ class UplinkSender:
             return  # The disk is full. The journal saves the result once forwarding has freed some space.
 
 
+def _task_of(delivery: MemoryDelivery) -> TaskMessage | None:
+    if delivery.queue == EVENT_QUEUE:
+        return None
+    return try_decode_task(delivery)
+
+
 def _expired(task: TaskMessage, text: str, was_sent: bool) -> TaskResult:
-    hint = "; it had been sent without a confirm, so it may still have run" if was_sent else ""
-    error = ErrorInfo(type="TaskExpired", message=text + hint)
+    if was_sent:
+        text += "; it had been sent without a confirm, so it may still have run"
+    error = ErrorInfo(type="TaskExpired", message=text)
     return TaskResult(
         task_id=task.id, name=task.name, state="expired", generation=task.generation, error=error, finished=utc_now()
     )

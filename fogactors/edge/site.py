@@ -60,9 +60,10 @@ LEAVING_S: Final = 1.0
 MONITOR_S: Final = 0.2
 REPEAT_S: Final = 3600.0
 """The minimum number of seconds between warnings about one problem, so that a flapping link cannot flood the log."""
-REJECTED: Final = " (the site was removed, or its token was rotated)"
 LASTING_S: Final = 60.0
 """The duration in seconds after which a problem is logged regardless of `REPEAT_S`."""
+MAX_ERROR_LENGTH: Final = 1000
+REJECTED: Final = " (the site was removed, or its token was rotated)"
 
 
 class UplinkProblem(Struct, frozen=True):
@@ -112,13 +113,11 @@ class Site:
         """
         settings = program.settings
         root = program.system.ref(ROOT)
-        site = cls(program, journal, await program.clients.open_bus(), {*services, *settings.uplink.local})
-        former = journal.entries.get(NAME, {}).get("name", (0, b""))[1].decode()
-        if former not in ("", name := site.uplink.name) and (count := site.backlog.report().messages):
-            text = f"the backlog was written by site {former}, but the center will attribute it to site {name}"
-            program.system.events.emit(UplinkProblem(text, count))
-        journal.put(NAME, "name", name.encode())
+        bus = await program.clients.open_bus()
+        site = cls(program, journal, bus, {*services, *settings.uplink.local})
+        site._save_name(journal)
         await site.inbox.count_restart()
+
         relay = Relay(site.uplink, site.backlog, site.sender, site.inbox, site.status)
         children = (
             ChildSpec(id="connection", factory=lambda: ConnectionActor(site)),
@@ -126,6 +125,7 @@ class Site:
             ChildSpec(id="monitor", factory=lambda: UplinkMonitor(site)),
         )
         await root.ask(StartChild(SupervisorSpec(id=NAME, exceeded="pause", children=children)), timeout=START_S)
+
         extensions = embedded_store(settings.store.url).extensions
         extensions[UPLINK] = relay.submit
         try:
@@ -136,21 +136,35 @@ class Site:
             with anyio.CancelScope(shield=True), suppress(ActorError):
                 await root.ask(RemoveChild(NAME), timeout=settings.shutdown.timeout_s)
 
+    def _save_name(self, journal: Journal) -> None:
+        """Record the site's name in the journal, and warn if the backlog was written under another name."""
+        name = self.uplink.name
+        _, saved_name = journal.entries.get(NAME, {}).get("name", (0, b""))
+        former = saved_name.decode()
+        if former not in ("", name):
+            count = self.backlog.report().messages
+            if count:
+                text = f"the backlog was written by site {former}, but the center will attribute it to site {name}"
+                self.program.system.events.emit(UplinkProblem(text, count))
+        journal.put(NAME, "name", name.encode())
+
     def problems(self) -> Iterator[tuple[object, str]]:
         """Yield a `(key, description)` pair for each current problem. The key identifies the kind of problem."""
         if not self.uplink.is_connected:
-            if (error := self.uplink.error) is not None:
+            error = self.uplink.error
+            if error is not None:
                 hint = REJECTED if "rejected the login" in str(error) else ""
                 yield type(error), f"cannot connect to the center{hint}: {error}"
             return
-        for queue, error in self.forwarder.errors.items() if self.forwarder else ():
-            yield type(error), f"{queue} is paused: {_explain(error)}"
+        if self.forwarder is not None:
+            for queue, error in self.forwarder.errors.items():
+                yield type(error), f"{queue} is paused: {_explain(error)}"
         for action, error in self.inbox.errors.items():
             yield type(error), f"cannot {action}: {error}"
 
     def report(self) -> UplinkReport:
         """Return the state of the uplink, for heartbeats."""
-        error = "; ".join(text for _, text in self.problems())[:1000]
+        error = "; ".join(text for _, text in self.problems())[:MAX_ERROR_LENGTH]
         counts = self.offloader.counts
         report = replace(self.backlog.report(), offload_problem=self.offloader.problem, **counts)
         return replace(report, is_connected=self.uplink.is_connected, error=error)
@@ -190,7 +204,8 @@ class ConnectionActor(Actor[Any]):
             while True:
                 self._connected_at = math.inf
                 await self._uplink.run(self._greet, self._work)
-                failures = 0 if self.ctx.now() >= self._connected_at + STABLE_S else failures + 1
+                was_stable = self.ctx.now() >= self._connected_at + STABLE_S
+                failures = 0 if was_stable else failures + 1
                 backoff = RETRY_LOGIN if isinstance(self._uplink.error, AccessRefused) else RECONNECT
                 await anyio.sleep(backoff.delay(failures, rng))
         raise StopRequested
@@ -199,10 +214,12 @@ class ConnectionActor(Actor[Any]):
         await self.ctx.wait_stop()
         if self._uplink.is_connected:  # Otherwise, the center would report the site as lost.
             with suppress(FogError):
-                await self._send(replace(await self._heartbeat(), ttl_s=0), LEAVING_S)
+                request = await self._heartbeat()
+                await self._send(replace(request, ttl_s=0), LEAVING_S)
 
     async def _greet(self) -> None:
-        await self._send(await self._heartbeat(), GREETING_S)
+        request = await self._heartbeat()
+        await self._send(request, GREETING_S)
 
     async def _work(self) -> None:
         site = self._site
@@ -210,44 +227,66 @@ class ConnectionActor(Actor[Any]):
         self._connected_at = self.ctx.now()
         site.forwarder = Forwarder(site.backlog, self._uplink, site.sender)
         async with background(site.forwarder.run, site.inbox.run, site.sender.send_cancellations):
-            sent = None
+            sent_summary = None
             due = 0.0
             while True:
                 await anyio.sleep(min(1.0, config.interval_s))
-                # Send a heartbeat early if it has new information. On a metered link, task progress is not urgent.
-                beat = decode((request := await self._heartbeat()).heartbeat, Heartbeat)
-                statuses = len(request.statuses) if self._uplink.settings.timings.is_metered else request.statuses
-                problems = beat.stuck, beat.failing_jobs, beat.process_problems, beat.uplink and beat.uplink.error
-                news = beat.cpu, problems, statuses
-                if (news != sent or self.ctx.now() >= due) and not self.ctx.stop_requested:
-                    sent, due = news, self.ctx.now() + config.interval_s - 0.5
+                request = await self._heartbeat()
+                summary = self._summarize(request)
+                if (summary != sent_summary or self.ctx.now() >= due) and not self.ctx.stop_requested:
+                    sent_summary = summary
+                    due = self.ctx.now() + config.interval_s - 0.5
                     await self._send(request)
+
+    def _summarize(self, request: Beat) -> tuple[object, ...]:
+        """Return the parts of a heartbeat whose change causes it to be sent early."""
+        beat = decode(request.heartbeat, Heartbeat)
+        uplink_error = beat.uplink.error if beat.uplink else None
+        statuses: object = request.statuses
+        if self._uplink.settings.timings.is_metered:  # On a metered link, task progress is not urgent.
+            statuses = len(request.statuses)
+        return beat.cpu, beat.stuck, beat.failing_jobs, beat.process_problems, uplink_error, statuses
 
     async def _heartbeat(self) -> Beat:
         """Summarize the heartbeats of the site's own processes."""
         site = self._site
-        store = self._site.program.clients.store
+        store = site.program.clients.store
         uplink = self._uplink
         now = store.clock.now()
         config = uplink.settings.heartbeat
-        beats = [each for each in await store.heartbeats(prune=False) if each.node == uplink.name]
-        beat = merge_heartbeats(beats or [Heartbeat(node=uplink.name, role="site", at=now)])
-        times = {name: beat.uplink and getattr(beat.uplink, name) for name in ("overflowed_at", "displaced_at")}
+        all_beats = await store.heartbeats(prune=False)
+        own_beats = [beat for beat in all_beats if beat.node == uplink.name]
+        beat = merge_heartbeats(own_beats or [Heartbeat(node=uplink.name, role="site", at=now)])
+
+        merged = beat.uplink or UplinkReport()
         report = site.report()
-        beat.uplink = replace(report, is_connected=True, error=report.error if report.is_connected else "", **times)
+        beat.uplink = replace(
+            report,
+            is_connected=True,
+            error=report.error if report.is_connected else "",
+            overflowed_at=merged.overflowed_at,
+            displaced_at=merged.displaced_at,
+        )
         beat.at = now
         beat.interval_s = config.interval_s
         beat.round_trip_s = self._round_trip_s
-        beat.services, beat.clock_skew_s = tuple(sorted(site.services)), round(uplink.clock.skew_s, 1)
-        return Beat(encode(beat), loop_time() - site.started_at, config.ttl_s, await site.inbox.statuses())
+        beat.services = tuple(sorted(site.services))
+        beat.clock_skew_s = round(uplink.clock.skew_s, 1)
+
+        uptime_s = loop_time() - site.started_at
+        statuses = await site.inbox.statuses()
+        return Beat(encode(beat), uptime_s, config.ttl_s, statuses)
 
     async def _send(self, beat: Beat, timeout_s: float | None = None) -> None:
         clock = self._uplink.clock
         asked = Clock.steady()
         welcome: Welcome = await self._uplink.request(beat, Welcome, timeout_s)
         clock.measured(welcome.unix_time, asked, welcome.epochs)
-        self._round_trip_s, skew_s = round(Clock.steady() - asked, 4), round(clock.skew_s, 1)
-        if (is_skewed := abs(skew_s) >= SKEW_WARNING_S + clock.error_s) and not self._is_skewed:
+        self._round_trip_s = round(Clock.steady() - asked, 4)
+
+        skew_s = round(clock.skew_s, 1)
+        is_skewed = abs(skew_s) >= SKEW_WARNING_S + clock.error_s
+        if is_skewed and not self._is_skewed:
             advice = f"{skew_text(skew_s)} at the center; synchronize it, for example with NTP"
             self.ctx.emit(ClockSkewed(at=clock.now(), node=self._uplink.name, skew_s=skew_s, error=advice))
         self._is_skewed = is_skewed
@@ -269,7 +308,8 @@ class UplinkMonitor(Actor[Any]):
             while True:
                 self._report()
                 await self._site.backlog.sweep(self._expire)
-                if batch := self._site.backlog.take_excess():
+                batch = self._site.backlog.take_excess()
+                if batch:
                     await move(batch, self._site.sender.drop)
                 await anyio.sleep(0 if batch else MONITOR_S)
         raise StopRequested
@@ -280,18 +320,19 @@ class UplinkMonitor(Actor[Any]):
 
     def _report(self) -> None:
         site = self._site
-        problems = dict(self._site.problems())
+        problems = dict(site.problems())
         site.backlog.shovels()  # Attach to new queues even while offline, so that they do not appear to be abandoned.
-        site.program.context.uplink.report = report = site.report()
+        report = site.report()
+        site.program.context.uplink.report = report
+
         if disk_error := site.backlog.journal.last_error:
             problems["disk"] = f"new messages are rejected, because {disk_error}"
         if report.rejected + report.dropped > self._overflows:
             self._overflows = report.rejected + report.dropped
-            effect = (
-                "the oldest messages of the lowest priority are dropped"
-                if report.dropped
-                else "new messages are rejected"
-            )
+            if report.dropped:
+                effect = "the oldest messages of the lowest priority are dropped"
+            else:
+                effect = "new messages are rejected"
             problems["budget"] = f"the backlog has reached [uplink] budget_mb, so {effect}"
         self._log(problems, report)
 
@@ -300,8 +341,10 @@ class UplinkMonitor(Actor[Any]):
         self._started_at = {kind: self._started_at.get(kind, now) for kind in problems}
         for kind, text in problems.items():
             due = min(self._warned_at.get(kind, -math.inf) + REPEAT_S, self._started_at[kind] + LASTING_S)
-            if kind not in (self._logged or ()) and now >= due:
-                self._logged, self._warned_at[kind] = {kind, *(self._logged or ())}, now
+            logged = self._logged or set()
+            if kind not in logged and now >= due:
+                self._logged = logged | {kind}
+                self._warned_at[kind] = now
                 self.ctx.emit(UplinkProblem(text, report.messages))
         if report.is_connected and not problems and self._logged != set():
             self._logged = set()

@@ -53,6 +53,10 @@ TARGET_DELAY_S: Final = 0.3
 """The delay that bulk traffic may add to the other traffic on the uplink, in seconds."""
 BANDWIDTH_HALF_LIFE_S: Final = 10.0
 BANDWIDTH_TTL_S: Final = 60.0
+MIN_DURATION_S: Final = 0.001
+"""The lower bound on measured durations, in seconds. It prevents division by zero."""
+PART_RANK_OFFSET: Final = 0.5
+"""The increase in rank for the parts of a blob, so that messages with the same priority overtake them."""
 TRANSIT_S: Final = 15.0
 """The maximum transit time of a request and its reply, in seconds."""
 PREFETCH: Final = 1000
@@ -75,11 +79,13 @@ class Window:
     limit: float = MIN_WINDOW
     base_s: float = math.inf
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    _used: Counter[float] = field(default_factory=Counter[float])
     transfers: defaultdict[float, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
     """The per-rank locks that serialize large transfers, so that the first one finishes early."""
-    _lines: defaultdict[float, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
-    _bytes: float = 0.0
+    _waiting: defaultdict[float, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+    """The per-rank locks that keep the callers of `wait_for_room` in order."""
+    _unconfirmed: Counter[float] = field(default_factory=Counter[float])
+    """The number of unconfirmed bytes, by rank."""
+    _confirmed_bytes: float = 0.0
     _busy_s: float = 0.0
     """The confirmed bytes and their transfer time, excluding latency. Both decay over time."""
     _busy_since: float = 0.0
@@ -87,8 +93,9 @@ class Window:
     @property
     def bytes_per_s(self) -> float | None:
         """The bandwidth, or `None` if there has been no recent traffic."""
-        is_known = self._bytes > 0 and loop_time() < self._busy_since + BANDWIDTH_TTL_S
-        return self._bytes / max(self._busy_s, 0.001) if is_known else None
+        if self._confirmed_bytes > 0 and loop_time() < self._busy_since + BANDWIDTH_TTL_S:
+            return self._confirmed_bytes / max(self._busy_s, MIN_DURATION_S)
+        return None
 
     @property
     def part_bytes(self) -> int:
@@ -100,30 +107,29 @@ class Window:
         return min(2 * self.part_bytes, MAX_PART_BYTES)
 
     def has_room(self, rank: float) -> bool:
-        return sum(size for each, size in self._used.items() if each <= rank) < self.limit
+        return sum(size for used_rank, size in self._unconfirmed.items() if used_rank <= rank) < self.limit
 
     async def wait_for_room(self, rank: float) -> None:
         """Wait until the window has free capacity. Callers with the same rank are served in order."""
-        async with self._lines[rank]:
+        async with self._waiting[rank]:
             while not self.has_room(rank):
                 await self.changed.wait()
 
     def use(self, size: int, rank: float) -> None:
         """Count `size` bytes as unconfirmed, or release them if `size` is negative."""
         now = loop_time()
-        if not self._used.total():
-            decay = 0.5 ** (max(0.0, now - self._busy_since) / BANDWIDTH_HALF_LIFE_S)
-            self._bytes, self._busy_s, self._busy_since = (
-                self._bytes * decay,
-                self._busy_s * decay,
-                now + min(self.base_s, TRANSIT_S),
-            )
-        elif now > self._busy_since:
-            decay = 0.5 ** ((busy_s := now - self._busy_since) / BANDWIDTH_HALF_LIFE_S)
-            self._bytes = self._bytes * decay
-            self._busy_s = self._busy_s * decay + busy_s
+        elapsed_s = max(0.0, now - self._busy_since)
+        decay = 0.5 ** (elapsed_s / BANDWIDTH_HALF_LIFE_S)
+        self._confirmed_bytes *= decay
+        self._busy_s *= decay
+        if not self._unconfirmed.total():
+            # The link was idle, and the first round trip does not count as transfer time.
+            self._busy_since = now + min(self.base_s, TRANSIT_S)
+        elif elapsed_s:
+            self._busy_s += elapsed_s
             self._busy_since = now
-        self._used[rank] += size
+
+        self._unconfirmed[rank] += size
         if size < 0:
             self.changed.set()
             self.changed = asyncio.Event()
@@ -148,10 +154,13 @@ class Window:
     def confirmed(self, size: int, latency_s: float, *, has_backlog: bool) -> None:
         """Adjust the limit after `size` bytes are confirmed. The limit can at most double per round trip."""
         self.base_s = min(self.base_s, latency_s)
-        self._bytes = self._bytes + size
+        self._confirmed_bytes += size
+
         # Light traffic does not reveal the link's capacity, so it does not enlarge the window.
-        factor = min(2 if has_backlog else 1, (self.base_s + TARGET_DELAY_S) / max(latency_s, 0.001))
-        self.limit = min(max(self.limit * factor ** min(1, size / self.limit), MIN_WINDOW), MAX_WINDOW)
+        max_factor = 2 if has_backlog else 1
+        factor = min(max_factor, (self.base_s + TARGET_DELAY_S) / max(latency_s, MIN_DURATION_S))
+        share = min(1, size / self.limit)
+        self.limit = min(max(self.limit * factor**share, MIN_WINDOW), MAX_WINDOW)
 
 
 class Uplink:
@@ -178,25 +187,29 @@ class Uplink:
         self.clock = Clock()
         self.window = Window()
         self._download_window = Window()
+
         url = settings.bus.url
-        is_metered = settings.timings.is_metered
-        connector = Connector(url, f"{self.name}/site", is_metered=is_metered, is_single=True)
+        connector = Connector(url, f"{self.name}/site", is_metered=settings.timings.is_metered, is_single=True)
         self._bus = AmqpBus(url, max_body=4 * MAX_WINDOW, connector=connector)
         self._journal = journal
-        self._priority = int(journal.entries.get("uplink", {}).get("priority", (0, b"0"))[1])
+        _, saved_priority = journal.entries.get("uplink", {}).get("priority", (0, b"0"))
+        self._consumer_priority = int(saved_priority)
+
         self._instance = random_hex(4)
         self._numbers = count(1)
         self._pending: dict[str, asyncio.Future[Delivery | FogError]] = {}
-        self._uploads = WeakValueDictionary[Blob, asyncio.Lock]()
-        self._unacknowledged = asyncio.Queue[Delivery]()
+        self._uploads: WeakValueDictionary[Blob, asyncio.Lock] = WeakValueDictionary()
+        self._unacknowledged: asyncio.Queue[Delivery] = asyncio.Queue()
         self._broken: asyncio.Future[FogError] | None = None
 
     async def run(self, greet: Callable[[], Awaitable[None]], work: Callable[[], Awaitable[None]]) -> None:
         """Connect, call `greet`, and then call `work`. Return when the connection fails, and set `error`."""
-        broken = self._broken = asyncio.get_running_loop().create_future()
+        broken = asyncio.get_running_loop().create_future()
+        self._broken = broken
 
         async def watch_bus() -> None:
-            self._break(f"the connection was lost: {await self._bus.wait_lost()}")
+            reason = await self._bus.wait_lost()
+            self._break(f"the connection was lost: {reason}")
 
         async def raise_when_broken() -> None:
             raise await asyncio.shield(broken)
@@ -204,16 +217,20 @@ class Uplink:
         try:
             await self._bus.open(timeout=OPEN_TIMEOUT_S)
             # The broker may still have the consumer of a lost connection, which must not receive the replies.
-            self._priority = (self._priority + new_rng().randint(1, 20)) % 2**31
-            self._journal.put("uplink", "priority", b"%d" % self._priority)
+            self._consumer_priority = (self._consumer_priority + new_rng().randint(1, 20)) % 2**31
+            self._journal.put("uplink", "priority", b"%d" % self._consumer_priority)
             queue = reply_queue(self.name)
             await self._bus.consume(
-                queue, self._receive, prefetch=PREFETCH, priority=self._priority, on_lost=self._break
+                queue, self._receive, prefetch=PREFETCH, priority=self._consumer_priority, on_lost=self._break
             )
             async with background(watch_bus, raise_when_broken):
-                self.window, self._download_window, started = Window(), Window(), loop_time()
+                self.window = Window()
+                self._download_window = Window()
+                started = loop_time()
                 await greet()
-                self.window.base_s = self._download_window.base_s = loop_time() - started
+                round_trip_s = loop_time() - started
+                self.window.base_s = round_trip_s
+                self._download_window.base_s = round_trip_s
                 self.is_connected = True
                 # Replies are acknowledged only from now on. If the gateway has rejected this machine because another
                 # one has the same token, the other machine's replies are requeued.
@@ -239,9 +256,12 @@ class Uplink:
             self.require_connection()
         key = f"{self._instance}:{next(self._numbers):x}"
         timeout_s = timeout_s or timeout_of(request) + TRANSIT_S
-        pending = self._pending[key] = asyncio.get_running_loop().create_future()
-        options: dict[str, Any] = {"content_type": "", "persistent": False, "user_id": self._bus.user}
-        message = Message(msgpack.encode(request), VERSION, key, correlation_id=key, **options)
+        pending = asyncio.get_running_loop().create_future()
+        self._pending[key] = pending
+        body = msgpack.encode(request)
+        message = Message(
+            body, VERSION, key, correlation_id=key, content_type="", persistent=False, user_id=self._bus.user
+        )
         try:
             with anyio.fail_after(timeout_s):
                 await self._bus.publish(ingress(self.name), "", message, timeout=timeout_s)
@@ -251,6 +271,7 @@ class Uplink:
             raise BusUnavailable(NO_GATEWAY, sent=True) from None
         finally:
             del self._pending[key]
+
         if isinstance(reply, FogError):
             raise reply
         if reply.type:
@@ -271,13 +292,16 @@ class Uplink:
             PayloadLost: The site's payload store no longer has a payload.
             MessageTooLarge: The gateway cannot accept a payload of this size.
         """
-        pins = await self.payloads.fetch(body, may_borrow=True) if has_references(body) else {}
-        for each in pins:
-            await self._upload(Blob(each.id, each.size), local_cache().require(each), rank, on_sent)
-        size = sum(each.size for each in pins)
+        size = 0
+        if has_references(body):
+            pins = await self.payloads.fetch(body, may_borrow=True)
+            for reference in pins:
+                await self._upload(Blob(reference.id, reference.size), local_cache().require(reference), rank, on_sent)
+                size += reference.size
         if len(body) <= self.window.large_bytes:
             return body, size
-        await self._upload(blob := Blob(content_id(body), len(body)), body, rank, on_sent)
+        blob = Blob(content_id(body), len(body))
+        await self._upload(blob, body, rank, on_sent)
         return blob, size
 
     async def unpack(self, parcel: Parcel, rank: float) -> bytes:
@@ -290,17 +314,19 @@ class Uplink:
         """Return the body of a message from the center."""
         if isinstance(parcel, bytes):
             return parcel
-        return blobs.take_body(parcel, await self._download(rank, parcel))
+        path = await self._download(rank, parcel)
+        return blobs.take_body(parcel, path)
 
     async def download_payloads(self, body: bytes, rank: float) -> None:
         """Download a message's payloads to the cache. Raises `MessageTooLarge` if they are larger than the disk."""
         references = find_references(body)
         if references:
             local_cache().check_capacity(sum({reference.id: reference.size for reference in references}.values()))
-        for each in references:  # The loop also visits the references that it appends.
-            path = await self._download(rank, Blob(each.id, each.size))
-            if each.kind == "json":
-                references += set(find_references(blobs.read_part(path, 0, each.size))).difference(references)
+        for reference in references:  # The loop also visits the references that it appends.
+            path = await self._download(rank, Blob(reference.id, reference.size))
+            if reference.kind == "json":
+                nested = find_references(blobs.read_part(path, 0, reference.size))
+                references += set(nested).difference(references)
 
     async def _upload(self, blob: Blob, source: Path | bytes, rank: float, on_sent: Callable[[int], None]) -> None:
         async def send(offset: int, size: int) -> int:
@@ -311,7 +337,7 @@ class Uplink:
         size = blob.size if blob.size <= self.window.large_bytes else 0
         try:
             async with self._uploads.setdefault(blob, asyncio.Lock()):
-                async with self.window.sending(size, rank + 0.5):
+                async with self.window.sending(size, rank + PART_RANK_OFFSET):
                     offset = await send(0, size)
                 await _transfer(self.window, rank, offset, blob.size, send)
         except PayloadLost as error:  # The caller would conclude that the site has lost the payload.
@@ -319,23 +345,27 @@ class Uplink:
 
     async def _download(self, rank: float, blob: Blob) -> Path:
         async def receive(offset: int, size: int) -> int:
-            return await blobs.append(blob, _CENTER, offset, await self.request(Download(blob, offset, size), bytes))
+            data = await self.request(Download(blob, offset, size), bytes)
+            return await blobs.append(blob, _CENTER, offset, data)
 
         start = await blobs.append(blob, _CENTER, 0, b"")
         await self.payloads.keeper.count(blob.size - start)
         await _transfer(self._download_window, rank, start, blob.size, receive)
-        if (path := blobs.received(blob, _CENTER)) is None:
+        path = blobs.received(blob, _CENTER)
+        if path is None:
             raise PayloadLost("a large value was removed from the cache during its download")
         return path
 
     def _receive(self, delivery: Delivery) -> None:
         self._unacknowledged.put_nowait(delivery)
-        if (reply := self._pending.get(delivery.correlation_id or "")) is not None:
+        reply = self._pending.get(delivery.correlation_id or "")
+        if reply is not None:
             resolve(reply, delivery)
 
     async def _acknowledge(self) -> None:
         while True:
-            await (await self._unacknowledged.get()).ack()
+            delivery = await self._unacknowledged.get()
+            await delivery.ack()
 
     def _break(self, reason: str) -> None:
         if self._broken is not None:
@@ -346,7 +376,8 @@ async def _transfer(
     window: Window, rank: float, offset: int, end: int, move: Callable[[int, int], Awaitable[int]]
 ) -> None:
     """Transfer a blob's remaining parts in order. `move` takes an offset and a size, and returns the peer's total."""
-    errors, rank = list[FogError](), rank + 0.5  # Messages overtake the parts that have the same priority.
+    errors: list[FogError] = []
+    rank += PART_RANK_OFFSET
 
     async def move_part(offset: int, size: int) -> None:
         started = loop_time()
@@ -363,7 +394,8 @@ async def _transfer(
     async with anyio.create_task_group() as parts, turn:
         while offset < end and not errors:
             await window.wait_for_room(rank)
-            window.use(size := min(window.part_bytes, end - offset), rank)
+            size = min(window.part_bytes, end - offset)
+            window.use(size, rank)
             parts.start_soon(move_part, offset, size)
             offset += size
     if errors:

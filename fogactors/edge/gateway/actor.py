@@ -94,7 +94,8 @@ class SiteGateway(Actor[Any]):
             try:
                 await session.run()
             except BusError as error:
-                if not isinstance(error, BusUnavailable | QueueMissing) and logged != (logged := str(error)):
+                if not isinstance(error, BusUnavailable | QueueMissing) and str(error) != logged:
+                    logged = str(error)
                     _log.warning("cannot serve site %s; give this user the role %s: %s", name, NAME, error)
             await anyio.sleep(RETRY_S)
         del self._state.sessions[name]
@@ -109,11 +110,14 @@ def tree(program: Program) -> SupervisorSpec:
 
     async def place(_: ControlActor, command: Control) -> bool:
         """Handle the first task for a site. A service that runs only at sites has no worker to create its queues."""
-        found = placement_of(command.queue or "", tiers_of(settings).names)
-        session = found and state.sessions.get(found[1].label)
-        if not (found and session and found[0] in session.peer.enrollment.runs):
+        placed = placement_of(command.queue or "", tiers_of(settings).names)
+        if placed is None:
             return False
-        await bus.declare(routes_of(settings, found[0]).topology_of(str(found[1])))
+        service, placement = placed
+        session = state.sessions.get(placement.label)
+        if session is None or service not in session.peer.enrollment.runs:
+            return False
+        await bus.declare(routes_of(settings, service).topology_of(str(placement)))
         session.deliveries.search_queues()
         return True
 

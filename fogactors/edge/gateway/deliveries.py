@@ -16,7 +16,17 @@ from msgspec.structs import replace
 from fogactors.bus.base import Consumer, Delivery
 from fogactors.bus.consuming import close_all
 from fogactors.edge.gateway.peer import SitePeer
-from fogactors.edge.protocol import MAX_WATCHED, POLL_S, Mail, OutcomeRequest, Parcel, Poll, SiteCommand, Ticket
+from fogactors.edge.protocol import (
+    MAX_REMOTE_SPAN,
+    MAX_WATCHED,
+    POLL_S,
+    Mail,
+    OutcomeRequest,
+    Parcel,
+    Poll,
+    SiteCommand,
+    Ticket,
+)
 from fogactors.edge.results import final_result, store_value, undeliverable
 from fogactors.errors import (
     AccessRefused,
@@ -55,6 +65,8 @@ MAX_CHECK_S: Final = 1.0
 """The range of intervals at which a poll checks for results, in seconds. The interval grows while idle."""
 QUEUES_S: Final = 30.0
 """The interval at which a poll checks for new queues, in case it has missed their announcement, in seconds."""
+MAX_NOTE_LENGTH: Final = 1000
+_PRIORITY_ORDER: Final = ("high", "normal", "low")
 
 
 class _Held(NamedTuple):
@@ -76,7 +88,9 @@ class Deliveries:
 
     def __init__(self, peer: SitePeer) -> None:
         self.awaited: dict[str, str] = {}
-        self._peer, self._center, self._store = peer, peer.center, peer.center.store
+        self._peer = peer
+        self._center = peer.center
+        self._store = peer.center.store
         self._unchecked: set[str] = set()
         """The awaited tasks whose results may have expired."""
         self._tickets: dict[str, Ticket] = {}
@@ -100,28 +114,52 @@ class Deliveries:
         self._latest = request
         self._changed.set()
         if request.number == 0:
-            self.awaited, self._unchecked, self._tickets = {}, set(), {}
+            self.awaited = {}
+            self._unchecked = set()
+            self._tickets = {}
         elif previous is None or previous.number != request.number - 1:
             self._latest = None
             raise FogError("the gateway has missed an earlier poll")
-        added = {scoped(each, self._peer.name): each for each in request.results[: MAX_WATCHED - len(self.awaited)]}
-        self.awaited |= added
-        self._unchecked.update(added)
-        self._tickets |= {each.task_id: each for each in request.tickets if self._peer.is_signed(each)}
+        self._watch(request)
+
         started = loop_time()
         mail = Mail()
         async with self._lock:
-            for held in [each for each in self._held if each.key in request.saved]:
+            saved = [held for held in self._held if held.key in request.saved]
+            for held in saved:
                 await self._acknowledge(held)
-            while self._latest is request and mail == Mail() and (elapsed_s := loop_time() - started) < POLL_S:
+            while self._latest is request:
+                elapsed_s = loop_time() - started
+                if elapsed_s >= POLL_S:
+                    break
                 self._changed.clear()
-                await self._consume([each for each in request.services if each in self._peer.enrollment.runs])
-                mail = Mail(await self._commands(request.receiving), await self._results(), await self._cancelled())
-                wait_s = min(max(elapsed_s / 4, MIN_CHECK_S), MAX_CHECK_S) if self.awaited else MAX_CHECK_S
-                if mail == Mail():
-                    with anyio.move_on_after(wait_s):
-                        await self._changed.wait()
+                mail = await self._collect(request)
+                if mail != Mail():
+                    break
+                with anyio.move_on_after(self._check_interval_s(elapsed_s)):
+                    await self._changed.wait()
         return mail
+
+    def _watch(self, request: Poll) -> None:
+        """Start watching the results and the tickets that a poll adds."""
+        local_ids = request.results[: MAX_WATCHED - len(self.awaited)]
+        added = {scoped(local_id, self._peer.name): local_id for local_id in local_ids}
+        self.awaited |= added
+        self._unchecked.update(added)
+        self._tickets |= {ticket.task_id: ticket for ticket in request.tickets if self._peer.is_signed(ticket)}
+
+    async def _collect(self, request: Poll) -> Mail:
+        """Return everything that is ready for delivery to the site."""
+        await self._consume([service for service in request.services if service in self._peer.enrollment.runs])
+        commands = await self._commands(request.receiving)
+        results = await self._results()
+        cancelled = await self._cancelled()
+        return Mail(commands, results, cancelled)
+
+    def _check_interval_s(self, elapsed_s: float) -> float:
+        if not self.awaited:
+            return MAX_CHECK_S
+        return min(max(elapsed_s / 4, MIN_CHECK_S), MAX_CHECK_S)
 
     async def stop(self) -> None:
         """Stop the current poll, and requeue the unsaved tasks."""
@@ -132,11 +170,19 @@ class Deliveries:
 
     async def record(self, request: OutcomeRequest) -> None:
         """Record the outcome of a task, if it was sent to this site."""
-        if not self._peer.is_signed(ticket := request.ticket):
+        ticket = request.ticket
+        if not self._peer.is_signed(ticket):
             return  # The site may have been removed and added again, so an error would make it retry forever.
+
         reported = decode(self._peer.unpack(request.result), TaskResult)
         now = self._store.clock.now()
-        run = reported.finished - reported.started if reported.started else None
+        started = None
+        if reported.started:
+            run_time = max(reported.finished - reported.started, timedelta())
+            started = now - min(run_time, MAX_REMOTE_SPAN)
+        note = reported.note
+        if note is not None:
+            note = note[:MAX_NOTE_LENGTH]
         result = TaskResult(
             task_id=ticket.task_id,
             name=ticket.name,
@@ -144,14 +190,15 @@ class Deliveries:
             generation=ticket.generation,
             skipped=reported.skipped,
             value=reported.value,
-            note=reported.note and reported.note[:1000],
+            note=note,
             error=reported.error,
             attempts=reported.attempts,
             worker=f"{self._peer.name}/site",
-            started=None if run is None else now - min(max(run, timedelta()), timedelta(days=365)),
+            started=started,
             finished=now,
             result_ttl=ticket.result_ttl,
         )
+
         self._peer.require_payloads(bytes(result.value or b""))
         await store_value(self._center.payloads, result, self._center.settings.bus.max_body_bytes)
         self._tickets.pop(ticket.task_id, None)
@@ -162,8 +209,10 @@ class Deliveries:
             await self._store.record(result, ttl_s=self._center.settings.store.result_ttl_s, can_wait=True)
         except Backpressure:
             raise FogError("the central store is low on memory") from None
-        if (node := node_of(result.task_id)) is not None:
-            await self._advancer.advance(node[0], has_step=True)
+        node = node_of(result.task_id)
+        if node is not None:
+            flow_id, _ = node
+            await self._advancer.advance(flow_id, has_step=True)
 
     @property
     def _advancer(self) -> Advancer:
@@ -172,17 +221,23 @@ class Deliveries:
     # -- results and cancellations
 
     async def _results(self) -> dict[str, Parcel | None]:
-        flows = [each for each in self._unchecked if each.endswith(FLOW)]  # Only a lookup reveals that a flow was lost.
-        candidates = await self._store.finished(list(self.awaited)) + await self._store.expired(sorted(self._unchecked))
-        self._unchecked = set(candidates)
-        results = dict[str, Parcel | None]()
-        for task_id in dict.fromkeys(candidates + sorted(flows)):
-            if (local_id := self.awaited.get(task_id)) is None or len(results) >= MAIL_ITEMS:
+        # Only a lookup reveals that a flow was lost.
+        flows = [task_id for task_id in self._unchecked if task_id.endswith(FLOW)]
+        finished = await self._store.finished(list(self.awaited))
+        expired = await self._store.expired(sorted(self._unchecked))
+        self._unchecked = set(finished + expired)
+
+        results: dict[str, Parcel | None] = {}
+        for task_id in dict.fromkeys(finished + expired + sorted(flows)):
+            local_id = self.awaited.get(task_id)
+            if local_id is None or len(results) >= MAIL_ITEMS:
                 continue
             try:
-                if (result := await final_result(self._store, self._center.tracker, task_id)) is None:
+                result = await final_result(self._store, self._center.tracker, task_id)
+                if result is None:
                     continue
-                if (parcel := await self._pack_result(replace(result, task_id=local_id, result_ttl=None))) is None:
+                parcel = await self._pack_result(replace(result, task_id=local_id, result_ttl=None))
+                if parcel is None:
                     continue
                 results[local_id] = parcel
             except (ResultExpired, WireError):
@@ -205,17 +260,24 @@ class Deliveries:
         return None
 
     async def _cancelled(self) -> list[str]:
-        owners = {task_id: (node_of(task_id) or (task_id,))[0] for task_id in self._tickets}
-        results = await self._store.results(sorted({*owners, *owners.values()})) if owners else []
-        cancelled = {each.task_id: each.generation for each in results if each.state == "cancelled"}
-        found = [
-            task_id
-            for task_id, ticket in self._tickets.items()
-            if cancelled.get(task_id, -1) >= ticket.generation or owners.get(task_id) in cancelled.keys() - {task_id}
-        ]
-        for task_id in found:
-            del self._tickets[task_id]
-        return found
+        """Return the IDs of the site's commands that have been cancelled, and stop watching them."""
+        if not self._tickets:
+            return []
+        flow_ids: dict[str, str] = {}
+        for task_id in self._tickets:
+            node = node_of(task_id)
+            if node is not None and node[0] != task_id:
+                flow_ids[task_id] = node[0]
+        results = await self._store.results(sorted({*self._tickets, *flow_ids.values()}))
+        generations = {result.task_id: result.generation for result in results if result.state == "cancelled"}
+
+        cancelled: list[str] = []
+        for task_id, ticket in list(self._tickets.items()):
+            is_flow_cancelled = flow_ids.get(task_id) in generations
+            if is_flow_cancelled or generations.get(task_id, -1) >= ticket.generation:
+                cancelled.append(task_id)
+                del self._tickets[task_id]
+        return cancelled
 
     # -- commands
 
@@ -224,23 +286,26 @@ class Deliveries:
         settings = self._center.settings
         now = loop_time()
         # A download can take longer than the broker's consumer timeout. It continues after the requeue.
-        if services != self._services or (
-            self._held and now > self._held[0].since + settings.bus.consumer_timeout_s / 2
-        ):
+        is_overdue = bool(self._held) and now > self._held[0].since + settings.bus.consumer_timeout_s / 2
+        if services != self._services or is_overdue:
             await self._release()
         while self._invalid:
             await self._invalid.pop().reject()  # The broker dead-letters it.
         if now < self._searched_at + QUEUES_S:
             return
+
         is_first = not self._services
         self._searched_at = now
         self._services = services
         for service in services:
             routes = routes_of(settings, service)
-            # Also try the tiers, in case the store has lost its list.
-            placements = {str(Placement(tier, self._peer.name)) for tier in routes.tiers if is_first}
+            placements: set[str] = set()
+            if is_first:  # Also try the tiers, in case the store has lost its list.
+                placements = {str(Placement(tier, self._peer.name)) for tier in routes.tiers}
             placements |= await self._store.members(placements_key(service))
-            for placement in sorted(each for each in placements if Placement.parse(each).label == self._peer.name):
+            for placement in sorted(placements):
+                if Placement.parse(placement).label != self._peer.name:
+                    continue
                 with suppress(QueueMissing):
                     for queue in routes.queues_of(placement):
                         await self._subscribe(service, queue)
@@ -256,7 +321,7 @@ class Deliveries:
 
         def on_lost(_: str) -> None:
             self._consumers.pop(queue, None)
-            self._held = [each for each in self._held if each.delivery.queue != queue]
+            self._held = [held for held in self._held if held.delivery.queue != queue]
 
         if queue not in self._consumers:
             self._consumers[queue] = await self._center.bus.consume(
@@ -271,34 +336,32 @@ class Deliveries:
         with suppress(BusError):
             for consumer in consumers.values():
                 await consumer.cancel()
-        held = self._held
+
+        unsaved = self._held
         self._held = []
         with suppress(BusError):
-            for each in held:
-                await each.delivery.release()  # Closing the channel would count as a failed delivery.
+            for held in unsaved:
+                await held.delivery.release()  # Closing the channel would count as a failed delivery.
         await close_all(consumers.values())
 
     async def _commands(self, receiving: list[str]) -> list[SiteCommand]:
-        commands = dict[str, SiteCommand]()
-        order = ("high", "normal", "low")
+        commands: dict[str, SiteCommand] = {}
         paused: set[str] = set()  # The commands of one queue must stay in order.
-        for held in sorted(self._held, key=lambda each: order.index(each.task.priority)):
-            if held.key in receiving or held.key in commands or len(commands) >= MAIL_ITEMS:
+        clock = self._store.clock
+        for held in sorted(self._held, key=lambda held: _PRIORITY_ORDER.index(held.task.priority)):
+            queue = held.delivery.queue
+            is_sent = held.key in receiving or held.key in commands
+            if is_sent or queue in paused or len(commands) >= MAIL_ITEMS:
                 continue
-            if held.delivery.queue in paused:
-                continue
-            task = held.task
-            clock = self._store.clock
             try:
                 prepared = await self._prepare(held)
                 if prepared is not None:
-                    now = now_of(task, clock.now(), clock)
+                    now = now_of(held.task, clock.now(), clock)
                     parcel = await self._try_pack(encode(prepared))
                     if parcel is None:
-                        paused.add(held.delivery.queue)
+                        paused.add(queue)
                         continue
-                    ticket = self._peer.sign(task)
-                    queue = held.delivery.queue
+                    ticket = self._peer.sign(held.task)
                     commands[held.key] = SiteCommand(held.key, held.service, queue, ticket, parcel, now.timestamp())
                     continue
             except (TaskResultError, *PERMANENT, *BAD_VALUE) as error:
@@ -318,8 +381,8 @@ class Deliveries:
         """Return a task prepared for the site to run, or `None` if it has finished or was cancelled."""
         task = replace(held.task)
         store = self._store
-        flows = FlowStore(self._store)
-        if (result := await store.result(task.id)) is not None and result.generation >= task.generation:
+        result = await store.result(task.id)
+        if result is not None and result.generation >= task.generation:
             return None
         if held.delivery.redelivered and await store.expired([task.id], task.generation):
             return None
@@ -328,31 +391,41 @@ class Deliveries:
             return await self._record(replace(self._result_of(task), state="failed", error=error))
         if await store.has_cancelled([(task.id, task.generation)]):
             return await self._record(self._result_of(task))
-        if (flow_id := flow_of(task)) is not None:
-            if (state := await flows.state(flow_id)) is None or state.end is not None:
+
+        flow_id = flow_of(task)
+        if flow_id is not None:
+            flows = FlowStore(store)
+            state = await flows.state(flow_id)
+            if state is None or state.end is not None:
                 code = "flow_failed" if state and state.has_failed else "flow_cancelled"
                 return await self._record(replace(self._result_of(task), code=code))
             if task.after is not None and task.parameter is not None:
-                value = Raw(await read_value(partial(flows.results, flow_id), task.after))
-                task.args = Raw(to_json({task.parameter: value} | from_json(task.args, dict[str, Raw])))
-            task.causation_id = task.after = task.parameter = task.sequence = (
-                None  # The site has no record of the flow.
-            )
+                value = await read_value(partial(flows.results, flow_id), task.after)
+                task.args = Raw(to_json({task.parameter: Raw(value)} | from_json(task.args, dict[str, Raw])))
+            # The site has no record of the flow.
+            task = replace(task, causation_id=None, after=None, parameter=None, sequence=None)
+
         rest_s = early_by(task, held.delivery, store.clock.now(), store.clock)
         now = now_of(task, store.clock.now(), store.clock)
         task.not_before = now + timedelta(seconds=rest_s) if rest_s else None
         task.wait_s = None
-        task.idempotency_key = task.unique_until = task.reply_to = task.result_channel = task.result_ttl = None
+        task.idempotency_key = None
+        task.unique_until = None
+        task.reply_to = None
+        task.result_channel = None
+        task.result_ttl = None
         return task
 
     async def _acknowledge(self, held: _Held) -> None:
         if held in self._held:
             self._held.remove(held)
         await held.delivery.ack()
-        if (task := held.task).sequence and task.origin:  # Let the waiting steps of flows enter the queue.
+        task = held.task
+        if task.sequence and task.origin:  # Let the waiting steps of flows enter the queue.
             timings = self._center.settings.timings
-            release = partial(FlowStore(self._store).release, task.origin, task.sequence, timings.flow_window)
-            for turn in await release(timings.flow_lease_s, TURNS):
+            flows = FlowStore(self._store)
+            turns = await flows.release(task.origin, task.sequence, timings.flow_window, timings.flow_lease_s, TURNS)
+            for turn in turns:
                 await self._advancer.advance(turn.flow_id, turn)
 
     def _result_of(self, task: TaskMessage) -> TaskResult:

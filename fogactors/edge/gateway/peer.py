@@ -57,6 +57,7 @@ NAMES_S: Final = 30.0
 """The time in seconds for which the names of a service's tasks are cached."""
 CONCURRENCY: Final = 16
 """The maximum number of batches that a gateway decodes and publishes at a time."""
+SIGNATURE_BYTES: Final = 16
 
 
 class PendingCall:
@@ -95,7 +96,7 @@ class Center:
         self.replies = ReplyQueue[PendingCall](bus, "reply")
         self.batches = asyncio.Semaphore(CONCURRENCY)
         self.unconfirmed_events = 0
-        self.offers = WeakValueDictionary[str, asyncio.Lock]()
+        self.offers: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._senders: dict[str, Sender] = {}
         self._commands = CommandClient(bus)
         self._task_names: dict[str, tuple[set[str], float]] = {}
@@ -104,15 +105,19 @@ class Center:
         """Return whether a service's workers have reported their tasks, and none of those tasks is named `name`."""
 
         def names_in(replies: list[ControlReply]) -> set[str]:
-            lists = (json.decode(bytes(each.data or b"[]"), type=list[Signature]) for each in replies)
-            return {each.name for signatures in lists for each in signatures if each.service == service}
+            names: set[str] = set()
+            for reply in replies:
+                signatures = json.decode(bytes(reply.data or b"[]"), type=list[Signature])
+                names.update(signature.name for signature in signatures if signature.service == service)
+            return names
 
         async with self.offers.setdefault(service, asyncio.Lock()):
             names, asked_at = self._task_names.get(service, (set[str](), -math.inf))
             if loop_time() > asked_at + NAMES_S:
                 with suppress(BusError, *BAD_VALUE):
                     ask = partial(self._commands.ask, "describe", role="tier-executor")
-                    names = names_in(await ask(enough=lambda replies: name in names_in(replies)))
+                    replies = await ask(enough=lambda replies: name in names_in(replies))
+                    names = names_in(replies)
                 self._task_names[service] = names, loop_time()
         return bool(names) and name not in names
 
@@ -145,21 +150,23 @@ class SitePeer:
         self.enrollment = enrollment
         self.name = enrollment.name
         self.ttl_s = center.settings.heartbeat.ttl_s
-        self.recent = OrderedDict[str, None]()
-        self._leased = OrderedDict[Blob, None]()
+        self.recent: OrderedDict[str, None] = OrderedDict()
+        self._leased: OrderedDict[Blob, None] = OrderedDict()
         self._leased_bytes = 0
-        self._offered = OrderedDict[Blob, None]()
+        self._offered: OrderedDict[Blob, None] = OrderedDict()
 
     def require(self, name: str, *, is_exact: bool = False) -> None:
         """Raise `AccessRefused` unless the site may use a service. Names are hierarchical, as in `[users]`."""
         grants = self.enrollment.submits
-        if not (name in grants or (not is_exact and name.startswith(tuple(f"{each}." for each in grants)))):
-            raise self.refusal(f"use service {(service := name.partition('.')[0])}", "--submits", grants, service)
+        if name in grants:
+            return
+        if not is_exact and any(name.startswith(f"{grant}.") for grant in grants):
+            return
+        service = name.partition(".")[0]
+        raise self.refusal(f"use service {service}", "--submits", grants, service)
 
     def refusal(self, action: str, option: str, granted: Iterable[str], missing: str) -> AccessRefused:
-        fix = " ".join(
-            f"{option} '{each}'" if "*" in each or "#" in each else f"{option} {each}" for each in (*granted, missing)
-        )
+        fix = " ".join(f"{option} {_quote_pattern(grant)}" for grant in (*granted, missing))
         return AccessRefused(
             f"site {self.name} may not {action}; at the center, run `fogactors site update {self.name} {fix}`"
         )
@@ -175,7 +182,8 @@ class SitePeer:
         return hmac.compare_digest(ticket.signature, self._signature(ticket))
 
     def _signature(self, ticket: Ticket) -> bytes:
-        return hmac.digest(self.enrollment.key.encode(), msgpack.encode(astuple(ticket)[:-1]), "sha256")[:16]
+        *signed_fields, _ = astuple(ticket)
+        return hmac.digest(self.enrollment.key.encode(), msgpack.encode(signed_fields), "sha256")[:SIGNATURE_BYTES]
 
     def _count_lease(self, blob: Blob) -> None:
         """Record a lease in the cache. Release the oldest leases if the site holds more than the cache's budget."""
@@ -198,7 +206,8 @@ class SitePeer:
             raise MessageTooLarge(text)
         size = await blobs.append(request.blob, self.name, request.offset, request.data)
         self._count_lease(request.blob)
-        await payloads.keeper.count(len(request.data) + INLINE_BYTES * (not request.offset))
+        overhead = INLINE_BYTES if request.offset == 0 else 0
+        await payloads.keeper.count(len(request.data) + overhead)
         return size
 
     def unpack(self, parcel: Parcel) -> bytes:
@@ -216,23 +225,27 @@ class SitePeer:
             MessageTooLarge: The message would be too large with its values inlined. Files do not count.
             WireError: A payload is invalid.
         """
+        if not has_references(body):
+            return
         remaining = MAX_BODY_BYTES
-        pending = [(body, 0)] if has_references(body) else []
+        pending = [(body, 0)]
         try:
             for data, depth in pending:  # The loop also visits the payloads that it appends.
-                for each in iter_untrusted(data):
-                    path = self._uploaded(Blob(each.id, each.size))
-                    remaining -= 0 if each.kind == "file" else max(each.size, REFERENCE_BYTES)
+                for reference in iter_untrusted(data):
+                    path = self._uploaded(Blob(reference.id, reference.size))
+                    if reference.kind != "file":
+                        remaining -= max(reference.size, REFERENCE_BYTES)
                     if remaining < 0 or depth > MAX_DEPTH:
                         limit = format_size(MAX_BODY_BYTES)
                         raise MessageTooLarge(f"the values in a site's message exceed {limit}; send a `File` instead")
-                    if each.kind == "json":
-                        pending.append((blobs.read_part(path, 0, each.size), depth + 1))
+                    if reference.kind == "json":
+                        pending.append((blobs.read_part(path, 0, reference.size), depth + 1))
         except BAD_VALUE as error:
             raise WireError(f"a payload is invalid: {error}") from None
 
     def _uploaded(self, blob: Blob) -> Path:
-        if (path := blobs.received(blob, self.name)) is None:
+        path = blobs.received(blob, self.name)
+        if path is None:
             raise FogError("the gateway does not have a large value, so the site will upload it again")
         return path
 
@@ -243,8 +256,9 @@ class SitePeer:
 
         Raises the errors of `Payloads.fetch`.
         """
-        for reference in await self.center.payloads.fetch(body, may_borrow=True) if has_references(body) else ():
-            self._offer(reference)
+        if has_references(body):
+            for reference in await self.center.payloads.fetch(body, may_borrow=True):
+                self._offer(reference)
         if len(body) <= INLINE_BYTES:
             return body
         blob = self._offer(local_cache().add("bytes", body))
@@ -259,7 +273,8 @@ class SitePeer:
         return blob
 
     def download(self, request: Download) -> bytes:
-        if (blob := request.blob) not in self._offered:
+        blob = request.blob
+        if blob not in self._offered:
             raise PayloadLost(f"this gateway has not sent that value to site {self.name}")
         local_cache().entry(blob.id, LEASE_S)
         self._count_lease(blob)
@@ -269,7 +284,15 @@ class SitePeer:
         return blobs.read_part(path, request.offset, request.size)
 
 
+def _quote_pattern(grant: str) -> str:
+    """Quote a grant for the shell if it contains wildcards."""
+    if "*" in grant or "#" in grant:
+        return f"'{grant}'"
+    return grant
+
+
 def _add(items: OrderedDict[T, None], item: T, limit: int) -> None:
+    """Add an item to the end of an ordered set, and remove the oldest item if the set exceeds `limit`."""
     items[item] = None
     items.move_to_end(item)
     if len(items) > limit:

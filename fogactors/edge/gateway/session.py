@@ -21,7 +21,17 @@ from fogactors.edge import protocol
 from fogactors.edge.gateway.deliveries import Deliveries
 from fogactors.edge.gateway.peer import PendingCall, SitePeer
 from fogactors.edge.gateway.submissions import SiteSubmissions
-from fogactors.edge.protocol import VERSION, AnyRequest, Beat, CallRequest, Parcel, Welcome, timeout_of
+from fogactors.edge.protocol import (
+    MAX_REMOTE_SPAN,
+    MIN_TIMEOUT_S,
+    VERSION,
+    AnyRequest,
+    Beat,
+    CallRequest,
+    Parcel,
+    Welcome,
+    timeout_of,
+)
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -70,9 +80,10 @@ class SiteSession:
         self.peer = peer
         self.deliveries = Deliveries(peer)
         self._submissions = SiteSubmissions(peer)
-        self._center, self._store = peer.center, peer.center.store
+        self._center = peer.center
+        self._store = peer.center.store
         self._owner = ""
-        self._started_at = -math.inf
+        self._owner_started_at = -math.inf
         """The instance of the site's process, and its start time. If two machines share a token, the newer is used."""
         self._online_until = math.inf
         self._is_holding: bool | None = None
@@ -81,7 +92,7 @@ class SiteSession:
 
     async def run(self) -> None:
         """Serve the site until its queue is deleted or the connection is lost. Raises `BusError`."""
-        requests = asyncio.Queue[Delivery]()
+        requests: asyncio.Queue[Delivery] = asyncio.Queue()
         lost = asyncio.Event()
         queue = ingress(self.peer.name)
         consumer = await self._center.bus.consume(
@@ -91,7 +102,8 @@ class SiteSession:
             async with move_on_when(lost.wait), anyio.create_task_group() as tasks:
                 tasks.start_soon(self._watch_contact)
                 while True:
-                    tasks.start_soon(self._handle, await requests.get())
+                    delivery = await requests.get()
+                    tasks.start_soon(self._handle, delivery)
         finally:
             with anyio.move_on_after(CLOSE_S, shield=True), suppress(BusError):
                 try:
@@ -101,20 +113,30 @@ class SiteSession:
 
     async def _handle(self, delivery: Delivery) -> None:
         name = self.peer.name
-        found = _CORRELATION.fullmatch(delivery.correlation_id or "")
-        if delivery.user_id != site_login(name) or found is None:
+        match = _CORRELATION.fullmatch(delivery.correlation_id or "")
+        if delivery.user_id != site_login(name) or match is None:
             if not self._has_warned:
                 self._has_warned = True
                 _log.warning("rejected a message in %s that has no valid user_id or correlation_id", delivery.queue)
             return await delivery.reject()
+        correlation_id = match[0]
+        instance = match[1]
+
+        error_name = ""
         try:
-            kind, body = "", msgpack.encode(await self._reply_to(delivery, found[1]))
+            value = await self._reply_to(delivery, instance)
+            body = msgpack.encode(value)
         except FogError as error:
-            kind, body = type(error).__name__, str(error).encode(errors="replace")
+            error_name = type(error).__name__
+            body = str(error).encode(errors="replace")
         except Exception as error:  # No request may affect the other requests or the other sites.
             _log.exception("a request from site %s failed", name)
-            kind, body = FogError.__name__, f"the gateway failed: {error!r}".encode(errors="replace")
-        reply = Message(body, kind, found[0], content_type="", correlation_id=found[0], persistent=False)
+            error_name = FogError.__name__
+            body = f"the gateway failed: {error!r}".encode(errors="replace")
+
+        reply = Message(
+            body, error_name, correlation_id, content_type="", correlation_id=correlation_id, persistent=False
+        )
         with suppress(BusError):  # The site reconnects if it receives no reply.
             await self._center.bus.publish(REPLIES, reply_queue(name), reply, mandatory=False)
         return await delivery.ack()
@@ -127,7 +149,9 @@ class SiteSession:
         except (DecodeError, RecursionError, UnicodeError) as error:
             text = f"the gateway cannot read the site's request ({error}); run the same fogactors version at both"
             raise AccessRefused(text) from None
-        with anyio.move_on_after(timeout_s := min(timeout_of(request), MAX_REQUEST_S)):
+
+        timeout_s = min(timeout_of(request), MAX_REQUEST_S)
+        with anyio.move_on_after(timeout_s):
             if not self._store.clock.is_shared:
                 await self._store.check()
             if isinstance(request, Beat):
@@ -158,69 +182,95 @@ class SiteSession:
                 return await self._store.nodes.write_report(name, decode(request.report, SiteReport))
             case protocol.CancelRequest():
                 task_id = scoped(request.task_id, name)
-                return await self._json(await center.tracker.cancel(task_id, name=request.name, wait_s=request.wait_s))
+                cancellation = await center.tracker.cancel(task_id, name=request.name, wait_s=request.wait_s)
+                return await self._pack_status(cancellation)
             case protocol.Where():
-                return await self._json(await center.tracker.where(scoped(request.task_id, name)))
+                status = await center.tracker.where(scoped(request.task_id, name))
+                return await self._pack_status(status)
             case protocol.FlowRequest():
-                self.peer.require(request.service, is_exact=True)
-                args = (*request.args, 1)[: request.method == "steps"]
-                query = QueryFlow(request.service, request.method, scoped(request.flow_id, name), args)
-                return await self._json(await perform(query, FlowSubmitter(center.submitter(request.service))))
+                return await self._query_flow(request)
             case CallRequest():
-                body = self.peer.unpack(request.message)
-                return await self.peer.pack(
-                    await (self._ask if request.kind == "ask" else self._call)(
-                        body, min(request.timeout_s, MAX_REQUEST_S)
-                    )
-                )
+                return await self._relay_call(request)
             case _:
                 raise WireError(f"unexpected request {type(request).__name__}")
 
-    async def _json(self, value: object) -> Parcel:
+    async def _query_flow(self, request: protocol.FlowRequest) -> Parcel:
+        self.peer.require(request.service, is_exact=True)
+        args: tuple[int, ...] = ()
+        if request.method == "steps":  # Only this method has an argument, which defaults to 1.
+            args = request.args[:1] or (1,)
+        query = QueryFlow(request.service, request.method, scoped(request.flow_id, self.peer.name), args)
+        reply = await perform(query, FlowSubmitter(self._center.submitter(request.service)))
+        return await self._pack_status(reply)
+
+    async def _pack_status(self, value: object) -> Parcel:
         """Encode a status for the site, with the IDs that the site has chosen."""
-        return await self.peer.pack(re.sub(rb'@%b(?="|\.flow)' % self.peer.name.encode(), b"", to_json(value)))
+        site_suffix = rb'@%b(?="|\.flow)' % self.peer.name.encode()
+        return await self.peer.pack(re.sub(site_suffix, b"", to_json(value)))
 
     # -- heartbeats
 
     async def _beat(self, request: Beat, instance: str) -> Welcome:
-        peer = self.peer
         clock = self._store.clock
         beat = decode(request.heartbeat, Heartbeat)
-        started_at = loop_time() - request.uptime_s
         now = clock.now()
-        if instance == self._owner or started_at > self._started_at or loop_time() > self._online_until:
-            self._owner = instance
-            self._started_at = started_at
-            self._online_until = loop_time() + request.ttl_s
-            peer.ttl_s = request.ttl_s or peer.ttl_s
+        self._update_owner(request, instance)
         ttl_s = request.ttl_s if instance == self._owner else CONFLICT_TTL_S
+        self._restrict_heartbeat(beat, instance, request.uptime_s, now)
+        updates = self._status_updates(request, now)
 
-        def converted(at: datetime | None) -> datetime | None:
-            return at and now - min(max(beat.at - at, timedelta()), timedelta(days=365))
-
-        uplink = beat.uplink or UplinkReport()
-        times = {name: converted(getattr(uplink, name)) for name in ("overflowed_at", "displaced_at")}
-        beat.uplink = replace(uplink, started_at=now - timedelta(seconds=request.uptime_s), **times)
-        beat.node = peer.name
-        beat.role = "site"
-        beat.instance = instance
-        beat.process = 1
-        beat.at = now
-        beat.services = tuple(each for each in beat.services if each in peer.enrollment.runs)
-        beat.labels = peer.enrollment.labels
-        version = round(now.timestamp() * 1e6)
-        updates = [
-            StatusUpdate(
-                ticket.task_id, version, encode(replace(decode(body, HeldTaskStatus), worker=f"{peer.name}/site"))
-            )
-            for ticket, body in request.statuses
-            if peer.is_signed(ticket)
-        ]
+        # Tasks can be forwarded even if the store is unavailable.
         with anyio.move_on_after(self._center.settings.timings.store_timeout_s), suppress(StoreError):
-            await self._store.write_heartbeat(beat, ttl_s)  # Tasks can be forwarded even if the store is unavailable.
+            await self._store.write_heartbeat(beat, ttl_s)
             await self._store.statuses.update(updates, max(ttl_s, 1))
         self._require_owner(instance)
         return Welcome(clock.now().timestamp(), clock.epochs)
+
+    def _update_owner(self, request: Beat, instance: str) -> None:
+        """Accept the sender of a heartbeat as the site, unless a newer instance is online."""
+        now = loop_time()
+        started_at = now - request.uptime_s
+        if instance == self._owner or started_at > self._owner_started_at or now > self._online_until:
+            self._owner = instance
+            self._owner_started_at = started_at
+            self._online_until = now + request.ttl_s
+            self.peer.ttl_s = request.ttl_s or self.peer.ttl_s
+
+    def _restrict_heartbeat(self, beat: Heartbeat, instance: str, uptime_s: float, now: datetime) -> None:
+        """Convert a heartbeat's times to the center's clock, and overwrite the fields that a site may not choose."""
+
+        def to_center_time(site_time: datetime | None) -> datetime | None:
+            if site_time is None:
+                return None
+            age = max(beat.at - site_time, timedelta())
+            return now - min(age, MAX_REMOTE_SPAN)
+
+        uplink = beat.uplink or UplinkReport()
+        beat.uplink = replace(
+            uplink,
+            started_at=now - timedelta(seconds=uptime_s),
+            overflowed_at=to_center_time(uplink.overflowed_at),
+            displaced_at=to_center_time(uplink.displaced_at),
+        )
+        beat.at = now
+
+        enrollment = self.peer.enrollment
+        beat.node = self.peer.name
+        beat.role = "site"
+        beat.instance = instance
+        beat.process = 1
+        beat.services = tuple(service for service in beat.services if service in enrollment.runs)
+        beat.labels = enrollment.labels
+
+    def _status_updates(self, request: Beat, now: datetime) -> list[StatusUpdate]:
+        """Return the statuses in a heartbeat, except for those of tasks that were not sent to this site."""
+        version = round(now.timestamp() * 1e6)
+        updates: list[StatusUpdate] = []
+        for ticket, body in request.statuses:
+            if self.peer.is_signed(ticket):
+                status = replace(decode(body, HeldTaskStatus), worker=f"{self.peer.name}/site")
+                updates.append(StatusUpdate(ticket.task_id, version, encode(status)))
+        return updates
 
     def _require_owner(self, instance: str) -> None:
         if self._owner not in ("", instance):
@@ -234,14 +284,15 @@ class SiteSession:
         store = self._store
         while True:
             await anyio.sleep(CHECK_S)
-            if not self._owner or (is_offline := loop_time() > self._online_until) == self._is_holding:
+            is_offline = loop_time() > self._online_until
+            if not self._owner or is_offline == self._is_holding:
                 continue
             with suppress(StoreError):
                 if is_offline:
                     await self.deliveries.stop()
                     task_ids = list(self.peer.recent | self.deliveries.awaited)
                     expired = set(await store.expired(task_ids))
-                    await store.holds.hold(holder, [each for each in task_ids if each not in expired], HOLD_S)
+                    await store.holds.hold(holder, [task_id for task_id in task_ids if task_id not in expired], HOLD_S)
                 else:
                     await store.holds.release(holder, self._center.settings.store.result_ttl_s)
                     if self._is_holding:
@@ -250,30 +301,45 @@ class SiteSession:
 
     # -- calls
 
+    async def _relay_call(self, request: CallRequest) -> Parcel:
+        body = self.peer.unpack(request.message)
+        timeout_s = min(request.timeout_s, MAX_REQUEST_S)
+        if request.kind == "ask":
+            reply = await self._ask(body, timeout_s)
+        else:
+            reply = await self._call(body, timeout_s)
+        return await self.peer.pack(reply)
+
     async def _ask(self, body: bytes, timeout_s: float) -> bytes:
         message = decode(body, ActorMessage)
-        self.peer.require(service := message.address.partition("/")[0], is_exact=True)
-        message = replace(self._submissions.restrict_message(service, message), timeout_s=max(timeout_s, 0.001))
-        return to_json(await (await self._center.sender(service)).send(message))
+        service = message.address.partition("/")[0]
+        self.peer.require(service, is_exact=True)
+        message = self._submissions.restrict_message(service, message)
+        sender = await self._center.sender(service)
+        reply = await sender.send(replace(message, timeout_s=max(timeout_s, MIN_TIMEOUT_S)))
+        return to_json(reply)
 
     async def _call(self, body: bytes, timeout_s: float) -> bytes:
         request = decode(body, RpcRequest)
         center = self._center
-        replies = self._center.replies
+        replies = center.replies
         self.peer.require(request.service)
         await replies.open()
         request = replace(request, id=random_hex(16), reply_to=replies.key, created=self._store.clock.now())
         request.timeout_s = timeout_s
         self.peer.require_payloads(bytes(request.args))
         await center.payloads.store_references(request.args, Holder(f"call {request.id}", ttl_s=timeout_s))
+
         message = Message(
             encode(request), "rpc_request", correlation_id=request.id, reply_to=replies.key, expiration=timeout_s
         )
-        call = replies.pending[request.id] = PendingCall()
+        call = PendingCall()
+        replies.pending[request.id] = call
         try:
             with anyio.move_on_after(timeout_s):
                 await center.bus.publish(RPC, request.service, message)
-                if (reply := await call.reply) is None:
+                reply = await call.reply
+                if reply is None:
                     raise CallLost(
                         f"call to {request.service}: the gateway lost its connection; the handler may have run"
                     )

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
-from typing import Any, Final
+from typing import Final, NamedTuple
 
 import anyio
 from msgspec import Raw, json
@@ -67,40 +67,53 @@ MAX_ID: Final = 900
 MAX_QUEUES: Final = 1000
 MAX_LABELS: Final = 100
 MAX_HOLDERS: Final = 1000
+MAX_LEVEL: Final = 31
+MAX_EXTRA_BLOB_BYTES: Final = 8 * MAX_PART_BYTES
+"""The maximum total size of the blobs in a batch, excluding its first message."""
 
-Step = tuple[Callable[[], Awaitable[object]], bool]
-"""A function that submits a checked message, and whether it may run concurrently with its neighbors."""
+
+class _SubmitStep(NamedTuple):
+    """A function that submits a checked message, and whether it may run concurrently with its neighbors."""
+
+    submit: Callable[[], Awaitable[object]]
+    is_concurrent: bool
 
 
 class SiteSubmissions:
     """The part of a session that handles `Forward` requests."""
 
     def __init__(self, peer: SitePeer) -> None:
-        self._peer, self._center, self._store = peer, peer.center, peer.center.store
+        self._peer = peer
+        self._center = peer.center
+        self._store = peer.center.store
         self._in_progress: dict[asyncio.Event, str] = {}
         """The queue of each unfinished batch, by the event that is set when the batch finishes."""
         self._confirmed: dict[str, int] = {}
         """The number of the last batch that was accepted completely, by queue."""
         self._subscriptions: list[list[str]] = []
         self._paused_at = math.inf
-        self._share = asyncio.Semaphore(CONCURRENCY // 4)
+        self._site_batches = asyncio.Semaphore(CONCURRENCY // 4)
+        """The site's share of the gateway's concurrent batches."""
         self._labels = {""}
         self._holders: dict[object, tuple[str, datetime]] = {}
         """The task that holds each recent unique key, and the time at which the site sent that task."""
 
     async def forward(self, request: Forward) -> Forwarded:
         """Submit a batch in order. After an error that is not permanent, reject the remaining messages too."""
-        queue = request.queue
-        errors = dict[int, FogError]()
-        displaced = 0
-        if sum(each.body.size for each in request.items[1:] if isinstance(each.body, Blob)) > MAX_PART_BYTES * 8:
+        blobs = [item.body for item in request.items[1:] if isinstance(item.body, Blob)]
+        if sum(blob.size for blob in blobs) > MAX_EXTRA_BLOB_BYTES:
             raise MessageTooLarge("a batch may contain only one large message")
+
+        queue = request.queue
+        service = actor_service(queue)
+        errors: dict[int, FogError] = {}
+        displaced = 0
         async with self._in_order(queue):
             if request.after not in (0, self._confirmed.pop(queue, 0)):
                 raise FogError("an earlier batch was not accepted")
             if queue == EVENT_QUEUE:
                 displaced = await self._forward_events(request.items, errors)
-            elif (service := actor_service(queue)) is not None:
+            elif service is not None:
                 self._peer.require(service, is_exact=True)
                 await self._submit(request.items, partial(self._read_tells, service), errors)
             else:
@@ -108,27 +121,28 @@ class SiteSubmissions:
                 await self._submit(request.items, partial(self._read_task, queue), errors)
             if all(map(is_permanent, errors.values())) and len(self._confirmed) < MAX_QUEUES:
                 self._confirmed[queue] = request.number
-        failures = {index: (type(error).__name__, str(error)) for index, error in errors.items()}
-        # One error message is enough for all the messages that will be retried.
-        first = min((index for index, error in errors.items() if not is_permanent(error)), default=0)
-        brief = {index: ("", "") for index, error in errors.items() if index > first and not is_permanent(error)}
-        return Forwarded(failures | brief, displaced)
+        return Forwarded(_describe_errors(errors), displaced)
 
     @asynccontextmanager
     async def _in_order(self, queue: str) -> AsyncGenerator[None]:
         """Wait for the earlier batches that come from the same queue or have a higher priority."""
-        earlier = [done for done, it in self._in_progress.items() if it == queue or rank_of(it) < rank_of(queue)]
-        self._in_progress[finished := asyncio.Event()] = queue
+        earlier = [
+            event
+            for event, earlier_queue in self._in_progress.items()
+            if earlier_queue == queue or rank_of(earlier_queue) < rank_of(queue)
+        ]
+        finished = asyncio.Event()
+        self._in_progress[finished] = queue
         try:
-            for each in earlier:
-                await each.wait()
+            for event in earlier:
+                await event.wait()
             yield
         finally:
             del self._in_progress[finished]
             finished.set()
 
     async def _submit(
-        self, items: Sequence[Item], read: Callable[[Item, bytes], Awaitable[Step]], errors: dict[int, FogError]
+        self, items: Sequence[Item], read: Callable[[Item, bytes], Awaitable[_SubmitStep]], errors: dict[int, FogError]
     ) -> None:
         steps: dict[int, Callable[[], Awaitable[object]]] = {}
 
@@ -137,45 +151,53 @@ class SiteSubmissions:
             errors.update((index, error) for index, error in zip(steps, results, strict=True) if error)
             steps.clear()
 
-        async with self._share, self._center.batches:
+        async with self._site_batches, self._center.batches:
             blocker = None
             for index, item in enumerate(items):
                 try:
                     if blocker is not None:
                         raise blocker
-                    step, is_concurrent = await read(item, self._peer.unpack(item.body))
+                    step = await read(item, self._peer.unpack(item.body))
                 except FogError as error:
-                    errors[index], blocker = error, None if is_permanent(error) else error
+                    errors[index] = error
+                    if not is_permanent(error):
+                        blocker = error
                     continue
                 except (OverflowError, *BAD_VALUE) as error:
                     errors[index] = WireError(f"the message is invalid: {error}")
                     continue
-                if not is_concurrent:
-                    await flush()
-                steps[index] = step
-                if not is_concurrent:
-                    await flush()
-                    blocker = next((each for each in errors.values() if not is_permanent(each)), None)
+                if step.is_concurrent:
+                    steps[index] = step.submit
+                    continue
+                await flush()
+                steps[index] = step.submit
+                await flush()
+                blocker = next((error for error in errors.values() if not is_permanent(error)), None)
             await flush()
 
     # -- tasks and flows
 
     async def _prepare_queue(self, queue: str) -> None:
-        self._peer.require(queue.removeprefix(WORK_PREFIX) if queue.startswith(WORK_PREFIX) else "")
-        found = placement_of(queue, tiers_of(self._center.settings).names)
-        if found is not None:
-            try:
-                self._check_label(found[1].label)
-            except WireError:
-                return  # Each task is rejected separately, so that it becomes a dead letter at the site.
-            await self._center.submitter(found[0]).components.prepare(str(found[1]))
+        name = queue.removeprefix(WORK_PREFIX) if queue.startswith(WORK_PREFIX) else ""
+        self._peer.require(name)
+        placed = placement_of(queue, tiers_of(self._center.settings).names)
+        if placed is None:
+            return
+        service, placement = placed
+        try:
+            self._check_label(placement.label)
+        except WireError:
+            return  # Each task is rejected separately, so that it becomes a dead letter at the site.
+        await self._center.submitter(service).components.prepare(str(placement))
 
-    async def _read_task(self, queue: str, item: Item, body: bytes) -> Step:
+    async def _read_task(self, queue: str, item: Item, body: bytes) -> _SubmitStep:
         task = decode(body, TaskMessage, item.content_type)
         clock = self._store.clock
-        self._check_label(queue.partition("@")[2].partition(".")[0])
+        label = queue.partition("@")[2].partition(".")[0]
+        self._check_label(label)
         if len(task.id) > MAX_ID or task.id.partition(FLOW)[2]:
             raise WireError("the task's ID is too long, or belongs to a step of a flow in the site's store")
+
         is_reused = task.may_be_duplicate and is_custom(task.id) and not item.is_resent
         self._restrict(task)
         task.id = scoped(task.id, self._peer.name)
@@ -186,33 +208,39 @@ class SiteSubmissions:
             due = task.not_before or task.created + timedelta(seconds=task.wait_s)
             task.wait_s = min(task.wait_s, max(0.0, (due - clock.now()).total_seconds()))
         self._peer.remember(task.id)
+
         if item.is_resent:
             # The task may have reached the center without being confirmed, so the executor must look for a result.
             # That is not enough after a long outage, because the result may have expired.
             task.mark_possible_duplicate()
             if not task.generation and await self._store.expired([task.id]):
-                return _skip, True
+                return _SubmitStep(_skip, is_concurrent=True)
         if is_reused:
             await self._store.reuse_id(task.id)
+
         if has_references(task.args):
             self._peer.require_payloads(bytes(task.args))
         if task.id.endswith(FLOW):
-            return partial(self._submit_flow, queue.removeprefix(WORK_PREFIX), task, self._read_flow(task)), False
+            flow = self._read_flow(task)
+            return _SubmitStep(
+                partial(self._submit_flow, queue.removeprefix(WORK_PREFIX), task, flow), is_concurrent=False
+            )
         if has_references(task.args):
             holder = Holder(task.id, generation=task.generation, delay_s=task.wait_s or 0.0)
             await self._center.payloads.store_references(task.args, holder)
         if task.unique_until is None:
-            return partial(self._publish_task, task), True
-        return partial(self._publish_unique, task, item), False
+            return _SubmitStep(partial(self._publish_task, task), is_concurrent=True)
+        return _SubmitStep(partial(self._publish_unique, task, item), is_concurrent=False)
 
     def _restrict(self, task: TaskMessage) -> None:
         """Clear the fields with which a task could affect other tasks, and add the site's name."""
         site = self._peer.name
         settings = self._center.settings
         if task.unique_until in (None, "window"):  # The site has already claimed such a key.
-            task.idempotency_key = task.unique_until = None
-        task.idempotency_key = task.idempotency_key and f"{task.idempotency_key}@{site}"
-        task.revocations = tuple(scoped(each[:MAX_ID], site) for each in task.revocations)
+            task.idempotency_key = None
+            task.unique_until = None
+        task.idempotency_key = _scoped_key(task.idempotency_key, site)
+        task.revocations = tuple(scoped(revocation[:MAX_ID], site) for revocation in task.revocations)
         task.site = site
         task.reply_to = None
         task.sequence = None
@@ -242,7 +270,9 @@ class SiteSubmissions:
         scope = queue.removesuffix(f".{task.priority}").removesuffix(f".{task.tier}")
         ttl_s = settings.store.idempotency_ttl_s
         keys = CLIENT_HOOKS.keys(self._store, ttl_s, scope, settings.timings)
-        holder, left_at = self._holders.get(key := (scope, task.name, task.idempotency_key), ("", None))
+
+        key = (scope, task.name, task.idempotency_key)
+        holder, left_at = self._holders.get(key, ("", None))
         if left_at is None or task.created > left_at or holder == task.id:
             holder = await keys.publish(replace(task), self._publish_task)
             if holder == task.id and not item.is_resent:
@@ -253,19 +283,20 @@ class SiteSubmissions:
             await self._store.record(duplicate_result(task, holder, self._store.clock.now()), ttl_s=ttl_s)
 
     def _read_flow(self, task: TaskMessage) -> Outlined:
-        nodes = [
-            decode(bytes(each), FlowNode)
-            for each in json.decode(inflate(task.args), type=dict[str, list[Raw]])["nodes"]
-        ]
+        arguments = json.decode(inflate(task.args), type=dict[str, list[Raw]])
+        nodes = [decode(bytes(raw_node), FlowNode) for raw_node in arguments["nodes"]]
         if not _is_consistent(nodes):
             raise WireError("the nodes of the flow are inconsistent")
         for index, node in enumerate(nodes):
+            body = b"null"
             if node.name:
                 step = decode(bytes(node.task), TaskMessage)
                 self._check_label(Placement.parse(step.tier).label)
-                step.unique_until = step.submission = None
+                step.unique_until = None
+                step.submission = None
                 self._restrict(step)
-            nodes[index] = replace(node, parent=0, queue="", task=Raw(encode(step) if node.name else b"null"))  # pyright: ignore
+                body = encode(step)
+            nodes[index] = replace(node, parent=0, queue="", task=Raw(body))
         return Outlined(task.name, nodes)
 
     async def _submit_flow(self, service: str, task: TaskMessage, flow: Outlined) -> None:
@@ -287,7 +318,7 @@ class SiteSubmissions:
         if request.item is None:
             await self._prepare_queue(request.queue)
             return await self._quote(request.queue)
-        async with self._share, self._center.batches:
+        async with self._site_batches, self._center.batches:
             return await self._offer(request.queue, request.item, request.max_queued)
 
     async def _offer(self, queue: str, item: Item, max_queued: int) -> Quote:
@@ -295,26 +326,29 @@ class SiteSubmissions:
         service = queue.removeprefix(WORK_PREFIX).partition(".")[0]
         try:
             await self._prepare_queue(queue)
-            task = decode(body := self._peer.unpack(item.body), TaskMessage, item.content_type)
-            if FLOW in (task_id := scoped(task.id, self._peer.name)):
+            body = self._peer.unpack(item.body)
+            task = decode(body, TaskMessage, item.content_type)
+            task_id = scoped(task.id, self._peer.name)
+            if FLOW in task_id:
                 raise WireError("a flow cannot be offloaded")
             if not item.is_resent and is_custom(task.id) and await self._store.result(task_id):
                 return Quote(refusal="the center had the result of an earlier task with its ID")
             if not item.is_resent and await center.lacks_task(service, task.name):
                 return Quote(refusal="the center's workers had no task with its name")
-            publish, _ = await self._read_task(queue, item, body)
+            step = await self._read_task(queue, item, body)
         except (FogError, OverflowError, *BAD_VALUE) as error:
             if item.is_resent:
                 raise
             return Quote(refusal=f"the center rejected it: {error}")
+
         if item.is_resent:  # An earlier offer may have been accepted.
-            await publish()
+            await step.submit()
             return Quote(is_accepted=True)
         async with center.offers.setdefault(queue, asyncio.Lock()):
             quote = await self._quote(queue)
             now = self._store.clock.now()
             if not quote.refusal and quote.queued <= max_queued:
-                await publish()
+                await step.submit()
                 return Quote(quote.queued, is_accepted=True, unix_time=now.timestamp())
         if has_references(body):
             await center.payloads.release(task_id)
@@ -322,26 +356,28 @@ class SiteSubmissions:
 
     async def _quote(self, queue: str) -> Quote:
         base = queue.removesuffix(".high").removesuffix(".low")
+        queues = [f"{base}.high", base, f"{base}.low"][: rank_of(queue) + 1]
         try:
-            queues = [f"{base}.high", base, f"{base}.low"][: rank_of(queue) + 1]
-            infos = [await self._center.bus.inspect(each) for each in queues]
+            infos = [await self._center.bus.inspect(name) for name in queues]
         except QueueMissing:
             infos = []
-        has_worker = any(each.consumers for each in infos)
-        return Quote(sum(each.ready for each in infos), "" if has_worker else "the center had no worker for it")
+        queued = sum(info.ready for info in infos)
+        if not any(info.consumers for info in infos):
+            return Quote(queued, refusal="the center had no worker for it")
+        return Quote(queued)
 
     # -- messages for durable actors
 
-    async def _read_tells(self, service: str, item: Item, body: bytes) -> Step:
+    async def _read_tells(self, service: str, item: Item, body: bytes) -> _SubmitStep:
         batch = decode(body, ActorBatch)
         settings = self._center.settings
         messages = json.decode(batch.messages, type=list[ActorMessage])
-        messages = [replace(self.restrict_message(service, each, item.age_s), timeout_s=0.0) for each in messages]
-        items = [batch_item(each, json.encode(each)) for each in messages]
+        messages = [replace(self.restrict_message(service, message, item.age_s), timeout_s=0.0) for message in messages]
+        items = [batch_item(message, json.encode(message)) for message in messages]
         # The backlog is in order, so a batch never has to wait for an earlier one.
         posted = Batch(scoped(batch.sender, self._peer.name), batch.number, 0, items)
         actors = ActorStore(self._store, settings.store.idempotency_ttl_s)
-        return partial(actors.post_queued, service, posted, is_ordered=True), False
+        return _SubmitStep(partial(actors.post_queued, service, posted, is_ordered=True), is_concurrent=False)
 
     def restrict_message(self, service: str, message: ActorMessage, age_s: float = 0.0) -> ActorMessage:
         """Check a message for an actor. Return a copy with the site's name, and without the fields of other senders."""
@@ -353,11 +389,18 @@ class SiteSubmissions:
         if max(len(message.id), len(message.idempotency_key or "")) > MAX_ID or has_references(message.args):
             raise WireError("the message has a payload, or its ID or its idempotency key is too long")
         check_size(f"the message {message.method} for actor {address}", len(message.args), MAX_MESSAGE_BYTES)
-        sent_ms = ActorClock(clock.now, lambda: clock.offset).to_ms(clock.now()) - round(max(0, age_s) * 1000)
-        key = message.idempotency_key and f"{message.idempotency_key}@{site}"
-        cleared: dict[str, Any] = dict.fromkeys(("reply_to", "due_ms", "holder"))
+
+        now_ms = ActorClock(clock.now, lambda: clock.offset).to_ms(clock.now())
+        age_ms = round(max(0, age_s) * 1000)
         return replace(
-            message, id=scoped(message.id, site), idempotency_key=key, sent_ms=max(0, sent_ms), site=site, **cleared
+            message,
+            id=scoped(message.id, site),
+            idempotency_key=_scoped_key(message.idempotency_key, site),
+            sent_ms=max(0, now_ms - age_ms),
+            site=site,
+            reply_to=None,
+            due_ms=None,
+            holder=None,
         )
 
     # -- events
@@ -365,20 +408,24 @@ class SiteSubmissions:
     async def _forward_events(self, items: Sequence[Item], errors: dict[int, FogError]) -> int:
         """Publish the events for which their queues have space. Return how many were added to full queues instead."""
         with suppress(StoreError):
-            self._subscriptions = [each.split(" ") for each in sorted(await self._store.members(SUBSCRIPTIONS))]
-        room = dict[str, tuple[int, bool]]()
+            members = await self._store.members(SUBSCRIPTIONS)
+            self._subscriptions = [member.split(" ") for member in sorted(members)]
+        room: dict[str, tuple[int, bool]] = {}
         displaced = 0
         reserved = 0
 
-        async def read(item: Item, body: bytes) -> Step:
+        async def read(item: Item, body: bytes) -> _SubmitStep:
             nonlocal displaced, reserved
             event = await self._read_event(item, body)
-            queues = [it[-1] for it in self._subscriptions if topic_matches(it[0], event.event_type)]
-            displaced += any([await self._take_room(queue, room) for queue in queues])
+            queues = [fields[-1] for fields in self._subscriptions if topic_matches(fields[0], event.event_type)]
+            displacements = [await self._take_room(queue, room) for queue in queues]
+            if any(displacements):
+                displaced += 1
             message = Message(encode(event), type="event", correlation_id=event.correlation_id)
-            reserved = reserved + 1
-            self._center.unconfirmed_events = self._center.unconfirmed_events + 1
-            return partial(self._center.bus.publish, EVENTS, event.event_type, message, mandatory=False), True
+            reserved += 1
+            self._center.unconfirmed_events += 1
+            publish = partial(self._center.bus.publish, EVENTS, event.event_type, message, mandatory=False)
+            return _SubmitStep(publish, is_concurrent=True)
 
         try:
             await self._submit(items, read, errors)
@@ -393,10 +440,10 @@ class SiteSubmissions:
         peer = self._peer
         if not fits_property(event.event_type) or len(event.event_id) > MAX_ID:
             raise WireError("the event's type or ID is too long")
-        if not any(topic_matches(each, event.event_type) for each in peer.enrollment.publishes):
-            raise peer.refusal(
-                f"publish {event.event_type}", "--publishes", peer.enrollment.publishes, event.event_type
-            )
+        patterns = peer.enrollment.publishes
+        if not any(topic_matches(pattern, event.event_type) for pattern in patterns):
+            raise peer.refusal(f"publish {event.event_type}", "--publishes", patterns, event.event_type)
+
         event.event_id = scoped(event.event_id, peer.name)
         event.site = peer.name
         event.attempt = 1
@@ -422,6 +469,7 @@ class SiteSubmissions:
                 room[queue] = free, must_wait
             else:
                 await anyio.sleep(ROOM_POLL_S)
+
         free, must_wait = room[queue]
         if free <= 0 and must_wait:
             self._paused_at = min(self._paused_at, loop_time())
@@ -434,32 +482,57 @@ async def _skip() -> None:
     pass
 
 
+def _describe_errors(errors: dict[int, FogError]) -> dict[int, tuple[str, str]]:
+    """Return the class name and the message of each error. One is enough for all the messages that will be retried."""
+    descriptions = {index: (type(error).__name__, str(error)) for index, error in errors.items()}
+    retried = sorted(index for index, error in errors.items() if not is_permanent(error))
+    for index in retried[1:]:
+        descriptions[index] = ("", "")
+    return descriptions
+
+
+def _scoped_key(key: str | None, site: str) -> str | None:
+    """Add the site's name to an idempotency key, if there is one."""
+    return f"{key}@{site}" if key else key
+
+
 def _shift(message: TaskMessage | EventMessage, item: Item, *names: str) -> None:
-    for name in names if item.shift_s else ():
-        setattr(message, name, (at := getattr(message, name)) and at + timedelta(seconds=item.shift_s))
+    """Convert the named times of a message to the center's clock."""
+    if not item.shift_s:
+        return
+    for name in names:
+        site_time = getattr(message, name)
+        if site_time is not None:
+            setattr(message, name, site_time + timedelta(seconds=item.shift_s))
 
 
 def _level(task: TaskMessage) -> int | None:
-    return None if task.level is None else min(task.level, 31)
+    return None if task.level is None else min(task.level, MAX_LEVEL)
 
 
 def _is_consistent(nodes: list[FlowNode]) -> bool:
     """Return whether the nodes are numbered consecutively and form an acyclic graph, as the store's scripts assume."""
     steps = sum(node.number > START for node in nodes)
-    graph = TopologicalSorter[int]()
     numbers = set(range(steps - len(nodes), steps + 1))
-    if {node.number for node in nodes} != numbers - {START} or sum(abs(node.members) for node in nodes) > len(nodes):
+    if {node.number for node in nodes} != numbers - {START}:
         return False
+    if sum(abs(node.members) for node in nodes) > len(nodes):
+        return False
+
     gathers = {f"{node.number}:{position}": node.number for node in nodes for position in range(node.members)}
     handlers = {node.number for node in nodes if node.handles} | {0}
+    graph: TopologicalSorter[int] = TopologicalSorter()
     for node in nodes:
         slots = {node.slot, node.error_slot, node.skip_slot} - {"", END}
         if node.after not in numbers or node.handler not in handlers or not slots <= gathers.keys():
             return False
         graph.add(node.number, node.after)
-        for successor in {node.handler, *map(gathers.__getitem__, slots)} - {0}:
+        successors = {node.handler, *(gathers[slot] for slot in slots)} - {0}
+        for successor in successors:
             graph.add(successor, node.number)
-    with suppress(CycleError):
+
+    try:
         graph.prepare()
-        return True
-    return False
+    except CycleError:
+        return False
+    return True

@@ -28,9 +28,9 @@ async def watching_sites(store: Store) -> AsyncGenerator[asyncio.Event]:
             changed.set()
             await anyio.sleep(REFRESH_S)
 
-    kind: Any = dict
+    payload_type: Any = dict
     listen = partial(
-        store.subscribe, SITES, kind, lambda _: changed.set(), retry_s=REFRESH_S, on_subscribed=changed.set
+        store.subscribe, SITES, payload_type, lambda _: changed.set(), retry_s=REFRESH_S, on_subscribed=changed.set
     )
     async with background(tick, listen):
         yield changed

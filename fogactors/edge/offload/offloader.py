@@ -19,7 +19,7 @@ import math
 from collections import Counter, defaultdict
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import groupby
 from typing import Final
 
@@ -77,6 +77,11 @@ REQUEST_BYTES: Final = 600
 """The approximate traffic of a request and its reply in bytes, excluding their content."""
 MAX_TASKS: Final = 1000
 """The maximum number of unfinished offloaded tasks."""
+MAX_FORCED_UPLOADS: Final = 4
+"""The maximum number of concurrent uploads that have no timeout, because their tasks cannot run at the site."""
+MAX_PROBLEM_LENGTH: Final = 1000
+SCAN_PAUSE_FACTOR: Final = 20
+"""The ratio of the pause after a scan to the duration of that scan. It limits the CPU time that scans use."""
 TOO_LARGE: Final = Decision("it is too large for the site", MAX_QUEUED)
 _KIND: Final = "offloaded"
 """The kind of the journal entries for the tasks that the center owns."""
@@ -131,12 +136,13 @@ class Offloader:
     def __init__(
         self, backlog: Backlog, uplink: Uplink, sender: UplinkSender, inbox: SiteInbox, local: Clients
     ) -> None:
-        self.counts = Counter[str]()
-        self._failures = Counter[str]()
+        self.counts: Counter[str] = Counter()
+        self._failures: Counter[str] = Counter()
         self._problem = ""
         self._problem_at = -math.inf
         self._avoided: dict[str, tuple[str, float]] = {}
         """The reason and the expiry time for each task name that is excluded from offloading."""
+
         self._backlog = backlog
         self._uplink = uplink
         self._sender = sender
@@ -144,13 +150,16 @@ class Offloader:
         self._journal = backlog.journal
         self._store = local.store
         self._settings = local.settings
-        self._history = HistoryWriter(local.store, CENTER) if local.settings.history.retention_s else None
+        self._history: HistoryWriter | None = None
+        if local.settings.history.retention_s:
+            self._history = HistoryWriter(local.store, CENTER)
         self._now = local.store.clock.now
+
         self._withdrawn: dict[str, _Task] = {}
         self._uploading: set[_Task] = set()
-        self._averages = defaultdict[tuple[str, str], _Average](_Average)
+        self._averages: defaultdict[tuple[str, str], _Average] = defaultdict(_Average)
         """The run time by task name, local slot time by service, and central wait time per queued task by queue."""
-        self._finished_at = defaultdict[str, float](float)
+        self._finished_at: defaultdict[str, float] = defaultdict(float)
         self._quotes: dict[str, tuple[Quote, float]] = {}
         self._quoting: set[str] = set()
         self._workers: dict[str, list[Amount]] = {}
@@ -158,10 +167,14 @@ class Offloader:
         self._changed = asyncio.Event()
         self._unowned: list[_Task] = []
         """The withdrawn tasks for which `run` must start `_own`. anyio cannot start a task in a protocol callback."""
-        self._forced_uploads = asyncio.Semaphore(4)
-        spent = self._journal.entries.get("uplink", {}).get("offload bytes")
-        self._day_ends, self._spent = msgpack.decode(spent[1], type=tuple[float, int]) if spent else (0.0, 0)
-        inbox.result_ttl_of = lambda task_id: (task := self._withdrawn.get(task_id)) and task.message.result_ttl
+        self._forced_uploads = asyncio.Semaphore(MAX_FORCED_UPLOADS)
+
+        self._day_ends = 0.0
+        self._spent = 0
+        if entry := self._journal.entries.get("uplink", {}).get("offload bytes"):
+            self._day_ends, self._spent = msgpack.decode(entry[1], type=tuple[float, int])
+
+        inbox.result_ttl_of = self._result_ttl_of
         backlog.broker.on_create = self._observe
         for queue in backlog.broker.queues.values():
             if isinstance(queue, MemoryQueue):
@@ -183,11 +196,17 @@ class Offloader:
         return self._problem if loop_time() < self._problem_at + FORGET_S else ""
 
     def _report(self, problem: object) -> None:
-        self._problem, self._problem_at = str(problem)[:1000], loop_time()
+        self._problem = str(problem)[:MAX_PROBLEM_LENGTH]
+        self._problem_at = loop_time()
+
+    def _result_ttl_of(self, task_id: str) -> float | None:
+        task = self._withdrawn.get(task_id)
+        return None if task is None else task.message.result_ttl
 
     async def run(self) -> None:
         """Offload tasks until cancelled."""
-        self._unowned, self._quoting = list(self._withdrawn.values()), set()
+        self._unowned = list(self._withdrawn.values())
+        self._quoting = set()
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._follow)
@@ -199,7 +218,7 @@ class Offloader:
                     is_waiting = self._scan(tasks)
                     while self._unowned:
                         tasks.start_soon(self._own, self._unowned.pop(0))
-                    await anyio.sleep(max(SCAN_S, 20 * (loop_time() - started)))
+                    await anyio.sleep(max(SCAN_S, SCAN_PAUSE_FACTOR * (loop_time() - started)))
                     with anyio.move_on_after(0 if is_waiting else QUOTE_S):
                         await self._changed.wait()
         finally:
@@ -210,25 +229,33 @@ class Offloader:
 
     def offered(self, queue: MemoryQueue, stored: StoredMessage) -> None:
         """Handle a new message before a worker can receive it."""
-        if (task := self._read(queue, stored)) is not None:
-            self._changed.set()
-            quote, quoted_at = self._quotes.get(queue.name, (Quote(), 0.0))
-            is_refused = quote.refusal and loop_time() < quoted_at + REFUSED_S
-            if self._uplink.is_connected and not is_refused and self._is_too_large(task):
-                self._withdraw(task, TOO_LARGE)
+        task = self._read(queue, stored)
+        if task is None:
+            return
+        self._changed.set()
+        quote, quoted_at = self._quotes.get(queue.name, (Quote(), 0.0))
+        is_refused = bool(quote.refusal) and loop_time() < quoted_at + REFUSED_S
+        if self._uplink.is_connected and not is_refused and self._is_too_large(task):
+            self._withdraw(task, TOO_LARGE)
 
     def acknowledged(self, queue: MemoryQueue, stored: StoredMessage, held_s: float) -> None:
         """Record the processing time of a message that a local worker has acknowledged."""
-        self._averages["slot", service := _service_of(queue)].add(held_s)
+        service = _service_of(queue)
+        self._averages["slot", service].add(held_s)
         self._finished_at[service] = loop_time()
-        if (task := self._read(queue, stored)) is not None and self._is_due(task) and not self._is_too_large(task):
-            self._averages["site", task.message.name].add(held_s)
-            self.counts["kept"] += 1
-            has_waited = not self._uplink.is_connected and self._backlog.age_s(stored) - held_s > CHECK_S
-            reason = (
-                task.decision.reason if task.decision else "the uplink was down" if has_waited else "a slot was free"
-            )
-            self._explain(task, f"kept at the site, because {reason}", worker="")
+        task = self._read(queue, stored)
+        if task is None or not self._is_due(task) or self._is_too_large(task):
+            return
+
+        self._averages["site", task.message.name].add(held_s)
+        self.counts["kept"] += 1
+        if task.decision:
+            reason = task.decision.reason
+        elif not self._uplink.is_connected and self._backlog.age_s(stored) - held_s > CHECK_S:
+            reason = "the uplink was down"
+        else:
+            reason = "a slot was free"
+        self._explain(task, f"kept at the site, because {reason}", worker="")
 
     def _observe(self, queue: MemoryQueue) -> None:
         if queue.name.startswith(WORK_PREFIX) and not self._backlog.is_forwarded(queue.name):
@@ -236,50 +263,66 @@ class Offloader:
 
     def _queues(self) -> list[MemoryQueue]:
         """Return the task queues of the local services, sorted by service and priority."""
-        queues = (each for each in self._backlog.broker.queues.values() if isinstance(each, MemoryQueue))
-        return sorted((each for each in queues if each.observer), key=lambda it: (_service_of(it), rank_of(it.name)))
+        queues = self._backlog.broker.queues.values()
+        observed = [queue for queue in queues if isinstance(queue, MemoryQueue) and queue.observer]
+        return sorted(observed, key=lambda queue: (_service_of(queue), rank_of(queue.name)))
 
     def _read(self, queue: MemoryQueue, stored: StoredMessage) -> _Task | None:
+        """Return the task in a message if it may be offloaded. The message's annotation caches the outcome."""
         if stored.annotation is None:
             stored.annotation = False
             body = stored.message.body
-            with suppress(WireError):
-                message = decode(body, TaskMessage, stored.message.content_type) if b"offload" in body else None
-                if message and message.offload and not (message.generation or message.crashes or FLOW in message.id):
-                    stored.annotation = _Task(message, queue, stored, total_size(body))
+            if b"offload" in body:
+                with suppress(WireError):
+                    message = decode(body, TaskMessage, stored.message.content_type)
+                    has_started = message.generation or message.crashes
+                    if message.offload and not has_started and FLOW not in message.id:
+                        stored.annotation = _Task(message, queue, stored, total_size(body))
         return stored.annotation or None
 
     def _is_due(self, task: _Task) -> bool:
-        return task.message.not_before is None or self._seconds_until(task, "not_before") < 1
+        not_before = task.message.not_before
+        return not_before is None or self._seconds_until(task, not_before) < 1
 
-    def _seconds_until(self, task: _Task, name: str) -> float:
+    def _seconds_until(self, task: _Task, moment: datetime | None) -> float:
+        if moment is None:
+            return math.inf
         clock = self._store.clock
-        at = getattr(task.message, name)
-        return math.inf if at is None else (at - clock.now_for(task.message.clock_offset, clock.now())).total_seconds()
+        now = clock.now_for(task.message.clock_offset, clock.now())
+        return (moment - now).total_seconds()
 
     def _is_too_large(self, task: _Task) -> bool:
         message = task.message
         sizes = self._workers.get(_service_of(task.queue))
+        if not sizes:
+            return False
         tiers = tiers_of(self._settings)
         need = Amount(message.cpu or 0, message.memory_mb or 0)
         placement = Placement.parse(message.tier)
-        return bool(sizes) and not any(
-            size.fits(need) and placement.suits([tier.name for tier in tiers.served_by(size)], size, ())
-            for size in sizes
-        )
+        for size in sizes:
+            if size.fits(need) and placement.suits([tier.name for tier in tiers.served_by(size)], size, ()):
+                return False
+        return True
 
     # -- deciding
 
     def _scan(self, tasks: TaskGroup) -> bool:
         """Evaluate the waiting tasks in the order in which they would start. Return whether any task is waiting."""
-        queues = self._queues()
+        if not self._uplink.is_connected:
+            return False
         is_waiting = False
-        for service, group in groupby(queues if self._uplink.is_connected else (), _service_of):
-            own = list(group)
+        for service, group in groupby(self._queues(), _service_of):
+            queues = list(group)
+            withdrawn = sum(task.queue in queues for task in self._withdrawn.values())
+            slots = sum(queue.unsettled for queue in queues) - withdrawn
+            slot_s = 0.0
+            if slots > 0:
+                slot_s = (self._averages["slot", service].get() or 0) / slots
+
             ahead = 0
-            slots = sum(each.unsettled for each in own) - sum(it.queue in own for it in self._withdrawn.values())
-            slot_s = (self._averages["slot", service].get() or 0) / slots if slots > 0 else 0.0
-            for queue in (each for each in own if each.name not in self._paused):
+            for queue in queues:
+                if queue.name in self._paused:
+                    continue
                 overdue = self._overdue(queue)
                 for stored in list(queue.in_memory()):
                     # Redelivered tasks are skipped because they may have started.
@@ -300,66 +343,92 @@ class Offloader:
 
         Each task name maps to its central run time. The key `None` maps to the central wait time per queued task.
         """
-        bounds = defaultdict[str | None, float](float)
-        for each in self._withdrawn.values():
-            if each.queue is queue and each.quote and (age_s := loop_time() - (each.accepted_at or 0)) < OVERDUE_S:
-                key = None if each.quote.queued else each.message.name
-                bounds[key] = max(bounds[key], age_s / (each.quote.queued + 1))
+        bounds: defaultdict[str | None, float] = defaultdict(float)
+        for task in self._withdrawn.values():
+            if task.queue is not queue or task.quote is None:
+                continue
+            age_s = loop_time() - (task.accepted_at or 0)
+            if age_s < OVERDUE_S:
+                key = None if task.quote.queued else task.message.name
+                bounds[key] = max(bounds[key], age_s / (task.quote.queued + 1))
         return bounds
 
     def _consider(self, tasks: TaskGroup, task: _Task, wait_s: float, overdue: dict[str | None, float]) -> bool:
         """Offload a task if it should run at the center, and return whether it was withdrawn."""
         name = task.message.name
         queue = task.queue.name
-        window = self._uplink.window
         quote, quoted_at = self._quotes.get(queue, (None, -math.inf))
         is_too_large = self._is_too_large(task)
-        reserved = sum(each.size for each in self._uploading)
-        budget = math.inf if is_too_large else self._uplink.settings.uplink.offload_mb * 2**20 - self.spent - reserved
+        reserved = sum(upload.size for upload in self._uploading)
+        budget = math.inf
+        if not is_too_large:
+            budget = self._uplink.settings.uplink.offload_mb * 2**20 - self.spent - reserved
+
         if task.size <= budget:
-            if (
-                loop_time() > quoted_at + (REFUSED_S if quote and quote.refusal else QUOTE_S)
-                and queue not in self._quoting
-            ):
+            quote_ttl_s = REFUSED_S if quote and quote.refusal else QUOTE_S
+            if loop_time() > quoted_at + quote_ttl_s and queue not in self._quoting:
                 self._quoting.add(queue)
                 tasks.start_soon(self._renew_quote, queue)
-            reason, until = self._avoided.get(name, ("", 0.0))
-            if (
-                refusal := reason
-                if loop_time() < until
-                else quote.refusal
-                if quote
-                else "the center had not replied yet"
-            ):
+            refusal = self._refusal(name, quote)
+            if refusal:
                 task.decision = Decision(refusal)
                 if is_too_large and quote:
                     self._report(f"task {name} is too large for the site, and {refusal}")
                 return False
         elif not reserved:
             self._report("the daily budget is exhausted; increase [uplink] offload_mb")
+
         if is_too_large:
             return self._withdraw(task, TOO_LARGE)
+        decision = decide(self._conditions(task, quote, budget, wait_s, overdue))
+        task.decision = decision
+        if decision.max_queued is None:
+            return False
+        return self._withdraw(task, decision)
+
+    def _refusal(self, name: str, quote: Quote | None) -> str:
+        """Return the reason why the center cannot run the tasks named `name`, or an empty string."""
+        reason, until = self._avoided.get(name, ("", 0.0))
+        if loop_time() < until:
+            return reason
+        if quote is None:
+            return "the center had not replied yet"
+        return quote.refusal
+
+    def _conditions(
+        self, task: _Task, quote: Quote | None, budget: float, wait_s: float, overdue: dict[str | None, float]
+    ) -> Conditions:
+        """Return the measurements that the policy needs for a task."""
+        name = task.message.name
+        queue = task.queue.name
         local_run_s = self._averages["site", name].get()
         central_run_s = self._averages["center", name].get()
         pace_s = self._averages["pace", queue].get()
-        rank = rank_of(queue)
-        round_trips = 1 + (task.size > len(task.stored.message.body)) + (task.size > window.large_bytes)
-        conditions = Conditions(
+        if pace_s is None:
+            pace_s = central_run_s or local_run_s or 0.0
+
+        window = self._uplink.window
+        round_trips = 1
+        if task.size > len(task.stored.message.body):  # The task has payloads.
+            round_trips += 1
+        if task.size > window.large_bytes:
+            round_trips += 1
+        competing = [upload for upload in self._uploading if rank_of(upload.queue.name) <= rank_of(queue)]
+
+        return Conditions(
             size=task.size,
-            deadline_s=self._seconds_until(task, "deadline"),
+            deadline_s=self._seconds_until(task, task.message.deadline),
             budget=budget,
             local_wait_s=wait_s,
             local_run_s=local_run_s,
             central_run_s=central_run_s or max(overdue[name], local_run_s or 0.0),
             queued=quote.queued if quote else 0,
-            pace_s=max(overdue[None], (central_run_s or local_run_s or 0.0) if pace_s is None else pace_s),
+            pace_s=max(overdue[None], pace_s),
             latency_s=window.base_s * round_trips,
             bytes_per_s=window.bytes_per_s,
             # Concurrent uploads share the link, so a small upload finishes before a large one.
-            uploading=sum(min(it.size, task.size) for it in self._uploading if rank_of(it.queue.name) <= rank),
+            uploading=sum(min(upload.size, task.size) for upload in competing),
         )
-        task.decision = decision = decide(conditions)
-        return decision.max_queued is not None and self._withdraw(task, decision)
 
     async def _renew_quote(self, queue: str) -> Quote:
         try:
@@ -386,11 +455,22 @@ class Offloader:
     def _restore(self) -> None:
         """Withdraw the tasks that the center owned before a restart."""
         saved = self._journal.entries.pop(_KIND, {})
-        for queue, stored in [(each, stored) for each in self._queues() if saved for stored in each.in_memory()]:
-            if str(stored.id) in saved and (task := self._read(queue, stored)) and queue.withdraw(stored):
-                is_accepted, reason = msgpack.decode(saved.pop(str(stored.id))[1], type=tuple[bool, str])
-                task.may_have_left, task.decision = True, Decision(reason, MAX_QUEUED)
-                task.accepted_at, self._withdrawn[task.message.id] = loop_time() if is_accepted else None, task
+        if not saved:
+            return
+        for queue in self._queues():
+            for stored in list(queue.in_memory()):
+                key = str(stored.id)
+                if key not in saved:
+                    continue
+                task = self._read(queue, stored)
+                if task is None or not queue.withdraw(stored):
+                    continue
+                _, entry = saved.pop(key)
+                is_accepted, reason = msgpack.decode(entry, type=tuple[bool, str])
+                task.may_have_left = True
+                task.decision = Decision(reason, MAX_QUEUED)
+                task.accepted_at = loop_time() if is_accepted else None
+                self._withdrawn[task.message.id] = task
         for key in saved:  # The site has run without its uplink, or the queue was deleted.
             self._journal.drop(_KIND, key)
 
@@ -398,11 +478,13 @@ class Offloader:
         withdrawn = self._withdrawn
         if len(withdrawn) >= MAX_TASKS or task.message.id in withdrawn or task.queue.name in self._paused:
             return False
-        if is_withdrawn := task.queue.withdraw(task.stored):
-            task.decision, withdrawn[task.message.id] = decision, task
-            self._uploading.add(task)
-            self._unowned.append(task)
-        return is_withdrawn
+        if not task.queue.withdraw(task.stored):
+            return False
+        task.decision = decision
+        withdrawn[task.message.id] = task
+        self._uploading.add(task)
+        self._unowned.append(task)
+        return True
 
     async def _own(self, task: _Task) -> None:
         """Transfer a withdrawn task to the center and wait for its result, or return it to its queue."""
@@ -420,7 +502,8 @@ class Offloader:
         finally:
             self._uploading.discard(task)
             if not task.may_have_left:
-                task.retry_at = math.inf if task.finished.is_set() else task.retry_at
+                if task.finished.is_set():
+                    task.retry_at = math.inf
                 del self._withdrawn[task.message.id]
                 task.queue.settle_withdrawn(task.stored, is_done=False)
 
@@ -429,7 +512,8 @@ class Offloader:
             await self._offer(task)
         except FogError as error:
             if not task.may_have_left:
-                task.decision, task.retry_at = Decision(str(error)), loop_time() + RETRY_S
+                task.decision = Decision(str(error))
+                task.retry_at = loop_time() + RETRY_S
                 return
             if is_permanent(error) or isinstance(error, PayloadLost):
                 failure = TaskResult(
@@ -449,15 +533,21 @@ class Offloader:
         uplink = self._uplink
         decision = task.decision or TOO_LARGE
         rank = rank_of(queue)
+
         uplink.require_connection()
-        if decision is TOO_LARGE and not is_resent and (refusal := (await self._renew_quote(queue)).refusal):
-            self._report(f"task {message.name} is too large for the site, and {refusal}")
-            raise FogError(refusal)
         if not is_resent:
+            if decision is TOO_LARGE:
+                quote = await self._renew_quote(queue)
+                if quote.refusal:
+                    self._report(f"task {message.name} is too large for the site, and {quote.refusal}")
+                    raise FogError(quote.refusal)
             await self._require_unfinished(task)
+
         body = encode(replace(message, idempotency_key=None, unique_until=None, offload=False))
-        parcel, payload_bytes = await self._upload(body, rank, math.inf if is_resent else decision.local_s)
-        async with uplink.window.sending(size := len(parcel) if isinstance(parcel, bytes) else 0, rank):
+        local_s = math.inf if is_resent else decision.local_s
+        parcel, payload_bytes = await self._upload(body, rank, local_s)
+        size = len(parcel) if isinstance(parcel, bytes) else 0
+        async with uplink.window.sending(size, rank):
             if not is_resent:
                 await self._depart(task)
             item = self._sender.item_of(task.stored, message, parcel, is_resent=is_resent)
@@ -465,6 +555,7 @@ class Offloader:
             offer = OfferRequest(queue, item, decision.max_queued or 0, payload_bytes)
             quote: Quote = await uplink.request(offer, Quote)
         self._uploading.discard(task)
+
         if quote.is_accepted:
             self.counts["offloaded"] += 1
             task.accepted_at = loop_time()
@@ -484,8 +575,10 @@ class Offloader:
 
     async def _upload(self, body: bytes, rank: int, local_s: float) -> tuple[Parcel, int]:
         """Call `Uplink.pack`, with a timeout based on the task's estimated completion time at the site."""
-        with anyio.move_on_after(2 * local_s + 10 * self._uplink.window.base_s + QUOTE_S):
-            async with self._forced_uploads if local_s == math.inf else nullcontext():
+        timeout_s = 2 * local_s + 10 * self._uplink.window.base_s + QUOTE_S
+        limiter = self._forced_uploads if local_s == math.inf else nullcontext()
+        with anyio.move_on_after(timeout_s):
+            async with limiter:
                 return await self._uplink.pack(body, rank, lambda size: self._spend(size + REQUEST_BYTES))
         raise FogError("its upload was slower than expected")
 
@@ -497,14 +590,14 @@ class Offloader:
     async def _depart(self, task: _Task) -> None:
         """Record on disk that a task may be sent to the center. If this raises an error, the site still owns it."""
         message = task.message
-        store = self._store
         await self._require_unfinished(task)
         if message.unique_until == "started":  # The task may start as soon as it is sent.
-            await UniqueStore(store).release(scoped_key(_service_of(task.queue), message), message.id)
+            await UniqueStore(self._store).release(scoped_key(_service_of(task.queue), message), message.id)
         task.may_have_left = True
         self._save(task)
         try:
-            if error := await self._journal.saved():
+            error = await self._journal.saved()
+            if error:
                 raise StoreUnavailable(error)
             self._uplink.require_connection()
         except FogError:
@@ -514,7 +607,8 @@ class Offloader:
     def _save(self, task: _Task) -> None:
         if task.accepted_at is None:  # After a restart, a delivered message is in memory, where `_restore` finds it.
             self._journal.mark_delivered(task.stored.id, 0)
-        saved = task.accepted_at is not None, task.decision and task.decision.reason
+        reason = task.decision.reason if task.decision else None
+        saved = (task.accepted_at is not None, reason)
         self._journal.put(_KIND, str(task.stored.id), msgpack.encode(saved))
 
     async def _stay(self, task: _Task) -> None:
@@ -524,13 +618,12 @@ class Offloader:
         self._journal.drop(_KIND, str(task.stored.id))
         if message.unique_until == "started":
             key = scoped_key(_service_of(task.queue), message)
-            times = (lock_s(message, 0), 0)
-            await UniqueStore(self._store).renew(key, message.id, 0, *times, may_acquire=True)
+            await UniqueStore(self._store).renew(key, message.id, 0, lock_s(message, 0), 0, may_acquire=True)
 
     async def _finish(self, task: _Task) -> None:
         """Handle the result of a task that the center owns, and remove its message."""
         message = task.message
-        result = await self._store.result(task.message.id)
+        result = await self._store.result(message.id)
         if await self._store.has_cancelled([(message.id, 0)]):
             await self._sender.cancel(message.id)
         if result is not None:
@@ -541,21 +634,29 @@ class Offloader:
 
     def _measure(self, task: _Task, result: TaskResult) -> None:
         self._spend(total_size(bytes(result.value or b"")) + REQUEST_BYTES)
-        run = result.started and max(result.finished - result.started, timedelta())
+        run_time = None
+        if result.started:
+            run_time = max(result.finished - result.started, timedelta())
+
         name = task.message.name
-        has_failed = result.state in ("failed", "worker_lost")
-        self._failures[name] = (self._failures[name] + 1) * has_failed
+        if result.state in ("failed", "worker_lost"):
+            self._failures[name] += 1
+        else:
+            self._failures[name] = 0
         if self._failures[name] >= MAX_FAILURES:
             self._avoided[name] = "its recent runs at the center had failed", loop_time() + FORGET_S
-        if result.started and run is not None and (result.state, result.attempts) == ("succeeded", 1):
-            self._averages["center", name].add(run.total_seconds())
+
+        is_representative = result.state == "succeeded" and result.attempts == 1
+        if is_representative and result.started and run_time is not None:
+            self._averages["center", name].add(run_time.total_seconds())
             if task.quote and task.quote.queued:
                 wait_s = max(0.0, result.started.timestamp() - task.quote.unix_time)
                 self._averages["pace", task.queue.name].add(wait_s / (task.quote.queued + 1))
+
         if self._history is not None:
             ran = replace(task.message, attempt=max(1, result.attempts))
             now = self._now()
-            started = None if run is None else now - run
+            started = None if run_time is None else now - run_time
             worker = result.worker or CENTER
             self._history.add(
                 ran, task.queue.name, result.state, now, started, result.value, result.error, worker=worker
@@ -563,8 +664,8 @@ class Offloader:
 
     def _explain(self, task: _Task, note: str, worker: str = CENTER) -> None:
         if self._history is not None:
-            at = self._now() if worker else task.message.created
-            self._history.add(task.message, task.queue.name, "queued", at, worker=worker, note=note)
+            recorded_at = self._now() if worker else task.message.created
+            self._history.add(task.message, task.queue.name, "queued", recorded_at, worker=worker, note=note)
 
     # -- tracking offloaded tasks
 
@@ -576,32 +677,41 @@ class Offloader:
         while True:
             with suppress(StoreError):
                 if loop_time() >= workers_at:
-                    workers_at, beats = loop_time() + QUOTE_S, await store.heartbeats(prune=False)
-                    self._paused = set(await store.members(PAUSED_QUEUES))
-                    self._workers = {}
-                    for beat in beats:
-                        for service in beat.services if beat.cpu else ():
-                            self._workers.setdefault(service, []).append(Amount(beat.cpu, beat.memory_mb))
-                if tasks := dict(self._withdrawn):
-                    for task_id in await store.finished(list(tasks)) + await store.expired(list(tasks)):
+                    workers_at = loop_time() + QUOTE_S
+                    await self._read_workers()
+                tasks = dict(self._withdrawn)
+                if tasks:
+                    finished = await store.finished(list(tasks))
+                    expired = await store.expired(list(tasks))
+                    for task_id in finished + expired:
                         tasks[task_id].finished.set()
-                    accepted = [it for it in tasks.values() if it.accepted_at is not None and not it.finished.is_set()]
-                    self._inbox.await_results(each.message.id for each in accepted)
+                    unfinished = [task for task in tasks.values() if not task.finished.is_set()]
+                    self._inbox.await_results(task.message.id for task in unfinished if task.accepted_at is not None)
                     if loop_time() >= statuses_at:
                         statuses_at = loop_time() + STATUS_S / 3
-                        await self._write_statuses([it for it in tasks.values() if it.may_have_left])
+                        await self._write_statuses([task for task in tasks.values() if task.may_have_left])
             await anyio.sleep(CHECK_S)
+
+    async def _read_workers(self) -> None:
+        """Read the paused queues, and the sizes of each service's workers."""
+        beats = await self._store.heartbeats(prune=False)
+        self._paused = set(await self._store.members(PAUSED_QUEUES))
+        self._workers = {}
+        for beat in beats:
+            if beat.cpu:
+                for service in beat.services:
+                    self._workers.setdefault(service, []).append(Amount(beat.cpu, beat.memory_mb))
 
     async def _write_statuses(self, tasks: list[_Task]) -> None:
         now = self._now()
-        updates = list[StatusUpdate]()
-        for each in tasks:
-            since = now - timedelta(seconds=loop_time() - each.seen_at)
-            state = "waiting" if each.quote and each.quote.queued else "running"
+        updates: list[StatusUpdate] = []
+        for task in tasks:
+            since = now - timedelta(seconds=loop_time() - task.seen_at)
+            state = "waiting" if task.quote and task.quote.queued else "running"
             status = HeldTaskStatus(
-                state=state, name=each.message.name, attempt=1, since=since, mode="async", worker=CENTER
+                state=state, name=task.message.name, attempt=1, since=since, mode="async", worker=CENTER
             )
-            updates.append(StatusUpdate(each.message.id, round(now.timestamp() * 1e6), encode(status)))
+            updates.append(StatusUpdate(task.message.id, round(now.timestamp() * 1e6), encode(status)))
         await self._store.statuses.update(updates, STATUS_S)
 
 

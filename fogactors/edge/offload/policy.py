@@ -18,6 +18,7 @@ MIN_UPLOAD_S: Final = 0.5
 MAX_UPLOAD_S: Final = 2.0
 """The bounds on the pending upload time, in seconds. Further tasks are deferred, so that they use newer data."""
 MAX_QUEUED: Final = 1_000_000
+MIN_PACE_S: Final = 0.001
 
 
 class Conditions(Struct, frozen=True, kw_only=True):
@@ -62,28 +63,32 @@ class Decision(NamedTuple):
     local_s: float = math.inf
 
 
-def decide(it: Conditions) -> Decision:
+def decide(conditions: Conditions) -> Decision:
     """Return where a task should run.
 
     A missing measurement is replaced with a value that favors offloading. Measurements expire, so an inaccurate one
     prevents offloading only temporarily.
     """
-    if it.size > it.budget:
+    if conditions.size > conditions.budget:
         return Decision("the daily budget is exhausted ([uplink] offload_mb)")
-    committed_s = it.latency_s + min(max(it.local_wait_s / 2, MIN_UPLOAD_S), MAX_UPLOAD_S)
-    if it.uploading > committed_s * (it.bytes_per_s or 0):
+    committed_s = conditions.latency_s + min(max(conditions.local_wait_s / 2, MIN_UPLOAD_S), MAX_UPLOAD_S)
+    if conditions.uploading > committed_s * (conditions.bytes_per_s or 0):
         return Decision("the uplink was busy")
-    local_run_s = it.local_run_s or it.central_run_s or 0.0
-    central_run_s = it.central_run_s or local_run_s
-    pace_s = max(central_run_s if it.pace_s is None else it.pace_s, 0.001)
-    transfer_s = it.latency_s + (it.uploading + it.size) / (it.bytes_per_s or math.inf)
-    local_s = it.local_wait_s + local_run_s
-    central_s = transfer_s + it.queued * pace_s + central_run_s
+
+    local_run_s = conditions.local_run_s or conditions.central_run_s or 0.0
+    central_run_s = conditions.central_run_s or local_run_s
+    pace_s = central_run_s if conditions.pace_s is None else conditions.pace_s
+    pace_s = max(pace_s, MIN_PACE_S)
+    transfer_s = conditions.latency_s + (conditions.uploading + conditions.size) / (conditions.bytes_per_s or math.inf)
+    local_s = conditions.local_wait_s + local_run_s
+    central_s = transfer_s + conditions.queued * pace_s + central_run_s
+
     slack_s = local_s - central_s
     reason = f"it was expected to take {local_s:.2f} s at the site, and {central_s:.2f} s at the center"
-    if slack_s > 0 and it.local_wait_s <= it.deadline_s:
-        slack_s = min(slack_s, it.deadline_s - (central_s - central_run_s))
-        reason = reason if slack_s > 0 else "it would have missed its deadline at the center"
+    if slack_s > 0 and conditions.local_wait_s <= conditions.deadline_s:
+        slack_s = min(slack_s, conditions.deadline_s - (central_s - central_run_s))
+        if slack_s <= 0:
+            reason = "it would have missed its deadline at the center"
     if slack_s <= 0:
         return Decision(reason)
-    return Decision(reason, min(it.queued + int(slack_s / pace_s), MAX_QUEUED), local_s)
+    return Decision(reason, min(conditions.queued + int(slack_s / pace_s), MAX_QUEUED), local_s)
