@@ -28,14 +28,17 @@ async def activity_of(
         BusError: The command could not be sent.
     """
     replies = await commands.ask(command, task_id=task_id, wait_s=wait_s, enough=lambda seen: bool(_decoded(seen)))
-    for found in _decoded(replies):
-        return replace(found, args=b"", output=redactor.scrubbed(found.status.name, found.args, found.output))
-    return None
+    activities = _decoded(replies)
+    if not activities:
+        return None
+    activity = activities[0]
+    output = redactor.scrubbed(activity.status.name, activity.args, activity.output)
+    return replace(activity, args=b"", output=output)
 
 
 def _decoded(replies: list[ControlReply]) -> list[Activity]:
-    found: list[Activity] = []
+    activities: list[Activity] = []
     for reply in replies:
         with suppress(*BAD_VALUE):
-            found.append(msgspec.json.decode(reply.data or b"", type=Activity))
-    return found
+            activities.append(msgspec.json.decode(reply.data or b"", type=Activity))
+    return activities

@@ -34,6 +34,7 @@ SLOW_S: Final = 30.0
 """The message wait time in seconds above which an actor type is reported as slow. It is an ask's default timeout."""
 SKIP_S: Final = 5.0
 """The time in seconds that `skip` waits for a worker to release the actor."""
+SKIP_POLL_S: Final = 0.05
 
 
 class ActorSummary(Struct, frozen=True, kw_only=True):
@@ -110,35 +111,53 @@ async def summarize(store: Store, limit: int) -> ActorSummary:
     """Return the actor types and up to `limit` problems. This takes `STALLED_S` longer if a type may be stalled."""
     inspection = ActorInspection(store)
     types, problems = await inspection.summary(limit)
-    waiting = {name: first for name in types if types[name].ready and (first := await inspection.unclaimed(name))}
+    waiting: dict[str, object] = {}
+    for name, counts in types.items():
+        if counts.ready:
+            first = await inspection.unclaimed(name)
+            if first:
+                waiting[name] = first
     services = sorted({name.partition("/")[0] for name in types})
     overdue = [service for service in services if await inspection.is_overdue(service, OVERDUE_S)]
+
+    # Check again after a delay, because a worker may be about to claim these actors.
     if waiting or overdue:
         await anyio.sleep(STALLED_S)
+    stalled = [name for name, first in waiting.items() if await inspection.unclaimed(name) == first]
+    overdue = [service for service in overdue if await inspection.is_overdue(service, OVERDUE_S)]
+
+    slow: dict[str, tuple[str, float]] = {}
+    for name in types:
+        address, wait_s = await inspection.slowest(name)
+        if wait_s > SLOW_S:
+            slow[name] = (address, wait_s)
     return ActorSummary(
         types=types,
         problems={address: _problem(body) for address, body in problems.items()},
-        stalled=tuple([name for name, first in waiting.items() if await inspection.unclaimed(name) == first]),
-        overdue=tuple([service for service in overdue if await inspection.is_overdue(service, OVERDUE_S)]),
-        slow={name: found for name in types if (found := await inspection.slowest(name))[1] > SLOW_S},
+        stalled=tuple(stalled),
+        overdue=tuple(overdue),
+        slow=slow,
     )
 
 
 async def list_keys(store: Store, name: str, limit: int = sys.maxsize, kind: str = "state") -> list[str]:
     """Return up to `limit` arbitrarily selected keys from the pages of `ActorStore.keys`, in sorted order."""
-    found = set((page := await ActorStore(store).keys(name, "", kind)).keys)
-    while page.cursor and len(found) < limit:
-        found.update((page := await ActorStore(store).keys(name, page.cursor, kind)).keys)
-    return sorted(found)[:limit]
+    actors = ActorStore(store)
+    page = await actors.keys(name, "", kind)
+    keys = set(page.keys)
+    while page.cursor and len(keys) < limit:
+        page = await actors.keys(name, page.cursor, kind)
+        keys.update(page.keys)
+    return sorted(keys)[:limit]
 
 
 async def _busy(store: Store, actor_type: str) -> set[str]:
     """Return the addresses of a type's actors and outboxes that are ready, paused or held."""
-    found = await ActorInspection(store).ready(actor_type)
+    addresses = await ActorInspection(store).ready(actor_type)
     service = actor_type.partition("/")[0]
     for kind in ("problems", "holders"):
-        found += await list_keys(store, service, kind=kind)
-    return {each for each in found if each.startswith(f"{actor_type}/")}
+        addresses += await list_keys(store, service, kind=kind)
+    return {address for address in addresses if address.startswith(f"{actor_type}/")}
 
 
 async def plan_removal(store: Store, target: str, *, deletes: bool) -> Removal:
@@ -147,16 +166,20 @@ async def plan_removal(store: Store, target: str, *, deletes: bool) -> Removal:
     removal = Removal(target=target, deletes=deletes)
     if target.count("/") == 1:
         # A class that has been removed from the code may still have outboxes, which no worker would ever publish.
-        addresses = {each for each in await _busy(store, target) if deletes or not is_outbox(each)}
-        addresses |= {f"{target}/{key}" for key in (await list_keys(store, target) if deletes else ())}
+        addresses = {address for address in await _busy(store, target) if deletes or not is_outbox(address)}
+        if deletes:
+            keys = await list_keys(store, target)
+            addresses.update(f"{target}/{key}" for key in keys)
     else:
         addresses = {_checked(target)}
     for address in sorted(addresses):
         stored = await inspection.read(address, 1)
-        if stored.length or (deletes and stored.record):
+        removes_state = deletes and bool(stored.record)
+        if stored.length or removes_state:
             removal.addresses.append(address)
-            removal.states += deletes and bool(stored.record)
             removal.messages += stored.length
+        if removes_state:
+            removal.states += 1
     return removal
 
 
@@ -164,9 +187,14 @@ async def remove(store: Store, removal: Removal) -> None:
     """Remove the data in a plan from `plan_removal`, including messages that its actors have received since then."""
     inspection = ActorInspection(store)
     for address in removal.addresses:
-        record = _decode((await inspection.read(address, 1)).record, ActorRecord) if removal.deletes else None
+        record = None
+        if removal.deletes:
+            stored = await inspection.read(address, 1)
+            record = _decode(stored.record, ActorRecord)
         await inspection.remove(address, deletes=removal.deletes)
-        for timer in record.timers.values() if record else ():
+        if record is None:
+            continue
+        for timer in record.timers.values():
             if timer.awaited is not None:
                 await store.holds.release(HOLDER + timer_name(address, timer.method, timer.id), RESULT_TTL_S)
     if removal.deletes and removal.target.count("/") == 1 and not await _busy(store, removal.target):
@@ -188,28 +216,37 @@ async def report(store: Store, address: str, limit: int) -> ActorReport | None:
     if not (stored.record or stored.length):
         return None
     record = _decode(stored.record, ActorRecord)
-    timers = list[ActorCall]()
-    for name, timer in record.timers.items() if record else ():
-        timers.append(
-            ActorCall(
-                method=timer.method,
-                args=_text(bytes(timer.args)),
-                name="" if name.startswith(INTERNAL) else name,
-                awaits=timer.awaited.task_id if timer.awaited else "",
-                due=timer.due_ms / 1000 + (store.clock.offset or 0.0),
-                period_s=timer.period_ms / 1000,
-            )
-        )
+    version = None
+    state = stored.record
+    timers: list[ActorCall] = []
+    if record is not None:
+        version = record.version
+        state = bytes(record.state)
+        timers = _timers(record, store.clock.offset or 0.0)
     return ActorReport(
         address=address,
-        version=record.version if record else None,
-        state=_text(bytes(record.state) if record else stored.record),
+        version=version,
+        state=_text(state),
         timers=timers,
         mailbox=stored.length,
         messages=[_call(body) for body in stored.bodies],
         problem=_problem(stored.problem) if stored.problem else None,
         crashes=stored.crashes,
     )
+
+
+def _timers(record: ActorRecord, clock_offset: float) -> list[ActorCall]:
+    return [
+        ActorCall(
+            method=timer.method,
+            args=_text(bytes(timer.args)),
+            name="" if name.startswith(INTERNAL) else name,
+            awaits=timer.awaited.task_id if timer.awaited else "",
+            due=timer.due_ms / 1000 + clock_offset,
+            period_s=timer.period_ms / 1000,
+        )
+        for name, timer in record.timers.items()
+    ]
 
 
 async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> ActorCall:
@@ -221,16 +258,18 @@ async def skip(store: Store, address: str, timeout_s: float = SKIP_S) -> ActorCa
     """
     inspection = ActorInspection(store)
     deadline = loop_time() + timeout_s
-    first = stored = await inspection.read(_checked(address), 1)
+    first = await inspection.read(_checked(address), 1)
+    stored = first
     # Compare the messages, so that a later message is not skipped if the first one succeeds in the meantime.
     while stored.problem and stored.bodies and stored.bodies == first.bodies:
-        if (problem := _problem(stored.problem)).is_unreadable:
+        problem = _problem(stored.problem)
+        if problem.is_unreadable:
             raise ActorError(f"actor {address} is blocked by its state, so nothing was skipped: {problem.error}")
         if await inspection.resume(address, stored.problem, json.encode(replace(problem, skip=True))):
             return _call(stored.bodies[0])
         if loop_time() >= deadline:
             raise ActorError(f"actor {address} is running or waiting for a worker; retry when it has paused again")
-        await anyio.sleep(0.05)
+        await anyio.sleep(SKIP_POLL_S)
         stored = await inspection.read(address, 1)
     if first.problem:
         raise ActorError(f"the first message of actor {address} has just been handled, so nothing was skipped")
@@ -265,6 +304,8 @@ def _problem(body: bytes) -> ActorProblem:
 
 def _call(body: bytes) -> ActorCall:
     message = _decode(body, ActorMessage)
-    if message is not None and message.due_ms is not None:
+    if message is None:
+        return ActorCall(method="", args=_text(body))
+    if message.due_ms is not None:
         return ActorCall(method=message.method, args="", name="timer")
-    return ActorCall(method=message.method if message else "", args=_text(bytes(message.args) if message else body))
+    return ActorCall(method=message.method, args=_text(bytes(message.args)))

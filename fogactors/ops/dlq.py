@@ -96,15 +96,19 @@ class Selection:
     def matches(self, dead_letter: DeadLetterEntry, now: datetime) -> bool:
         """Return whether a dead letter matches all filters."""
         age_s = (now - dead_letter.last).total_seconds()
-        return (
-            dead_letter.state in self.states
-            and (not self.reasons or dead_letter.reason in self.reasons)
-            and (self.task is None or fnmatchcase(dead_letter.name or "", self.task))
-            and (self.queue is None or fnmatchcase(dead_letter.queue or "", self.queue))
-            and (not self.text or self.text.lower() in f"{dead_letter.id} {dead_letter.error}".lower())
-            and (self.older_than_s is None or age_s > self.older_than_s)
-            and (self.newer_than_s is None or age_s < self.newer_than_s)
-        )
+        if dead_letter.state not in self.states:
+            return False
+        if self.reasons and dead_letter.reason not in self.reasons:
+            return False
+        if self.task is not None and not fnmatchcase(dead_letter.name or "", self.task):
+            return False
+        if self.queue is not None and not fnmatchcase(dead_letter.queue or "", self.queue):
+            return False
+        if self.text and self.text.lower() not in f"{dead_letter.id} {dead_letter.error}".lower():
+            return False
+        if self.older_than_s is not None and age_s <= self.older_than_s:
+            return False
+        return self.newer_than_s is None or age_s < self.newer_than_s
 
 
 async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLetterEntry]]:
@@ -115,17 +119,18 @@ async def find(store: Store, selection: Selection) -> AsyncGenerator[list[DeadLe
     index = DeadLetterIndex(store)
     now = store.clock.now()
     if selection.ids:
-        known = [await index.get(id_) for id_ in dict.fromkeys(selection.ids)]
-        found = [dead_letter for dead_letter in known if dead_letter is not None]
-        if found:
-            yield sorted(found, key=lambda dead_letter: dead_letter.offset)
+        lookups = [await index.get(id_) for id_ in dict.fromkeys(selection.ids)]
+        entries = [entry for entry in lookups if entry is not None]
+        if entries:
+            yield sorted(entries, key=lambda entry: entry.offset)
         return
+
     left = selection.limit
     end = await index.position()
     if end is None:
         return
     async for batch in index.scan(selection.page_size):
-        chosen = [each for each in batch if each.offset <= end and selection.matches(each, now)]
+        chosen = [entry for entry in batch if entry.offset <= end and selection.matches(entry, now)]
         if left is not None:
             chosen = chosen[:left]
             left -= len(chosen)
@@ -199,9 +204,10 @@ class StreamReader:
 
         If the consumer is lost, a string that describes the reason is added as the last item.
         """
-        self._next = 0
+        self._next_offset = 0
         self._ahead: Delivery | None = None
-        self._gone = range(0)
+        """A record that has been received, but not requested yet."""
+        self._dropped_offsets = range(0)
 
     async def read(self, entry: DeadLetterEntry) -> DeadLetter:
         """Return the dead letter for an index entry.
@@ -212,14 +218,16 @@ class StreamReader:
             QueueMissing: The stream does not exist.
             AccessRefused: The user is not allowed to read the stream.
         """
-        found = None if entry.offset in self._gone else await self._at(entry.offset)
-        if found is None:
+        record = None
+        if entry.offset not in self._dropped_offsets:
+            record = await self._record_at(entry.offset)
+        if record is None:
             raise DeadLetterMissing(
                 f"dead letter {entry.id!r}: its body is no longer in the stream {DLQ_STREAM}; run "
                 "`fogactors dlq purge` to remove the dead letter from the index",
                 code="expired",
             )
-        dead_letter = _decode_dead_letter(found)
+        dead_letter = _decode_dead_letter(record)
         if dead_letter is None or dead_letter.id != entry.id:
             raise DeadLetterMissing(
                 f"dead letter {entry.id!r}: the stream {DLQ_STREAM} has a different message at this dead letter's "
@@ -233,26 +241,29 @@ class StreamReader:
         """Return a dead letter's history, oldest first, by reading the stream up to offset `end`."""
         await self._open("first")
         events: list[HistoryEntry] = []
-        while self._next <= end:
-            if event := _past(await self._receive(), entry.id):
+        while self._next_offset <= end:
+            record = await self._receive()
+            if event := _history_entry(record, entry.id):
                 events.append(event)
         return events
 
-    async def _at(self, offset: int) -> Delivery | None:
+    async def _record_at(self, offset: int) -> Delivery | None:
         """Return the record at an offset, or `None` if the stream has dropped it."""
-        if self._consumer is None or not self._next <= offset < self._next + NEAR:
+        if self._consumer is None or not self._next_offset <= offset < self._next_offset + NEAR:
             await self._open(offset)
         while True:
             delivery = self._ahead or await self._receive()
             self._ahead = None
-            at = stream_offset(delivery)
-            if at == offset:
-                self._next = offset + 1
+            received_offset = stream_offset(delivery)
+            if received_offset == offset:
+                self._next_offset = offset + 1
                 return delivery
-            if at > offset:
+            if received_offset > offset:
                 # The requested record is no longer in the stream. Keep the later record that arrived instead, because
                 # it may be requested next.
-                self._ahead, self._next, self._gone = delivery, at, range(offset, at)
+                self._ahead = delivery
+                self._next_offset = received_offset
+                self._dropped_offsets = range(offset, received_offset)
                 return None
 
     async def _open(self, offset: int | Literal["first"]) -> None:
@@ -261,7 +272,7 @@ class StreamReader:
         self._ahead = None
         put = self._incoming.put_nowait
         self._consumer = await self._bus.consume(DLQ_STREAM, put, prefetch=PREFETCH, on_lost=put, offset=offset)
-        self._next = 0 if offset == "first" else offset
+        self._next_offset = 0 if offset == "first" else offset
 
     async def _receive(self) -> Delivery:
         try:
@@ -269,12 +280,12 @@ class StreamReader:
                 delivery = await self._incoming.get()
         except TimeoutError:
             raise BusUnavailable(
-                f"the stream {DLQ_STREAM} did not deliver a message at offset {self._next} within {self._timeout:g} s; "
-                "the broker is slow, or the stream was deleted and recreated"
+                f"the stream {DLQ_STREAM} did not deliver a message at offset {self._next_offset} "
+                f"within {self._timeout:g} s; the broker is slow, or the stream was deleted and recreated"
             ) from None
         if isinstance(delivery, str):
             raise BusUnavailable(f"while reading the stream {DLQ_STREAM}: {delivery}")
-        self._next = stream_offset(delivery) + 1
+        self._next_offset = stream_offset(delivery) + 1
         await delivery.ack()
         return delivery
 
@@ -294,18 +305,18 @@ def _decode_dead_letter(record: Delivery) -> DeadLetter | None:
     return None
 
 
-def _past(record: Delivery, id_: str) -> HistoryEntry | None:
+def _history_entry(record: Delivery, id_: str) -> HistoryEntry | None:
     with suppress(msgspec.MsgspecError, UnicodeError, WireError):
         if msgspec.json.decode(record.body, type=_Id).id != id_:
             return None
         if record.type == UPDATE_TYPE:
             update = decode(record.body, DeadLetterUpdate, record.content_type)
-            return HistoryEntry(update.at, update.state, update.generation, f"by {update.by}" if update.by else "")
+            detail = f"by {update.by}" if update.by else ""
+            return HistoryEntry(update.at, update.state, update.generation, detail)
         if dead_letter := _decode_dead_letter(record):
             what = "edited" if dead_letter.revision else "parked"
-            return HistoryEntry(
-                dead_letter.last, what, dead_letter.generation, f"{dead_letter.reason}, {brief(dead_letter.error)}"
-            )
+            detail = f"{dead_letter.reason}, {brief(dead_letter.error)}"
+            return HistoryEntry(dead_letter.last, what, dead_letter.generation, detail)
     return None
 
 
@@ -329,8 +340,13 @@ def task_of(dead_letter: DeadLetter) -> TaskMessage:
 def _step_of(dead_letter: DeadLetter) -> tuple[str, int] | None:
     """Return the flow ID and the step number if a dead letter contains a step of a flow."""
     node = node_of(dead_letter.task_id or "")
-    task = node and try_decode_task(dead_letter)
-    return node if node and task and task.causation_id == node[0] else None
+    if node is None:
+        return None
+    flow_id, _ = node
+    task = try_decode_task(dead_letter)
+    if task is None or task.causation_id != flow_id:
+        return None
+    return node
 
 
 def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., Any] | None = None) -> DeadLetter:
@@ -342,7 +358,7 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
         TaskArgumentError: The arguments do not match `definition`.
     """
     task = task_of(dead_letter)
-    changes = dict[str, Any]()
+    changes: dict[str, Any] = {}
     if task.unique_until is not None:
         changes["unique_until"] = None  # The replay must not claim the unique key of the old arguments.
     if definition is not None:
@@ -351,22 +367,31 @@ def edited(dead_letter: DeadLetter, arguments: bytes, definition: TaskDef[..., A
         if definition.binary != task.binary:
             changes["binary"] = definition.binary
         _check_arguments(definition, arguments, task.parameter)
-    # Avoid decoding and re-encoding the JSON, which could alter numbers that do not fit in 64 bits.
-    is_msgpack = dead_letter.content_type.partition(";")[0].strip().lower() == MSGPACK
-    value = msgspec.json.decode(arguments) if is_msgpack else msgspec.Raw(keep_unset(arguments, bytes(task.args)))
-    body = amend(dead_letter.body, changes | {"args": value}, dead_letter.content_type)
+
+    if dead_letter.content_type.partition(";")[0].strip().lower() == MSGPACK:
+        changes["args"] = msgspec.json.decode(arguments)
+    else:
+        # Avoid decoding and re-encoding the JSON, which could alter numbers that do not fit in 64 bits.
+        changes["args"] = msgspec.Raw(keep_unset(arguments, bytes(task.args)))
+    body = amend(dead_letter.body, changes, dead_letter.content_type)
     return replace(dead_letter, body=body, revision=dead_letter.revision + 1)
 
 
 def _check_arguments(definition: TaskDef[..., Any], arguments: bytes, flow_input: str | None) -> None:
     """Raise `TaskArgumentError` if the arguments are invalid. A step may omit the input that its flow provides."""
-    parameters = definition.parameters
-    given = from_json(arguments, dict[str, msgspec.Raw]) if is_json(arguments, dict) else None
-    is_complete = given is None or flow_input in given or flow_input not in parameters
-    if given is None or (is_complete and not has_references(arguments)):
+    if not is_json(arguments, dict):
         definition.decode_args(arguments)
         return
-    for name in sorted((given.keys() | parameters.keys()) - ({flow_input} - given.keys())):
+    parameters = definition.parameters
+    given = from_json(arguments, dict[str, msgspec.Raw])
+    omits_input = flow_input in parameters and flow_input not in given
+    if not omits_input and not has_references(arguments):
+        definition.decode_args(arguments)
+        return
+
+    for name in sorted(given.keys() | parameters.keys()):
+        if name == flow_input and omits_input:
+            continue
         try:
             if name not in parameters:
                 raise ValueError("the task has no such parameter")
@@ -389,6 +414,7 @@ After this timeout, the remaining replays to that queue fail. Replays to other q
 _FULL_BACKOFF: Final = Backoff(first_s=0.2, max_s=5.0)
 PURGE_CONCURRENCY: Final = 50
 """The number of dead letters to purge concurrently. A purge spends most of its time waiting for the broker."""
+INDEX_POLL_S: Final = 0.05
 
 
 @dataclass(slots=True)
@@ -448,7 +474,7 @@ class Operator:
     by: str = BY
     history: HistoryWriter | None = None
     tally: Tally = field(default_factory=Tally, init=False)
-    _full: set[str] = field(default_factory=set[str], init=False)
+    _full_queues: set[str] = field(default_factory=set[str], init=False)
 
     @property
     def _flows(self) -> Advancer:
@@ -473,15 +499,18 @@ class Operator:
     async def read_history(self, entry: DeadLetterEntry) -> list[HistoryEntry]:
         """Return a dead letter's history, oldest first. This reads the stream up to the last indexed record."""
         async with aclosing(StreamReader(self.bus)) as reader:
-            return await reader.history(entry, max(entry.offset, await DeadLetterIndex(self.store).position() or 0))
+            position = await DeadLetterIndex(self.store).position()
+            return await reader.history(entry, max(entry.offset, position or 0))
 
     async def lag(self) -> str | None:
         """Return a warning if the index may be incomplete because no reaper is running. Otherwise, return `None`."""
         dlq = await self.bus.inspect(DLQ)
         if dlq.consumers:
             return None
-        wait = f"; {dlq.ready} more queued in {DLQ} and not yet indexed" if dlq.ready else ""
-        return f"{DLQ} has no consumer; check that dlq-reaper is running{wait}"
+        warning = f"{DLQ} has no consumer; check that dlq-reaper is running"
+        if dlq.ready:
+            warning += f"; {dlq.ready} more queued in {DLQ} and not yet indexed"
+        return warning
 
     async def replay(self, selection: Selection, *, rate: float = 0.0, again: bool = False) -> Tally:
         """Republish the message of each selected dead letter, and mark the dead letter as replayed.
@@ -499,7 +528,7 @@ class Operator:
                 due = max(due, loop_time()) + 1.0 / rate
             await self._replay(reader, entry, again=again)
 
-        return await self._each(selection, act)
+        return await self._process(selection, act)
 
     async def export(self, selection: Selection, write: Callable[[DeadLetter], None]) -> Tally:
         """Pass each selected dead letter to `write`."""
@@ -507,7 +536,7 @@ class Operator:
         async def act(reader: StreamReader, entry: DeadLetterEntry) -> None:
             write(await reader.read(entry))
 
-        return await self._each(selection, act)
+        return await self._process(selection, act)
 
     async def purge(self, selection: Selection) -> Tally:
         """Mark each selected dead letter as purged, which removes it from the index.
@@ -515,7 +544,8 @@ class Operator:
         The body remains in the stream until the retention period expires. The task's saved steps expire after
         `result_ttl_s`.
         """
-        for error in (await missing(self.store, selection)).values():
+        errors = await missing(self.store, selection)
+        for error in errors.values():
             self.report(error)
             self.tally.skipped += 1  # An earlier, interrupted run may have purged this dead letter.
         async for batch in find(self.store, selection):
@@ -547,11 +577,12 @@ class Operator:
         if replay:
             await self.replay_one(entry, new)
             return
-        if (step := _step_of(new)) is not None:  # The flow may be resumed through its handle or another step.
+        step = _step_of(new)
+        if step is not None:  # The flow may be resumed through its handle or another step.
             await self._flows.flows.edit(*step, new.generation, replay_of(new).message.body)
         with anyio.move_on_after(timeout):
             while (current.generation, current.revision) < (new.generation, new.revision):
-                await anyio.sleep(0.05)
+                await anyio.sleep(INDEX_POLL_S)
                 current = await self.get(new.id)
             return
         raise FogError(
@@ -574,27 +605,31 @@ class Operator:
             if replay.is_task and self.history is not None:
                 task = replace(task_of(dead_letter), generation=dead_letter.generation + 1, attempt=1, not_before=None)
                 self.history.add(task, dead_letter.origin, "queued", self.store.clock.now())
-        again = dead_letter.generation + 1 if dead_letter.generation != entry.generation else None
-        await self._mark(entry, "replayed", replayed_as=again)
+        replayed_as = None
+        if dead_letter.generation != entry.generation:
+            replayed_as = dead_letter.generation + 1
+        await self._mark(entry, "replayed", replayed_as=replayed_as)
 
     async def _resume_flow(self, dead_letter: DeadLetter, replay: Replay, *, alone: bool) -> bool:
         """Resume the flow of a step. Return `False` if the message must be republished without a flow."""
-        if (step := _step_of(dead_letter)) is None:
+        step = _step_of(dead_letter)
+        if step is None:
             return False
         reply = await self._flows.replay(*step, replay.message.body, dead_letter.generation + 1)
         if reply in ("gone", "incomplete") and not (alone or task_of(dead_letter).is_optional):
-            why = "has expired or was evicted" if reply == "gone" else "is incomplete"
+            problem = "has expired or was evicted" if reply == "gone" else "is incomplete"
             raise FlowNotResumable(
-                f"dead letter {dead_letter.id!r} was not replayed, because its flow {why} and cannot be resumed; "
+                f"dead letter {dead_letter.id!r} was not replayed, because its flow {problem} and cannot be resumed; "
                 f"submit the flow again, or run only this step with `fogactors dlq replay --again {dead_letter.id}`"
             )
         return reply in ("resumed", "unchanged")
 
-    async def _each(
+    async def _process(
         self, selection: Selection, act: Callable[[StreamReader, DeadLetterEntry], Awaitable[None]]
     ) -> Tally:
         """Call `act` for each selected dead letter in turn."""
-        for id_, error in (await missing(self.store, selection)).items():
+        errors = await missing(self.store, selection)
+        for id_, error in errors.items():
             self.report(error)
             self.tally.failed[id_] = error
         async with aclosing(StreamReader(self.bus)) as reader:
@@ -620,8 +655,11 @@ class Operator:
         except (BusUnavailable, AccessRefused, StoreError):
             raise
         except FogError as error:
-            self.tally.failed[entry.id] = str(error)
-            self.report(str(error) if entry.id in str(error) else f"dead letter {entry.id!r}: {error}")
+            text = str(error)
+            self.tally.failed[entry.id] = text
+            if entry.id not in text:
+                text = f"dead letter {entry.id!r}: {text}"
+            self.report(text)
         else:
             self.tally.done += 1
         self.on_progress(self.tally)
@@ -629,22 +667,24 @@ class Operator:
     async def _replay(self, reader: StreamReader, entry: DeadLetterEntry, *, again: bool) -> None:
         # Reload the entry, because it may have changed since the batch was fetched. A rate-limited replay can take a
         # long time, and the reaper may replay the same dead letter in the meantime.
-        now = await DeadLetterIndex(self.store).get(entry.id)
-        if now is None:
+        current = await DeadLetterIndex(self.store).get(entry.id)
+        if current is None:
             raise _Skipped("was purged after it was selected")
-        if now.generation != entry.generation:
+        if current.generation != entry.generation:
             raise _Skipped("was replayed after it was selected, and failed again; to retry it, start a new replay")
-        if now.state == "replayed" and not again:
-            when = f" at {now.since:%Y-%m-%d %H:%M:%S} UTC" if now.since else ""
-            raise _Skipped(f"was already replayed{when} by {now.by or 'an unknown user'}; use --again to replay it")
-        dead_letter = await reader.read(now)
+        if current.state == "replayed" and not again:
+            when = f" at {current.since:%Y-%m-%d %H:%M:%S} UTC" if current.since else ""
+            raise _Skipped(f"was already replayed{when} by {current.by or 'an unknown user'}; use --again to replay it")
+        dead_letter = await reader.read(current)
         if again and dead_letter.task_id is not None:
             # Base the replay on the task's latest generation, because executors skip any generation that already has a
             # result.
-            record = await self.store.result(dead_letter.task_id)
-            last = max(record.generation if record is not None else 0, now.latest_generation)
-            dead_letter = replace(dead_letter, generation=max(last, dead_letter.generation))
-        await self.replay_one(now, dead_letter, alone=again)
+            generations = [dead_letter.generation, current.latest_generation]
+            result = await self.store.result(dead_letter.task_id)
+            if result is not None:
+                generations.append(result.generation)
+            dead_letter = replace(dead_letter, generation=max(generations))
+        await self.replay_one(current, dead_letter, alone=again)
 
     async def _mark(self, entry: DeadLetterEntry, state: DeadLetterState, *, replayed_as: int | None = None) -> None:
         # Update the stream first, because the index can be rebuilt from it.
@@ -667,24 +707,24 @@ class Operator:
         if replay.exchange != TASKS:
             # Check that the destination exists. A delay queue stalls if it cannot route an expired message.
             await self.bus.inspect(replay.key)
-        where = replay.key
+        destination = replay.key
         tries = 0
         deadline = loop_time() + self.full_wait_s
         while True:
             try:
-                await self.bus.publish(replay.exchange, where, replay.message, timeout=self.publish_timeout_s)
+                await self.bus.publish(replay.exchange, destination, replay.message, timeout=self.publish_timeout_s)
             except QueueFull as error:
-                if where in self._full or loop_time() >= deadline:
-                    self._full.add(where)
+                if destination in self._full_queues or loop_time() >= deadline:
+                    self._full_queues.add(destination)
                     raise QueueFull(
-                        f"the queue for {where!r} is full; run the same command later to replay the rest"
+                        f"the queue for {destination!r} is full; run the same command later to replay the rest"
                     ) from error
                 if not tries:
-                    self.report(f"the queue for {where!r} is full; waiting up to {self.full_wait_s:g} s")
+                    self.report(f"the queue for {destination!r} is full; waiting up to {self.full_wait_s:g} s")
                 await self._wait(_FULL_BACKOFF.delay(tries, new_rng()))
                 tries += 1
             else:
-                self._full.discard(where)
+                self._full_queues.discard(destination)
                 return
 
     async def _wait(self, seconds: float) -> None:

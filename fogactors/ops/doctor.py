@@ -136,7 +136,9 @@ def _check_redis(setup: Installation) -> Iterator[Problem]:
         )
 
     actors = setup.snapshot.actors
-    stored = sum(each.stored for each in actors.types.values()) if actors else 0
+    stored = 0
+    if actors is not None:
+        stored = sum(counts.stored for counts in actors.types.values())
     # A store with Redis Sentinel is exempt, because `fogactors status` reports its missing replicas.
     is_single = store.replicas == 0 and not setup.snapshot.replication
     if stored and is_single and "min_replicas=0" not in setup.settings.store.url:
@@ -183,13 +185,15 @@ def _check_delays(setup: Installation) -> Iterator[Problem]:
 
 
 def _check_topology(setup: Installation) -> Iterator[Problem]:
-    changed = [each for each in setup.differences if _kind(each) == "timeout"]
+    changed = [difference for difference in setup.differences if _kind(difference) == "timeout"]
     if changed:
-        found = "the default" if changed[0].found == "none" else f"{int(changed[0].found) / 1000:g} s"
+        actual = "the default"
+        if changed[0].found != "none":
+            actual = f"{int(changed[0].found) / 1000:g} s"
         wanted_s = setup.settings.bus.consumer_timeout_s
         yield Problem(
             "consumer_timeout",
-            f"the broker's consumer timeout is {found}, but [bus] consumer_timeout_s is {wanted_s:g}",
+            f"the broker's consumer timeout is {actual}, but [bus] consumer_timeout_s is {wanted_s:g}",
             "The broker requeues tasks that exceed its timeout, so they start a second time.",
             "fogactors topology apply",
         )
@@ -218,21 +222,23 @@ def _group_by_fix(setup: Installation, kind: Literal["operator", "other"]) -> di
     """
     clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
     groups: dict[str, list[Difference]] = {}
-    for each in setup.differences:
-        if _kind(each) != kind:
+    for difference in setup.differences:
+        if _kind(difference) != kind:
             continue
-        todo = each.todo or "fogactors topology apply"
-        if each.policy:
+        todo = difference.todo or "fogactors topology apply"
+        if difference.policy:
             vhost = parse_hosts(setup.settings.bus.url).vhost
-            todo = f"{shlex.join(['rabbitmqctl', clear, '-p', vhost, each.policy])}    (or narrow its pattern)"
-        groups.setdefault(todo, []).append(each)
+            todo = f"{shlex.join(['rabbitmqctl', clear, '-p', vhost, difference.policy])}    (or narrow its pattern)"
+        groups.setdefault(todo, []).append(difference)
     return groups
 
 
 def _kind(difference: Difference) -> Literal["timeout", "operator", "other"]:
     if "operator policy" in difference.todo:
         return "operator"
-    return "timeout" if difference.what.endswith(" consumer-timeout") else "other"
+    if difference.what.endswith(" consumer-timeout"):
+        return "timeout"
+    return "other"
 
 
 def _check_permissions(setup: Installation) -> Iterator[Problem]:
@@ -242,12 +248,12 @@ def _check_permissions(setup: Installation) -> Iterator[Problem]:
     tiers = [tier.name for tier in setup.settings.tiers]
     vhost = parse_hosts(setup.settings.bus.url).vhost
     for user in filter(is_on_broker, users_of(setup.settings)):
-        found = existing.get(user.name)
-        if found is None:  # The users in `[users]` do not have to exist on the broker.
+        granted = existing.get(user.name)
+        if granted is None:  # The users in `[users]` do not have to exist on the broker.
             continue
         wanted = permissions(user, tiers)
         needs = {"configure": wanted.configure, "write": wanted.write, "read": wanted.read}
-        lacks = [what for what, names in needs.items() if found[what] not in (names, *ANY)]
+        lacks = [right for right, names in needs.items() if granted[right] not in (names, *ANY)]
         if lacks:
             yield Problem(
                 "missing_permission",
@@ -262,7 +268,7 @@ def _check_users(setup: Installation) -> Iterator[Problem]:
     users = users_of(setup.settings)
     if setup.settings.users == Settings().users:
         return
-    with_access = {row["user"] for row in setup.rights if any(row[each] for each in ("configure", "write", "read"))}
+    with_access = {row["user"] for row in setup.rights if any(row[right] for right in ("configure", "write", "read"))}
     for name in sorted(with_access.intersection(setup.created) - {user.name for user in users}):
         yield Problem(
             "obsolete_user",

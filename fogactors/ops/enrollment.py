@@ -37,11 +37,14 @@ _SERVICE = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,199}"
 
 async def find_site(clients: Clients, name: str) -> Enrollment:
     """Return a site's enrollment. Raises `ConfigError` if there is none."""
-    if name not in (sites := await (await clients.open_store()).sites.read()):
-        await require_center(clients.store)
-        similar = "".join(f"; did you mean {each}?" for each in get_close_matches(name, sites, n=1))
-        raise ConfigError(f"there is no site named {name}{similar or '; see `fogactors site list`'}")
-    return sites[name]
+    store = await clients.open_store()
+    sites = await store.sites.read()
+    if name in sites:
+        return sites[name]
+    await require_center(clients.store)
+    similar = get_close_matches(name, sites, n=1)
+    hint = f"did you mean {similar[0]}?" if similar else "see `fogactors site list`"
+    raise ConfigError(f"there is no site named {name}; {hint}")
 
 
 async def add_site(clients: Clients, name: str, addresses: Sequence[str] = (), **grants: Any) -> str:
@@ -50,7 +53,8 @@ async def add_site(clients: Clients, name: str, addresses: Sequence[str] = (), *
     store = await clients.open_store()
     if name in await store.sites.read():
         raise ConfigError(f"site {name} already exists; for a new token, run `fogactors site rotate {name}`")
-    if any(beat.node == name or name in beat.labels for beat in await store.heartbeats() if not beat.uplink):
+    beats = await store.heartbeats()
+    if any(beat.node == name or name in beat.labels for beat in beats if not beat.uplink):
         raise ConfigError(f"{name} is already the name or a label of a node, whose tasks the site would receive")
     await require_center(store)
     return await issue_token(clients, site, addresses)
@@ -87,11 +91,12 @@ async def issue_token(clients: Clients, site: Enrollment, addresses: Sequence[st
     settings = clients.settings
     password = secrets.token_urlsafe(24)
     bus = await clients.open_bus()
-    token = encode_token(await _site_url(clients, site.name, password, addresses))
+    url = await _site_url(clients, site.name, password, addresses)
+    token = encode_token(url)
     if settings.uses_up:
         site = replace(site, password_sha256=hashlib.sha256(password.encode()).hexdigest())
     else:
-        families = tuple(each for each in topology_of(settings).families if each.prefix.startswith(SITE_PREFIX))
+        families = tuple(family for family in topology_of(settings).families if family.prefix.startswith(SITE_PREFIX))
         async with require_management(settings) as management:
             await management.apply_policies(Topology(families=families))
             await management.put_site_user(site.name, password)
@@ -121,20 +126,26 @@ async def remove_site(clients: Clients, name: str) -> None:
 async def _site_url(clients: Clients, name: str, password: str, addresses: Sequence[str]) -> str:
     broker = parse_hosts(clients.settings.bus.url)
     pem = ""
-    options = dict[str, str]()
+    options: dict[str, str] = {}
+    cafile = dict(broker.options).get("cafile")
     if clients.settings.uses_up:
-        pem = (await clients.store.transport.command("read the certificate", "GET", CERTIFICATE) or b"").decode()
-        # A site may boot with a wrong clock, and its token trusts only this certificate.
-        options = {"server_name": UP_SERVER_NAME, "no_check_time": "1"} if pem else {}
-    elif broker.scheme == "amqps" and (path := dict(broker.options).get("cafile")):
-        pem = Path(path).read_text()  # noqa: ASYNC240
-        options = {"server_name": broker.hosts[0][0]} if addresses else {}
+        certificate = await clients.store.transport.command("read the certificate", "GET", CERTIFICATE)
+        if certificate:
+            pem = certificate.decode()
+            # A site may boot with a wrong clock, and its token trusts only this certificate.
+            options = {"server_name": UP_SERVER_NAME, "no_check_time": "1"}
+    elif broker.scheme == "amqps" and cafile:
+        pem = Path(cafile).read_text()  # noqa: ASYNC240
+        if addresses:
+            options = {"server_name": broker.hosts[0][0]}
     if certificates := PEM_CERTIFICATE.findall(pem):
         options["cadata"] = base64.urlsafe_b64encode(b"".join(map(ssl.PEM_cert_to_DER_cert, certificates))).decode()
-    hosts = ",".join(addresses or [join_address(*each) for each in broker.hosts])
-    login = f"{site_login(name)}:{password}"
-    path = quote(broker.vhost, safe="")
-    url = f"{'amqps' if options else broker.scheme}://{login}@{hosts}/{path}{'?' * bool(options)}{urlencode(options)}"
+
+    hosts = ",".join(addresses or [join_address(host, port) for host, port in broker.hosts])
+    location = f"{site_login(name)}:{password}@{hosts}/{quote(broker.vhost, safe='')}"
+    url = f"{broker.scheme}://{location}"
+    if options:
+        url = f"amqps://{location}?{urlencode(options)}"
     try:
         parse_hosts(url)
     except ConfigError:

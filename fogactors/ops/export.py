@@ -39,67 +39,84 @@ def copy_plan(
     Raises:
         FogError: A worker is running the source's actors.
     """
-    actors = ActorSource(source)
+    copier = _Copier(source, target, conflicts)
     read = source.execute
-    write = partial(target.transport.command, _OPERATION)
+    return {
+        "tasks that hold results": (copier.copy_holds, read("KEYS", holder_key("*"))),
+        "results": (copier.copy_result, read("KEYS", "fog:result:*")),
+        "cancellations": (
+            copier.copy_cancellation,
+            read("ZRANGE", CANCELLED, source.database.now * 1000, "inf", "BYSCORE"),
+        ),
+        "idempotency keys": (copier.copy_key, read("KEYS", "fog:once:*")),
+        "keys of unfinished unique tasks": (copier.copy_key, read("KEYS", "fog:unique:*")),
+        "schedules": (copier.copy_schedule, read("KEYS", "fog:schedule:state:*")),
+        "tasks with steps": (copier.copy_key, read("KEYS", "fog:steps:*")),
+        "services with placements": (copier.copy_set, read("KEYS", f"{PLACEMENTS}*")),
+        "actors": (copier.copy_actor, copier.actors.addresses),
+        "actor replies": (copier.copy_key, read("KEYS", f"{PREFIX}reply:*")),
+        # The senders' batch numbers keep the batches in the fallback queue in order, and identify duplicates.
+        "actor senders": (copier.copy_key, read("KEYS", f"{PREFIX}sender:*")),
+        "actor senders with early batches": (copier.copy_early_batches, read("KEYS", f"{PREFIX}early:*")),
+    }
 
-    async def copy_key(key: bytes) -> None:
+
+class _Copier:
+    """The functions that copy one item of each kind. All of them are idempotent."""
+
+    def __init__(self, source: Keyspace, target: Store, conflicts: list[str] | None) -> None:
+        self.actors = ActorSource(source)
+        self._source = source
+        self._target = target
+        self._conflicts = conflicts
+        self._read = source.execute
+        self._write = partial(target.transport.command, _OPERATION)
+
+    async def copy_key(self, key: bytes) -> None:
         """Copy a string or hash key, preserving its remaining time to live."""
-        ttl_ms = read("PTTL", key)
-        value = source.database.get(key)
+        ttl_ms = self._read("PTTL", key)
+        value = self._source.database.get(key)
         if ttl_ms <= 0 or value is None:
             return
         if isinstance(value, bytes):
-            await write("SET", key, value, "NX", "PX", ttl_ms)
+            await self._write("SET", key, value, "NX", "PX", ttl_ms)
         else:
             for field, content in list(value.fields.items()):
                 if field:  # Skip the unnamed field, which holds the size counted by the source's memory budget.
-                    await write("HSETNX", key, field, content)
-            await write("PEXPIRE", key, ttl_ms, "NX")
+                    await self._write("HSETNX", key, field, content)
+            await self._write("PEXPIRE", key, ttl_ms, "NX")
 
-    async def copy_cancellation(member: bytes) -> None:
-        if expires := read("ZSCORE", CANCELLED, member):
-            await write("ZADD", CANCELLED, "NX", float(expires) + source.offset_s * 1000, member)
+    async def copy_cancellation(self, member: bytes) -> None:
+        if expires := self._read("ZSCORE", CANCELLED, member):
+            await self._write("ZADD", CANCELLED, "NX", float(expires) + self._source.offset_s * 1000, member)
 
-    async def copy_result(key: bytes) -> None:
+    async def copy_result(self, key: bytes) -> None:
         """Copy a result with `record`, which replaces results of earlier generations and notifies waiting clients."""
-        if body := read("GET", key):
-            await target.record(decode(body, TaskResult), ttl_s=read("PTTL", key) / 1000)
+        if body := self._read("GET", key):
+            await self._target.record(decode(body, TaskResult), ttl_s=self._read("PTTL", key) / 1000)
 
-    async def copy_holds(key: bytes) -> None:
-        task_ids = [each.decode() for each in read("LRANGE", key, 0, -1)]
-        await target.holds.hold(key.decode().removeprefix(holder_key("")), task_ids, read("PTTL", key) / 1000)
+    async def copy_holds(self, key: bytes) -> None:
+        task_ids = [task_id.decode() for task_id in self._read("LRANGE", key, 0, -1)]
+        holder = key.decode().removeprefix(holder_key(""))
+        await self._target.holds.hold(holder, task_ids, self._read("PTTL", key) / 1000)
 
-    async def copy_schedule(key: bytes) -> None:
+    async def copy_schedule(self, key: bytes) -> None:
         """Copy a schedule with `swap`, because the schedule and its two indexes must change together."""
-        if body := read("HGET", key, "body"):
+        if body := self._read("HGET", key, "body"):
             schedule = replace(decode(body, Schedule), clock_offset=0.0)
-            await ScheduleStore(target).swap(schedule.id, "", schedule)
+            await ScheduleStore(self._target).swap(schedule.id, "", schedule)
 
-    async def copy_set(key: bytes) -> None:
-        await write("SADD", key, *read("SMEMBERS", key))
+    async def copy_set(self, key: bytes) -> None:
+        await self._write("SADD", key, *self._read("SMEMBERS", key))
 
-    async def copy_actor(address: bytes) -> None:
-        if not await actors.copy(target.transport, address.decode()) and conflicts is not None:
-            conflicts.append(address.decode())
+    async def copy_actor(self, address: bytes) -> None:
+        is_copied = await self.actors.copy(self._target.transport, address.decode())
+        if not is_copied and self._conflicts is not None:
+            self._conflicts.append(address.decode())
 
-    async def copy_early_batches(key: bytes) -> None:
-        for batch in (json.decode(each, type=Batch) for each in read("ZRANGE", key, 0, -1)):
-            for address, _, _ in batch.items[:1]:
-                await ActorStore(target).post_queued(address.partition("/")[0], batch)
-
-    return {
-        "tasks that hold results": (copy_holds, read("KEYS", holder_key("*"))),
-        "results": (copy_result, read("KEYS", "fog:result:*")),
-        "cancellations": (copy_cancellation, read("ZRANGE", CANCELLED, source.database.now * 1000, "inf", "BYSCORE")),
-        "idempotency keys": (copy_key, read("KEYS", "fog:once:*")),
-        "keys of unfinished unique tasks": (copy_key, read("KEYS", "fog:unique:*")),
-        "schedules": (copy_schedule, read("KEYS", "fog:schedule:state:*")),
-        "tasks with steps": (copy_key, read("KEYS", "fog:steps:*")),
-        "services with placements": (copy_set, read("KEYS", f"{PLACEMENTS}*")),
-        "actors": (copy_actor, actors.addresses),
-        "actor replies": (copy_key, read("KEYS", f"{PREFIX}reply:*")),
-        # The senders' batch numbers keep the batches in the fallback queue in order, and identify duplicates.
-        "actor senders": (copy_key, read("KEYS", f"{PREFIX}sender:*")),
-        "actor senders with early batches": (copy_early_batches, read("KEYS", f"{PREFIX}early:*")),
-    }
+    async def copy_early_batches(self, key: bytes) -> None:
+        for body in self._read("ZRANGE", key, 0, -1):
+            batch = json.decode(body, type=Batch)
+            if batch.items:
+                address, _, _ = batch.items[0]
+                await ActorStore(self._target).post_queued(address.partition("/")[0], batch)

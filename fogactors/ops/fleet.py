@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
@@ -51,19 +52,23 @@ class Fleet:
             queue: The name of a queue that has no consumers.
             consumed: The names of the queues that have consumers.
         """
-        if (target := service_and_tier(queue, self.tiers)) is None:
+        target = service_and_tier(queue, self.tiers)
+        if target is None:
             return False
         service, tier = target
-        suitable = {(service, each) for each in self.tiers[self.tiers.index(tier) :]}
-        if any(service_and_tier(each, self.tiers) in suitable for each in consumed):
+        suitable = {(service, larger) for larger in self.tiers[self.tiers.index(tier) :]}
+        if any(service_and_tier(name, self.tiers) in suitable for name in consumed):
             return True
         # If an eligible worker is idle, it is probably paused.
-        workers = self.eligible(*placement_of(queue, self.tiers) or (service, Placement(tier)))
+        service, placement = placement_of(queue, self.tiers) or (service, Placement(tier))
+        workers = self.eligible(service, placement)
         return any(beat.running for beat in workers)
 
     def _tiers_of(self, beat: Heartbeat) -> tuple[str, ...]:
-        own = beat.tier.split(",")
-        return self.tiers[: max((at + 1 for at, tier in enumerate(self.tiers) if tier in own), default=0)]
+        """Return the heaviest tier that a process reports, and all lighter tiers."""
+        reported = beat.tier.split(",")
+        count = max((number for number, tier in enumerate(self.tiers, 1) if tier in reported), default=0)
+        return self.tiers[:count]
 
 
 def _is_named_after(beat: Heartbeat, service: str) -> bool:
@@ -85,10 +90,12 @@ def service_and_tier(queue: str, tiers: tuple[str, ...]) -> tuple[str, str] | No
     """
     light = tiers[0]
     if queue.startswith(WORK_PREFIX) and not actor_service(queue):
-        name = next((queue.removesuffix(end) for end in (".high", ".low") if queue.endswith(end)), queue).removeprefix(
-            WORK_PREFIX
-        )
-        tier = next((tier for tier in tiers[1:] if name.endswith(f".{tier}")), light)
-        return name.removesuffix(f".{tier}") if tier != light else name, tier
+        name = re.sub(r"\.(high|low)\Z", "", queue).removeprefix(WORK_PREFIX)
+        for tier in tiers[1:]:
+            if name.endswith(f".{tier}"):
+                return name.removesuffix(f".{tier}"), tier
+        return name, light
     targets = {task_queue(priority, tier, light): tier for tier in tiers for priority in PRIORITIES}
-    return ("", targets[queue]) if queue in targets else None
+    if queue in targets:
+        return "", targets[queue]
+    return None

@@ -27,18 +27,20 @@ _UNITS_S: Final = {"d": 86400, "h": 3600, "min": 60, "m": 60, "s": 1}
 
 def moment(text: str, now: float) -> float:
     """Convert an age such as `15m`, or a date and time (in `local_zone`), to Unix time. Raises `ConfigError`."""
-    if found := re.fullmatch(r"(\d{1,9}) ?(d|h|min|m|s)", text.strip()):
-        return now - int(found[1]) * _UNITS_S[found[2]]
+    if match := re.fullmatch(r"(\d{1,9}) ?(d|h|min|m|s)", text.strip()):
+        return now - int(match[1]) * _UNITS_S[match[2]]
     try:
-        at = datetime.fromisoformat(text.strip())
+        parsed = datetime.fromisoformat(text.strip())
     except ValueError:
         raise ConfigError(f"invalid time {text!r}; use an age (15m, 2h, 3d) or a date (2030-01-31 14:00)") from None
-    return at.replace(tzinfo=at.tzinfo or local_zone.get()).timestamp()
+    return parsed.replace(tzinfo=parsed.tzinfo or local_zone.get()).timestamp()
 
 
 def unix(at: datetime | float) -> float:
     """Convert a datetime to a Unix timestamp. A number is returned unchanged."""
-    return at.timestamp() if isinstance(at, datetime) else at
+    if isinstance(at, datetime):
+        return at.timestamp()
+    return at
 
 
 def clock(at: datetime | float) -> str:
@@ -53,25 +55,35 @@ def span(seconds: float | None) -> str:
     """Format a duration in the largest unit that fits, such as `40 ms` or `2.5 min`."""
     if seconds is None:
         return ""
-    unit, size = next(((unit, size) for unit, size in _UNITS_S.items() if seconds >= size), ("ms", 0.001))
-    return f"{number(max(0.0, seconds) / size)} {unit}"
+    for unit, unit_s in _UNITS_S.items():
+        if seconds >= unit_s:
+            return f"{number(seconds / unit_s)} {unit}"
+    return f"{number(max(0.0, seconds) / 0.001)} ms"
 
 
 def number(value: float | None) -> str:
     """Format a number with thousands separators. Numbers below 10 are shown with one decimal place."""
     if value is None:
         return ""
-    return f"{value:,.0f}" if abs(value) >= 10 else f"{round(value, 1):g}"
+    if abs(value) >= 10:
+        return f"{value:,.0f}"
+    return f"{round(value, 1):g}"
 
 
 def limit_text(backlog: LimitBacklog) -> str:
     """Describe the limit that tasks are waiting for, such as `3 at once, 20/min`."""
-    parts = [f"{backlog.at_once} at once"] if backlog.at_once else []
-    if interval_s := backlog.interval_s:
-        periods = (("s", 1), ("min", 60), ("h", 3600), ("d", 86_400))
-        unit, size = next((each for each in periods if each[1] >= interval_s), periods[-1])
-        parts.append(f"{round(size / interval_s, 3):g}/{unit}")
+    parts: list[str] = []
+    if backlog.at_once:
+        parts.append(f"{backlog.at_once} at once")
+    if backlog.interval_s:
+        parts.append(_rate_text(backlog.interval_s))
     return ", ".join(parts)
+
+
+def _rate_text(interval_s: float) -> str:
+    """Format the rate of one task per `interval_s`, using the shortest unit that fits at least one task."""
+    unit = next((unit for unit in ("s", "min", "h") if _UNITS_S[unit] >= interval_s), "d")
+    return f"{round(_UNITS_S[unit] / interval_s, 3):g}/{unit}"
 
 
 def described(text: str) -> str:
@@ -82,7 +94,8 @@ def described(text: str) -> str:
 def indented(text: str) -> str:
     """Pretty-print JSON. Invalid or too deeply nested JSON is returned unchanged."""
     brackets = re.findall(r"[][{}]", re.sub(r'"(?:[^"\\]|\\.)*+"?', "", text))
-    if max(accumulate(1 if each in "[{" else -1 for each in brackets), default=0) <= MAX_DEPTH:
+    depths = accumulate(1 if bracket in "[{" else -1 for bracket in brackets)
+    if max(depths, default=0) <= MAX_DEPTH:
         with suppress(*BAD_VALUE):
             return printable_json(msgspec.json.format(text))
     return text

@@ -10,6 +10,7 @@ import re
 import sqlite3
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
+from datetime import datetime
 from typing import Annotated, Any, Final, Literal, TypeVar, get_args
 
 import anyio
@@ -34,6 +35,7 @@ ROWS: Final = 50
 """The number of rows per page."""
 WORDS: Final = 8
 CUT: Final = "[earlier output was not kept]\n"
+MAX_ERROR_LENGTH: Final = 300
 BUCKET_S: Final = 5
 """The time resolution of the charts, in seconds."""
 TOTALS_S: Final = 24 * 3600
@@ -175,22 +177,29 @@ class TaskFilter(Paged, frozen=True):
 
     def where(self, now: float) -> tuple[str, list[Any]]:
         """Return the SQL condition and its parameters. Raises `ConfigError` for an invalid time."""
-        given = {
+        filters: dict[str, Any] = {
             "name GLOB ?": self.name,
             "queue GLOB ?": self.queue,
             "parent = ?": self.parent,
             "state = ?": self.state,
-            "at >= ?": self.since and moment(self.since, now),
-            "at <= ?": self.until and moment(self.until, now),
         }
-        terms = [term for term in given if given[term] != ""]
-        values = [each for each in given.values() if each != ""]
-        if len(words := self.q.split()) > WORDS:
+        if self.since:
+            filters["at >= ?"] = moment(self.since, now)
+        if self.until:
+            filters["at <= ?"] = moment(self.until, now)
+        terms = [term for term, value in filters.items() if value != ""]
+        values = [filters[term] for term in terms]
+
+        words = self.q.split()
+        if len(words) > WORDS:
             raise ConfigError(f"the search has {len(words)} words; use at most {WORDS}")
         for word in words:
-            excludes = word.startswith("-") and word != "-"
-            either, texts = _condition(word[excludes:])
-            terms.append(f"NOT ({either})" if excludes else f"({either})")
+            if word.startswith("-") and word != "-":
+                condition, texts = _condition(word[1:])
+                terms.append(f"NOT ({condition})")
+            else:
+                condition, texts = _condition(word)
+                terms.append(f"({condition})")
             values += texts
         return " AND ".join(terms) or "1", values
 
@@ -206,15 +215,18 @@ class StepFilter(Paged, frozen=True):
     @property
     def numbers(self) -> range | None:
         """The step numbers on this page, or `None` if the steps are filtered or sorted."""
-        is_plain = not (self.name or self.state or self.sort)
-        return range((self.page - 1) * ROWS + 1, self.page * ROWS + 1) if is_plain else None
+        if self.name or self.state or self.sort:
+            return None
+        return range((self.page - 1) * ROWS + 1, self.page * ROWS + 1)
 
 
 def _condition(word: str) -> tuple[str, list[str]]:
     """Return the SQL condition and the parameters that match one search word."""
     key, _, value = word.partition("=")
     if key.isidentifier() and value:
-        pairs = [f'"{key}":{each}' for each in (msgspec.json.encode(value).decode(), f"{value},", f"{value}}}")]
+        # The value is a string, or any other JSON value that ends at a comma or a brace.
+        spellings = (msgspec.json.encode(value).decode(), f"{value},", f"{value}}}")
+        pairs = [f'"{key}":{spelling}' for spelling in spellings]
         return " OR ".join(["instr(args, ?)"] * len(pairs)), pairs
     columns = ("id", "name", "args", "error", "worker", "traceparent")
     text = re.sub(r"[%_\\]", r"\\\g<0>", word)
@@ -248,21 +260,21 @@ class Index:
         self._db = _open_database()
         self._db.row_factory = Row
         self._db.executescript(_SCHEMA)
-        self._turn = anyio.CapacityLimiter(1)
+        self._one_thread = anyio.CapacityLimiter(1)
         self.first: int | None = None
         self.position = 0
 
     async def close(self) -> None:
         """Close the database, which deletes its temporary file."""
         self._db.interrupt()
-        await anyio.to_thread.run_sync(self._db.close, limiter=self._turn)
+        await anyio.to_thread.run_sync(self._db.close, limiter=self._one_thread)
 
     async def _run(self, work: Callable[[], T]) -> T:
         def transaction() -> T:
             with self._db:
                 return work()
 
-        return await anyio.to_thread.run_sync(transaction, limiter=self._turn)
+        return await anyio.to_thread.run_sync(transaction, limiter=self._one_thread)
 
     async def _rows(self, query: str, *values: Any) -> list[Row]:
         return await self._run(lambda: self._db.execute(query, values).fetchall())
@@ -273,39 +285,76 @@ class Index:
         """Add the next page of the history log to the index, and delete records that are no longer in the log."""
         await self._run(lambda: self._add(page, now))
         self.first = page.first
-        self.position = page.chunks[-1][0] if page.chunks else self.position
+        if page.chunks:
+            self.position = page.chunks[-1][0]
 
     def _add(self, page: Page, now: float) -> None:
         run = self._db.execute
         first = page.first or self.position + 1
-        records = [(position, each) for position, chunk in page.chunks for each in records_of(chunk)]
-        self._db.executemany(_PUT_TASK, [self._task_row(*each) for each in records])
-        self._db.executemany(
-            "UPDATE tasks SET note = ? WHERE id = ?", [(it.note, it.id) for _, it in records if it.note]
-        )
-        attempts = [self._attempt_row(position, each) for position, each in records if each.state != "queued"]
+        records = [(position, record) for position, chunk in page.chunks for record in records_of(chunk)]
+        self._db.executemany(_PUT_TASK, [self._task_row(position, record) for position, record in records])
+        notes = [(record.note, record.id) for _, record in records if record.note]
+        self._db.executemany("UPDATE tasks SET note = ? WHERE id = ?", notes)
+        attempts = [self._attempt_row(position, record) for position, record in records if record.state != "queued"]
         self._db.executemany("INSERT INTO attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", attempts)
         run(_COUNT, {"after": self.position, "step": BUCKET_S})
+
         run("DELETE FROM tasks WHERE at <= ? AND position < ?", (first / 1e6, first))
         run("DELETE FROM attempts WHERE position < ?", (first,))
         run("DELETE FROM totals WHERE at < ?", (now - TOTALS_S,))
         run(_COARSEN, (now - FINE_S,))
         run(f"DELETE {_OLD}", (now - FINE_S,))
 
-    def _attempt_row(self, position: int, it: Record) -> tuple[Any, ...]:
-        output = self._redactor.scrubbed(it.name, it.args, it.output)
-        return (*_attempt_row(position, it), CUT * (it.written > len(it.output)) + output)
-
-    def _task_row(self, position: int, it: Record) -> tuple[Any, ...]:
-        rank = 0 if it.state == "queued" else 2 if it.state in FINAL_STATES else 1
-        # Cap the timestamp. Otherwise, a task from a node with a fast clock would stay at the top of the list.
-        at = min(it.at.timestamp(), position / 1e6)
-        due = it.due and it.due.timestamp()
-        started = it.started and it.started.timestamp()
+    def _attempt_row(self, position: int, record: Record) -> tuple[Any, ...]:
+        """Return the values of the columns of `attempts`."""
+        output = self._redactor.scrubbed(record.name, record.args, record.output)
+        if record.written > len(record.output):
+            output = CUT + output
         return (
-            *(it.id, it.name, it.queue, it.parent, it.traceparent or "", it.created.timestamp(), position),
-            *(it.generation, rank, at, it.state, it.attempt, it.worker, due, started, brief(it.error)[:300]),
-            *(self._redactor.shown(it.name, it.args), it.value and self._redactor.shown(it.name, it.value)),
+            record.id,
+            record.generation,
+            record.attempt,
+            record.state,
+            record.at.timestamp(),
+            _timestamp(record.started),
+            _wait_s(record),
+            record.name,
+            record.worker,
+            position,
+            brief(record.error),
+            record.error.traceback if record.error else None,
+            record.queue,
+            record.writer,
+            record.is_redelivered,
+            output,
+        )
+
+    def _task_row(self, position: int, record: Record) -> tuple[Any, ...]:
+        """Return the values of the columns of `tasks`, except for `note`."""
+        # Cap the timestamp. Otherwise, a task from a node with a fast clock would stay at the top of the list.
+        at = min(record.at.timestamp(), position / 1e6)
+        value = record.value
+        if value:
+            value = self._redactor.shown(record.name, value)
+        return (
+            record.id,
+            record.name,
+            record.queue,
+            record.parent,
+            record.traceparent or "",
+            record.created.timestamp(),
+            position,
+            record.generation,
+            _rank(record.state),
+            at,
+            record.state,
+            record.attempt,
+            record.worker,
+            _timestamp(record.due),
+            _timestamp(record.started),
+            brief(record.error)[:MAX_ERROR_LENGTH],
+            self._redactor.shown(record.name, record.args),
+            value,
         )
 
     async def mark_cancelled(self, generations: Mapping[str, int]) -> None:
@@ -330,7 +379,8 @@ class Index:
         """
         unknown = "UPDATE tasks SET state = 'unknown' WHERE rank < 2 AND max(at, ifnull(due, 0)) < ?"
         before = now - SETTLE_S
-        ids = _array([*running, *(row["id"] for row in await self._rows(_RUNNING_FLOWS, before))])
+        flows = await self._rows(_RUNNING_FLOWS, before)
+        ids = _array([*running, *(row["id"] for row in flows)])
         gone = f"state = 'running' AND id NOT {_AMONG} AND worker NOT {_AMONG}"
         await self._rows(f"{unknown} AND {gone}", before, ids, _array(crowded))
         waits = f"state IN ('queued', 'retrying', 'crashed', 'handed_back') AND worker != '{CENTER}' AND queue {_AMONG}"
@@ -361,7 +411,8 @@ class Index:
 
     async def task(self, id_: str) -> Row | None:
         """Return the latest record for a task, or `None` if the task is unknown."""
-        return next(iter(await self._rows("SELECT * FROM tasks WHERE id = ?", id_)), None)
+        rows = await self._rows("SELECT * FROM tasks WHERE id = ?", id_)
+        return next(iter(rows), None)
 
     async def attempts(self, id_: str) -> list[Row]:
         """Return the latest record for each of a task's attempts, oldest first."""
@@ -394,7 +445,8 @@ class Index:
 
     async def steps(self, wanted: StepFilter, now: float) -> list[Row]:
         """Return one page of a flow's steps."""
-        if numbers := wanted.numbers:
+        numbers = wanted.numbers
+        if numbers:
             query = f"SELECT * FROM {_OF_FLOW} WHERE number BETWEEN ? AND ? ORDER BY number"
             return await self._rows(query, now, wanted.id, numbers[0], numbers[-1])
         where = "number > 0 AND ? IN ('', name) AND ? IN ('', state)"
@@ -415,7 +467,8 @@ class Index:
     async def handlers(self, flow_id: str, now: float) -> list[Row]:
         """Return the latest runs of a flow's error handlers, oldest first."""
         query = f"SELECT * FROM {_OF_FLOW} WHERE number = 0 ORDER BY created DESC LIMIT {ROWS}"
-        return (await self._rows(query, now, flow_id))[::-1]
+        rows = await self._rows(query, now, flow_id)
+        return rows[::-1]
 
     async def totals(self, since: float, *, by: Literal["name", "tier", "NULL"] = "NULL", step_s: int = 0) -> list[Row]:
         """Return counts, wait times and run times, grouped by the column `by` and by intervals of `step_s` seconds."""
@@ -423,16 +476,28 @@ class Index:
         return await self._rows(query, step_s, step_s, since)
 
 
-def _attempt_row(position: int, it: Record) -> tuple[Any, ...]:
-    started = it.started and it.started.timestamp()
+def _rank(state: str) -> int:
+    """Return 0 for a queued task, 2 for a finished task, and 1 for any other."""
+    if state == "queued":
+        return 0
+    if state in FINAL_STATES:
+        return 2
+    return 1
+
+
+def _timestamp(at: datetime | None) -> float | None:
+    return None if at is None else at.timestamp()
+
+
+def _wait_s(record: Record) -> float | None:
+    """Return the time from when an attempt became ready until it started, or `None` if it has not started."""
+    if record.started is None:
+        return None
     # A replayed task keeps its original submission time, which therefore cannot be used to compute the wait time.
-    ready = it.due or (it.started if it.generation else None) or it.created
-    wait_s = started and max(0.0, started - ready.timestamp())
-    return (
-        *(it.id, it.generation, it.attempt, it.state, it.at.timestamp(), started, wait_s, it.name, it.worker, position),
-        *(brief(it.error), it.error and it.error.traceback),
-        *(it.queue, it.writer, it.is_redelivered),
-    )
+    if record.generation and record.due is None:
+        return 0.0
+    ready = record.due or record.created
+    return max(0.0, record.started.timestamp() - ready.timestamp())
 
 
 def _array(texts: Collection[str]) -> str:

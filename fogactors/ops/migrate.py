@@ -37,6 +37,7 @@ MIGRATION: Final = "fogactors.migrate"
 BATCH_SIZE: Final = 500
 """The maximum number of messages or store keys in flight."""
 READ_TIMEOUT_S: Final = 1.0
+MAX_LISTED_CONFLICTS: Final = 100
 
 
 class MigrationStep(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -126,7 +127,9 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
         match step.part:
             case "store":
                 await _prepare(target, topology_of(settings), broker.topology())
-                copied = MigrationProgress(counts={}) if step.store is None else await _copy_store(store, step.store)
+                copied = MigrationProgress(counts={})
+                if step.store is not None:
+                    copied = await _copy_store(store, step.store)
                 return replace(copied, payload_bytes=int(store.execute("HGET", STATE, "disk") or 0))
             case "queues":
                 return await _move_queues(broker, target, deadline)
@@ -136,19 +139,17 @@ async def run_step(settings: Settings, broker: MemoryBroker, store: Keyspace, st
 
 async def _prepare(target: BrokerAdmin, wanted: Topology, declared: Topology) -> None:
     """Declare application queues on the target broker. The configured topology and policies must already exist."""
-    if missing := await target.check(wanted):
+    missing = await target.check(wanted)
+    if missing:
         more = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
         raise TopologyMismatch(
             f"the new broker's topology is incomplete: {missing[0]}{more}; run `fogactors topology apply` against it"
         )
-    queues = tuple(each for each in declared.queues if _is_moved(each.name))
-    names = {each.name for each in queues}
-    exchanges = tuple(each for each in declared.exchanges if not each.name.startswith("amq."))
-    await target.declare(
-        Topology(
-            exchanges, queues, tuple(each for each in declared.bindings if each.to_exchange or each.queue in names)
-        )
-    )
+    queues = tuple(queue for queue in declared.queues if _is_moved(queue.name))
+    names = {queue.name for queue in queues}
+    exchanges = tuple(exchange for exchange in declared.exchanges if not exchange.name.startswith("amq."))
+    bindings = tuple(binding for binding in declared.bindings if binding.to_exchange or binding.queue in names)
+    await target.declare(Topology(exchanges, queues, bindings))
 
 
 def _is_moved(queue: str) -> bool:
@@ -160,21 +161,21 @@ def _is_moved(queue: str) -> bool:
 
 
 async def _move_queues(broker: MemoryBroker, target: BrokerAdmin, deadline: float) -> MigrationProgress:
-    names = [each.name for each in broker.topology().queues if _is_moved(each.name) and each.name != DLQ_STREAM]
+    names = [queue.name for queue in broker.topology().queues if _is_moved(queue.name) and queue.name != DLQ_STREAM]
     # Move the delay queues first. Otherwise, a message whose delay expires could be routed to a queue that has already
     # been moved.
     names.sort(key=lambda name: (not delayed_s(name), not is_delay_queue(name)))
-    counts = dict[str, int]()
-    full = tuple[str, ...]()
+    counts: dict[str, int] = {}
+    full: tuple[str, ...] = ()
     for name in names:
         if broker.depths()[name].ready and (not counts or loop_time() < deadline):
             moved = await _move(broker, target, name, deadline)
             counts |= moved.counts
             full += moved.full
-    depths = [each for name, each in broker.depths().items() if name in names]
-    return MigrationProgress(
-        counts=counts, left=sum(each.ready for each in depths), held=sum(each.unsettled for each in depths), full=full
-    )
+    depths = [depth for name, depth in broker.depths().items() if name in names]
+    left = sum(depth.ready for depth in depths)
+    held = sum(depth.unsettled for depth in depths)
+    return MigrationProgress(counts=counts, left=left, held=held, full=full)
 
 
 async def _move(
@@ -185,18 +186,19 @@ async def _move(
     A stream is copied instead of moved, starting at `offset`.
     """
     moved = 0
-    errors = list[FogError]()
+    errors: list[FogError] = []
     with closing(Shovel(broker, queue, "migrate", offset)) as shovel:
         async with target.forwarding_to(queue) as forward:
 
             async def send(batch: Batch) -> Errors:
-                return await attempt_all(lambda each: forward(each.routing_key, message_of(each)), batch)
+                return await attempt_all(lambda delivery: forward(delivery.routing_key, message_of(delivery)), batch)
 
             while not errors and (not moved or loop_time() < deadline):
                 with anyio.move_on_after(READ_TIMEOUT_S):
                     while shovel.source.is_reading:
                         await broker.next_change().wait()
-                if not (batch := shovel.take(BATCH_SIZE)):
+                batch = shovel.take(BATCH_SIZE)
+                if not batch:
                     break
                 with anyio.CancelScope(shield=True):  # Cancellation could leave the same message in both brokers.
                     errors = await move(batch, send)
@@ -222,10 +224,13 @@ async def _copy_store(source: Keyspace, url: str) -> MigrationProgress:
         plan = copy_plan(source, target, conflicts)
         for copy, items in plan.values():
             for start in range(0, len(items), BATCH_SIZE):
-                for error in filter(None, await attempt_all(copy, items[start : start + BATCH_SIZE])):
-                    raise error
+                errors = await attempt_all(copy, items[start : start + BATCH_SIZE])
+                for error in errors:
+                    if error is not None:
+                        raise error
         counts = {kind: len(items) for kind, (_, items) in plan.items()}
         counts["actors"] -= len(conflicts)
-        return MigrationProgress(counts=counts, conflicts=tuple(sorted(conflicts)[:100]), conflict_count=len(conflicts))
+        listed = tuple(sorted(conflicts)[:MAX_LISTED_CONFLICTS])
+        return MigrationProgress(counts=counts, conflicts=listed, conflict_count=len(conflicts))
     finally:
         await close_store(target)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from datetime import datetime
 
 from fogactors.errors import StoreRejected
 from fogactors.store import Store
@@ -21,7 +22,9 @@ async def read_nodes(store: Store, heartbeats: Sequence[Heartbeat]) -> list[Node
 
 async def lost_nodes(store: Store) -> list[str]:
     """Return the names of the lost nodes. Raises `StoreError`."""
-    return [node.name for node in await store.nodes.read(await store.heartbeats()) if node.is_lost]
+    heartbeats = await store.heartbeats()
+    nodes = await store.nodes.read(heartbeats)
+    return [node.name for node in nodes if node.is_lost]
 
 
 async def forget_nodes(store: Store, names: Collection[str]) -> list[str]:
@@ -33,10 +36,15 @@ async def forget_nodes(store: Store, names: Collection[str]) -> list[str]:
 
 def shared_names(heartbeats: Sequence[Heartbeat]) -> dict[str, int]:
     """Return each name that several running sites have, with the number of those sites."""
+    site_beats: list[Heartbeat] = []
+    last_start: dict[str, datetime] = {}
+    for beat in heartbeats:
+        if beat.instance and beat.uplink and beat.uplink.started_at:
+            site_beats.append(beat)
+            started_at = beat.uplink.started_at
+            last_start[beat.node] = max(started_at, last_start.get(beat.node, started_at))
     # The heartbeat of a crashed process remains for a while, but it is older than the start of its replacement.
-    beats = [(beat, at) for beat in heartbeats if beat.instance and beat.uplink and (at := beat.uplink.started_at)]
-    newest = {beat.node: started_at for beat, started_at in sorted(beats, key=lambda each: each[1])}
-    counts = Counter(beat.node for beat, _ in beats if beat.at >= newest[beat.node])
+    counts = Counter(beat.node for beat in site_beats if beat.at >= last_start[beat.node])
     return {name: count for name, count in counts.items() if count > 1}
 
 
@@ -48,4 +56,6 @@ def condition_of(node: NodeState) -> str:
         return "up"
     if not node.uplink.is_connected:
         return "offline"
-    return "paused" if node.uplink.error else "up"
+    if node.uplink.error:
+        return "paused"
+    return "up"

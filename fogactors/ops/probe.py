@@ -50,14 +50,19 @@ def plain_address(env: Mapping[str, str]) -> tuple[str, int] | None:
         return None
     host: Any = env.get(f"{_SETTING}HOST")
     port: Any = env.get(f"{_SETTING}PORT")
-    port = int(port) if port is not None and port.isdecimal() else port
+    if port is not None and port.isdecimal():
+        port = int(port)
     if host is None or port is None:
         table = _table()
         if table is None:
             return None
-        host = table.get("host", _HOST) if host is None else host
-        port = table.get("port", 0) if port is None else port
-    return (host, port) if isinstance(host, str) and type(port) is int and 0 < port < 65536 else None
+        if host is None:
+            host = table.get("host", _HOST)
+        if port is None:
+            port = table.get("port", 0)
+    if isinstance(host, str) and type(port) is int and 0 < port < 65536:
+        return host, port
+    return None
 
 
 def _table() -> dict[str, Any] | None:
@@ -69,7 +74,9 @@ def _table() -> dict[str, Any] | None:
         return {}
     except (OSError, ValueError):
         return None
-    return cast("dict[str, Any]", table) if isinstance(table, dict) and {*table} <= {"host", "port"} else None
+    if isinstance(table, dict) and {*table} <= {"host", "port"}:
+        return cast("dict[str, Any]", table)
+    return None
 
 
 def ask(question: str, host: str, port: int, timeout: float = TIMEOUT_S) -> dict[str, Any]:
@@ -84,13 +91,18 @@ def ask(question: str, host: str, port: int, timeout: float = TIMEOUT_S) -> dict
             with connection.makefile("rb") as stream:
                 head, _, body = stream.read().partition(b"\r\n\r\n")
         response = json.loads(body)
-        return {"ok": bool(response["ok"]) and b" 200 " in head.split(b"\r\n", 1)[0], "facts": dict(response["facts"])}
+        status_line = head.partition(b"\r\n")[0]
+        return {"ok": bool(response["ok"]) and b" 200 " in status_line, "facts": dict(response["facts"])}
     except (OSError, ValueError, KeyError, TypeError) as error:
-        what = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-        return {"ok": False, "facts": {"probe": f"no response from {host}:{port}: {what}"}}
+        reason = str(error)
+        if isinstance(error, OSError) and error.strerror:
+            reason = error.strerror
+        return {"ok": False, "facts": {"probe": f"no response from {host}:{port}: {reason}"}}
 
 
 def lines(response: Mapping[str, Any]) -> list[str]:
     """Format a probe response as `ok`, or as one line per problem."""
-    wrong = [f"{name}: {text}" for name, text in response["facts"].items() if text != "ok"]
-    return wrong or ["ok" if response["ok"] else "not ok"]
+    problems = [f"{name}: {text}" for name, text in response["facts"].items() if text != "ok"]
+    if problems:
+        return problems
+    return ["ok"] if response["ok"] else ["not ok"]

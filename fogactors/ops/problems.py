@@ -20,7 +20,7 @@ from fogactors.ops.fleet import Fleet, service_and_tier, size_of
 from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of, shared_names
 from fogactors.ops.queues import QueueState, with_full_workers
-from fogactors.ops.status import UP, StoreStatus, SystemStatus
+from fogactors.ops.status import MIB, UP, StoreStatus, SystemStatus
 from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
 from fogactors.store.clock import SKEW_WARNING_S
 from fogactors.store.damage import ALL_CLASSES
@@ -43,6 +43,8 @@ OVERFLOW_WARNING: Final = timedelta(hours=1)
 """How long a site is reported after it last rejected or dropped a message."""
 NAMED_NODES: Final = 5
 """The maximum number of lost nodes that are listed in a problem's description."""
+MIN_LISTED_BYTES: Final = 1 << 16
+"""The size below which a kind of data is omitted from the description of the store's memory."""
 
 _LIVE_DATA: Final[dict[LiveKind, tuple[str, str]]] = {
     "flows": (
@@ -110,6 +112,7 @@ def problems_with_areas(snapshot: SystemStatus) -> list[tuple[Area, Problem]]:
         _check_consumers: "queues",
         _check_workers: "nodes",
         _check_placements: "queues",
+        _check_task_sizes: "queues",
         _check_threads: "nodes",
         _check_jobs: "nodes",
         _check_queues: "queues",
@@ -125,17 +128,21 @@ def problems_with_areas(snapshot: SystemStatus) -> list[tuple[Area, Problem]]:
 
 def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.broker.error:
-        check = "rabbitmq-diagnostics check_running    (on the broker's machine)"
+        fix = "rabbitmq-diagnostics check_running    (on the broker's machine)"
+        if snapshot.broker.kind == UP:
+            fix = _START_UP
         yield Problem(
             "broker_unavailable",
             snapshot.broker.error,
             "Tasks cannot be submitted. Workers resume when the broker recovers. Confirmed messages are kept.",
-            _START_UP if snapshot.broker.kind == UP else check,
+            fix,
         )
 
     for node in snapshot.broker.nodes:
         for alarm in node.alarms:
-            hint = f"df -h {node.data_dir}" if alarm == "disk" else f"rabbitmq-diagnostics -n {node.name} status"
+            hint = f"rabbitmq-diagnostics -n {node.name} status"
+            if alarm == "disk":
+                hint = f"df -h {node.data_dir}"
             yield Problem(
                 "broker_alarm",
                 f"{node.name} has a {alarm} alarm",
@@ -154,10 +161,16 @@ def _check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
     down = [node.name for node in nodes if not node.running]
     left = len(nodes) - len(down)
     if down:
+        if 2 * left > len(nodes):
+            code = "member_down"
+            impact = "The cluster works, but with less redundancy."
+        else:
+            code = "quorum_lost"
+            impact = "Most queues are unavailable."
         yield Problem(
-            "member_down" if 2 * left > len(nodes) else "quorum_lost",
+            code,
             f"{' and '.join(down)} {_are(len(down))} down; {left} of {len(nodes)} broker nodes {_are(left)} running",
-            "The cluster works, but with less redundancy." if 2 * left > len(nodes) else "Most queues are unavailable.",
+            impact,
             f"rabbitmq-diagnostics -n {down[0]} status    (is its machine up?)",
         )
 
@@ -175,7 +188,8 @@ def _check_store(snapshot: SystemStatus) -> Iterator[Problem]:
     elif any(word in store.write_error for word in ("OOM", "maxmemory", "store is full")):
         yield Problem("store_full", f"the store at {store.address} is full", impact, _more_memory(store))
     elif store.write_error:
-        fix = f"redis-cli INFO {'replication' if 'replicas' in store.write_error else 'persistence'}"
+        section = "replication" if "replicas" in store.write_error else "persistence"
+        fix = f"redis-cli INFO {section}"
         yield Problem("store_unwritable", f"the store rejects writes: {store.write_error}", impact, fix)
 
 
@@ -229,23 +243,35 @@ def _check_store_memory(snapshot: SystemStatus) -> Iterator[Problem]:
             f"These results stay in {RESULTS_PENDING}, and their flows cannot continue until other flows finish.",
             f"cancel flows that are no longer needed (see `fogactors flow list`), or {_more_memory(store)}",
         )
+    yield from _check_shares(store, memory)
+
+
+def _check_shares(store: StoreStatus, memory: StoreMemory) -> Iterator[Problem]:
     for kind, limit in memory.limits.items():
         if kind == "flows" and memory.has_flow_backpressure:
             continue
-        if (size := memory.kinds[kind]) and size >= NEAR * limit:
-            consequence, advice = _LIVE_DATA[kind]
-            is_full = size >= limit
-            yield Problem(
-                "store_share_full" if is_full else "store_share_nearly_full",
-                f"{kind.replace('_', ' ')} have {'reached' if is_full else 'nearly reached'} their share of the store "
-                f"({size_text(size)} used; the share is currently {size_text(limit)})",
-                f"This data is never evicted, and its share shrinks as other data grows. At the limit, {consequence}.",
-                f"{advice}, or {_more_memory(store)}",
-            )
+        size = memory.kinds[kind]
+        if not size or size < NEAR * limit:
+            continue
+        if size >= limit:
+            code = "store_share_full"
+            verb = "reached"
+        else:
+            code = "store_share_nearly_full"
+            verb = "nearly reached"
+        consequence, advice = _LIVE_DATA[kind]
+        yield Problem(
+            code,
+            f"{kind.replace('_', ' ')} have {verb} their share of the store "
+            f"({size_text(size)} used; the share is currently {size_text(limit)})",
+            f"This data is never evicted, and its share shrinks as other data grows. At the limit, {consequence}.",
+            f"{advice}, or {_more_memory(store)}",
+        )
 
 
 def _check_payloads(snapshot: SystemStatus) -> Iterator[Problem]:
-    if (usage := snapshot.store.payloads) is None:
+    usage = snapshot.store.payloads
+    if usage is None:
         return
     fix = f"set [payloads] url to an object store or a shared folder, or {_more_memory(snapshot.store)}"
     if usage.error:
@@ -276,15 +302,19 @@ def _more_memory(store: StoreStatus) -> str:
 
 
 def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
-    if (replication := snapshot.replication) is None:
+    replication = snapshot.replication
+    if replication is None:
         return
     down = [replica.address for replica in replication.replicas if not replica.is_up]
     left = len(replication.replicas) - len(down)
     if down:
+        impact = "The store cannot confirm writes."
+        if left:
+            impact = "The store works, but with less redundancy."
         yield Problem(
             "store_replica_down",
             f"the store's replica at {' and '.join(down)} is down or not synchronized; {left} remaining",
-            "The store works, but with less redundancy." if left else "The store cannot confirm writes.",
+            impact,
             "redis-cli INFO replication    (on its machine; is the machine up?)",
         )
     elif replication.primary and not left:
@@ -299,10 +329,13 @@ def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
     voters = replication.voters
     quorum = replication.quorum
     if silent:
+        impact = "The store may be unable to fail over."
+        if 0 < quorum <= voters:
+            impact = "The store has less redundancy."
         yield Problem(
             "store_sentinel_down",
             f"Redis Sentinel at {' and '.join(silent)} is unavailable",
-            "The store has less redundancy." if 0 < quorum <= voters else "The store may be unable to fail over.",
+            impact,
             "redis-cli -p 26379 ping    (on its machine; is the machine up?)",
         )
     elif voters <= quorum:
@@ -312,7 +345,8 @@ def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
             "If a machine fails, the store may be unable to fail over.",
             "run Redis Sentinel on three machines that can reach each other",
         )
-    if (listed := len(replication.sentinels)) < voters:
+    listed = len(replication.sentinels)
+    if listed < voters:
         yield Problem(
             "store_sentinel_omitted",
             f"the store URL lists only {listed} of {voters} Redis Sentinel instances",
@@ -322,14 +356,22 @@ def _check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _check_damage(snapshot: SystemStatus) -> Iterator[Problem]:
-    if not (damage := snapshot.store.damage):
+    damage = snapshot.store.damage
+    if not damage:
         return
-    first = "".join(f": {each.subject}: {each.detail:.200}" for each in damage.reports[:1])
-    others = f" (and {count_of(len(damage.reports) - 1, 'other report')})" if len(damage.reports) > 1 else ""
+    summary = "data was damaged"
+    if damage.reports:
+        first, *others = damage.reports
+        summary += f": {first.subject}: {first.detail:.200}"
+        if others:
+            summary += f" (and {count_of(len(others), 'other report')})"
+    impact = "All other data is intact, and work continues."
+    if damage.classes:
+        impact = damaged_classes_text(damage.classes)
     yield Problem(
         "data_damaged",
-        f"data was damaged{first}{others}",
-        damaged_classes_text(damage.classes) if damage.classes else "All other data is intact, and work continues.",
+        summary,
+        impact,
         "fogactors damage    (then restore a backup, or run `fogactors damage acknowledge`)",
     )
 
@@ -355,31 +397,42 @@ def _check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _check_nodes(snapshot: SystemStatus) -> Iterator[Problem]:
-    if not (lost := [node for node in snapshot.nodes or () if node.is_lost]):
+    lost = [node for node in snapshot.nodes or () if node.is_lost]
+    if not lost:
         return
     named = lost[:NAMED_NODES]
     others = len(lost[NAMED_NODES:])
     names = ", ".join(
         f"{node.name} (last contact {span((snapshot.at - node.at).total_seconds())} ago)" for node in named
     )
-    arguments = "--all" if others else shlex.join(node.name for node in named)
+    arguments = shlex.join(node.name for node in named)
+    if others:
+        names += f" and {others:,} more"
+        arguments = "--all"
+    impact = "Heartbeats stopped without a graceful shutdown. Check the machine, its network and its processes."
+    if any(node.uplink for node in lost):
+        impact += " A site that is only disconnected keeps its backlog on disk."
     yield Problem(
         "node_lost",
-        f"{count_of(len(lost), 'node')} {_are(len(lost))} lost: {names}{f' and {others:,} more' if others else ''}",
-        "Heartbeats stopped without a graceful shutdown. Check the machine, its network and its processes."
-        + (" A site that is only disconnected keeps its backlog on disk." if any(node.uplink for node in lost) else ""),
+        f"{count_of(len(lost), 'node')} {_are(len(lost))} lost: {names}",
+        impact,
         f"fogactors nodes forget {arguments}    (if the loss is permanent)",
     )
 
 
 def _check_uplinks(snapshot: SystemStatus) -> Iterator[Problem]:
     for node in snapshot.nodes or ():
-        if (uplink := node.uplink) is None or node.is_lost:  # The report of a lost site is out of date.
+        uplink = node.uplink
+        if uplink is None or node.is_lost:  # The report of a lost site is out of date.
             continue
-        if (condition := condition_of(node)) != "up":
+        condition = condition_of(node)
+        if condition != "up":
+            summary = f"the uplink of {node.name} is {condition}"
+            if uplink.error:
+                summary += f": {uplink.error}"
             yield Problem(
                 "uplink_paused" if uplink.is_connected else "uplink_offline",
-                f"the uplink of {node.name} is {condition}{f': {uplink.error}' if uplink.error else ''}",
+                summary,
                 f"The affected messages stay queued (backlog: {backlog_text(uplink)}).",
                 f"if this persists, check the log on {node.name}, and see Troubleshooting in docs/reference/edge.md",
             )
@@ -427,14 +480,19 @@ def _check_site_names(snapshot: SystemStatus) -> Iterator[Problem]:
 
 def _check_sites(snapshot: SystemStatus) -> Iterator[Problem]:
     """Yield the sites' own problems. If several sites have the same problem code, describe only the first site."""
-    found = defaultdict[str, dict[str, list[SiteProblem]]](dict)
+    by_code: defaultdict[str, dict[str, list[SiteProblem]]] = defaultdict(dict)
     for node in snapshot.nodes or ():
-        for problem in () if node.is_lost else snapshot.sites.get(node.name, SiteReport()).problems:
-            found[problem.code].setdefault(node.name, []).append(problem)
-    for code, sites in found.items():
+        if not node.is_lost:
+            for problem in snapshot.sites.get(node.name, SiteReport()).problems:
+                by_code[problem.code].setdefault(node.name, []).append(problem)
+
+    for code, sites in by_code.items():
         name, problems = next(iter(sites.items()))
-        others = f" (and at {count_of(len(sites) - 1, 'other site')})" if len(sites) > 1 else ""
-        fix = shlex.join(["fogactors", "site", "list"] if others else ["fogactors", "site", "show", name])
+        others = ""
+        fix = shlex.join(["fogactors", "site", "show", name])
+        if len(sites) > 1:
+            others = f" (and at {count_of(len(sites) - 1, 'other site')})"
+            fix = "fogactors site list"
         for problem in problems:
             yield Problem(code, f"at the site {name}{others}: {problem.summary}", problem.impact, fix)
 
@@ -452,7 +510,7 @@ def _check_worker_processes(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _check_consumers(snapshot: SystemStatus) -> Iterator[Problem]:
-    if snapshot.queues and (snapshot.queues.lacks_dlq if snapshot.queues.note else _queue(snapshot, DLQ) is None):
+    if _lacks_dlq(snapshot):
         yield Problem(
             "no_topology",
             f"the broker has no queue {DLQ}",
@@ -461,12 +519,12 @@ def _check_consumers(snapshot: SystemStatus) -> Iterator[Problem]:
         )
 
     # Find the queues that have no consumer, and group them by the command that starts the required worker.
-    found: dict[str, list[QueueState]] = {}
+    by_command: dict[str, list[QueueState]] = {}
     for queue in _unserved_queues(snapshot):
         # `_check_placements` reports the queues that have no eligible worker.
         if not _lacks_eligible_worker(queue, snapshot):
-            found.setdefault(_worker_command(queue, snapshot.tiers), []).append(queue)
-    for command, queues in found.items():
+            by_command.setdefault(_worker_command(queue, snapshot.tiers), []).append(queue)
+    for command, queues in by_command.items():
         waiting = sum(queue.ready for queue in queues)
         yield Problem(
             "no_worker",
@@ -478,7 +536,8 @@ def _check_consumers(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
-    if beats := [beat for beat in snapshot.processes or () if beat.unknown]:
+    beats = [beat for beat in snapshot.processes or () if beat.unknown]
+    if beats:
         names = ", ".join(sorted({name for beat in beats for name in beat.unknown}))
         nodes = ", ".join(sorted({beat.node for beat in beats}))
         yield Problem(
@@ -511,14 +570,17 @@ def _check_workers(snapshot: SystemStatus) -> Iterator[Problem]:
 def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
     if snapshot.processes is None:
         return
-    waiting = Counter[tuple[str, Placement]]()
+    waiting: Counter[tuple[str, Placement]] = Counter()
     for queue in _unserved_queues(snapshot):
-        if (placed := placement_of(queue.name, snapshot.tiers)) and _lacks_eligible_worker(queue, snapshot):
+        placed = placement_of(queue.name, snapshot.tiers)
+        if placed and _lacks_eligible_worker(queue, snapshot):
             waiting[placed] += queue.ready
+
     # An enrolled site that has stopped, or has never connected, can be detected only from its queue.
-    names = (queue.name for queue in snapshot.queues.queues) if snapshot.queues else ()
+    names = [queue.name for queue in _all_queues(snapshot)]
     sites = {name.removeprefix(SITE_REPLIES_PREFIX) for name in names if name.startswith(SITE_REPLIES_PREFIX)}
     sites |= {node.name for node in snapshot.nodes or () if node.uplink and condition_of(node) != "up"}
+
     for (service, placement), count in waiting.items():
         if placement.label in sites:  # Starting a worker with this label would run the tasks on the wrong machine.
             yield Problem(
@@ -528,7 +590,9 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
                 f"run `fogactors status` on {placement.label}",
             )
             continue
-        needs = [f"the label {placement.label}"] if placement.label else []
+        needs: list[str] = []
+        if placement.label:
+            needs.append(f"the label {placement.label}")
         if placement.least:
             needs.append(f"at least {_describe(placement.least)}")
         elif not needs or placement.size != snapshot.tiers[0]:  # Every worker serves the smallest tier.
@@ -541,12 +605,15 @@ def _check_placements(snapshot: SystemStatus) -> Iterator[Problem]:
             _placed_worker_command(service, placement),
         )
 
+
+def _check_task_sizes(snapshot: SystemStatus) -> Iterator[Problem]:
     # A task that is too large for its worker keeps cycling through the delay queues, so it can be detected only from
     # the workers' heartbeats.
-    too_large = {name: (beat, Amount(*need)) for beat in snapshot.processes for name, need in beat.too_large.items()}
+    beats = snapshot.processes or ()
+    too_large = {name: (beat, Amount(*need)) for beat in beats for name, need in beat.too_large.items()}
     for name, (beat, need) in too_large.items():
-        peers = (each for each in snapshot.processes if not beat.services or set(each.services) & set(beat.services))
-        if not any(size_of(each).fits(need) for each in peers):
+        peers = (peer for peer in beats if not beat.services or set(peer.services) & set(beat.services))
+        if not any(size_of(peer).fits(need) for peer in peers):
             yield Problem(
                 "no_eligible_worker",
                 f"{name} is waiting for a worker with at least {need}",
@@ -598,23 +665,41 @@ def _check_queues(snapshot: SystemStatus) -> Iterator[Problem]:
                 "Another RabbitMQ policy has replaced the one that makes this queue reject new tasks instead.",
                 "fogactors topology diff",
             )
-        usages = [(queue.ready, queue.max_length, 1, "messages"), (queue.ready_bytes, queue.max_bytes, 2**20, "MiB")]
-        fills = [(used / limit, f"{used // n:,} of {limit // n:,} {unit}") for used, limit, n, unit in usages if limit]
-        share, fill = max(fills, default=(0, ""))
+        share, usage = _fullest_limit(queue)
         if share < NEAR:
             continue
-        is_full = share >= 1
-        if queue.drops_oldest:
-            impact = "Its oldest messages are dropped." if is_full else "Once full, it will drop its oldest messages."
+        if share >= 1:
+            code = "queue_full"
+            state = "full"
+            impact = "It rejects new messages."
+            if queue.drops_oldest:
+                impact = "Its oldest messages are dropped."
         else:
-            impact = "It rejects new messages." if is_full else "Once full, it will reject new messages."
-        option = ", or raise the queue's limits ([tasks] max_queued and max_queued_mb, or [policies] max_length)"
+            code = "queue_nearly_full"
+            state = "nearly full"
+            impact = "Once full, it will reject new messages."
+            if queue.drops_oldest:
+                impact = "Once full, it will drop its oldest messages."
+        advice = "Add more workers"
+        if queue.name.startswith(WORK_PREFIX):
+            advice += ", or raise the queue's limits ([tasks] max_queued and max_queued_mb, or [policies] max_length)"
         yield Problem(
-            "queue_full" if is_full else "queue_nearly_full",
-            f"{queue.name} is {'full' if is_full else 'nearly full'}: {fill}",
-            f"{impact} Add more workers{option if queue.name.startswith(WORK_PREFIX) else ''}.",
+            code,
+            f"{queue.name} is {state}: {usage}",
+            f"{impact} {advice}.",
             _worker_command(queue, snapshot.tiers),
         )
+
+
+def _fullest_limit(queue: QueueState) -> tuple[float, str]:
+    """Return the used fraction of the limit that a queue is closest to, and a description of that usage."""
+    usages: list[tuple[float, str]] = []
+    if queue.max_length:
+        usages.append((queue.ready / queue.max_length, f"{queue.ready:,} of {queue.max_length:,} messages"))
+    if queue.max_bytes:
+        text = f"{queue.ready_bytes // MIB:,} of {queue.max_bytes // MIB:,} MiB"
+        usages.append((queue.ready_bytes / queue.max_bytes, text))
+    return max(usages, default=(0, ""))
 
 
 def _check_consumer_timeout(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -632,7 +717,8 @@ def _check_consumer_timeout(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def _check_actors(snapshot: SystemStatus) -> Iterator[Problem]:
-    if (actors := snapshot.actors) is None:
+    actors = snapshot.actors
+    if actors is None:
         return
     for name in actors.stalled:
         ready = actors.types[name].ready
@@ -661,7 +747,8 @@ def _check_actors(snapshot: SystemStatus) -> Iterator[Problem]:
                 shlex.join(["fogactors", "actor", "show", address]),
             )
     for name, counts in actors.types.items():
-        if blocked := counts.blocked - counts.blocked_outboxes:
+        blocked = counts.blocked - counts.blocked_outboxes
+        if blocked:
             error, command = _first_blocked(actors, name, outbox=False)
             yield Problem(
                 "actors_blocked",
@@ -693,9 +780,10 @@ def _check_schedules(snapshot: SystemStatus) -> Iterator[Problem]:
     for schedule_id, error in (snapshot.schedule_errors or {}).items():
         by_error.setdefault(error, []).append(schedule_id)
     for error, ids in by_error.items():
+        others = " (and others)" if len(ids) > 1 else ""
         yield Problem(
             "schedule_failing",
-            f"schedule {ids[0]}{' (and others)' if ids[1:] else ''}: {error}",
+            f"schedule {ids[0]}{others}: {error}",
             "Its runs will be late or will fail. During a deploy, this can resolve itself when the old workers stop.",
             "fogactors schedule list",
         )
@@ -704,28 +792,25 @@ def _check_schedules(snapshot: SystemStatus) -> Iterator[Problem]:
 def _check_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
     queue = _queue(snapshot, RESULTS_PENDING)
     if queue and queue.ready:
-        is_reaped = queue.consumers > 0
+        if queue.consumers:
+            advice = "dlq-reaper will copy them when the store accepts them."
+            fix = "fogactors nodes"
+        else:
+            advice = "Start dlq-reaper to copy them."
+            fix = "fogactors run dlq-reaper"
         yield Problem(
             "results_pending",
             f"{count_of(queue.ready, 'result')} {_are(queue.ready)} waiting in {RESULTS_PENDING}",
-            "The store did not accept these results, so clients cannot read them yet. "
-            + (
-                "dlq-reaper will copy them when the store accepts them."
-                if is_reaped
-                else "Start dlq-reaper to copy them."
-            ),
-            "fogactors nodes" if is_reaped else "fogactors run dlq-reaper",
+            f"The store did not accept these results, so clients cannot read them yet. {advice}",
+            fix,
         )
 
     queue = _queue(snapshot, DLQ)
     if queue and not queue.consumers:
-        wait = f" {count_of(queue.ready, 'dead letter')} {_are(queue.ready)} waiting." if queue.ready else ""
-        yield Problem(
-            "no_reaper",
-            "dlq-reaper is not running",
-            f"New dead letters are neither listed nor retried.{wait}",
-            "fogactors run dlq-reaper",
-        )
+        impact = "New dead letters are neither listed nor retried."
+        if queue.ready:
+            impact += f" {count_of(queue.ready, 'dead letter')} {_are(queue.ready)} waiting."
+        yield Problem("no_reaper", "dlq-reaper is not running", impact, "fogactors run dlq-reaper")
 
 
 def _check_dead_letters(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -746,9 +831,10 @@ def _check_clocks(snapshot: SystemStatus) -> Iterator[Problem]:
         beat.node: beat.clock_skew_s for beat in snapshot.processes or () if abs(beat.clock_skew_s) >= SKEW_WARNING_S
     }
     for node, skew_s in skews.items():
+        direction = "ahead of" if skew_s > 0 else "behind"
         yield Problem(
             "clock_skew",
-            f"the clock of {node} is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the store's",
+            f"the clock of {node} is {abs(skew_s):.0f} s {direction} the store's",
             "Tasks are not affected, but the node's log timestamps and TLS certificate checks are.",
             "timedatectl set-ntp true    (on that machine)",
         )
@@ -757,18 +843,29 @@ def _check_clocks(snapshot: SystemStatus) -> Iterator[Problem]:
 # -- Queues and their workers
 
 
+def _all_queues(snapshot: SystemStatus) -> tuple[QueueState, ...]:
+    return snapshot.queues.queues if snapshot.queues else ()
+
+
 def _queue(snapshot: SystemStatus, name: str) -> QueueState | None:
-    return next((queue for queue in snapshot.queues.queues if queue.name == name), None) if snapshot.queues else None
+    return next((queue for queue in _all_queues(snapshot) if queue.name == name), None)
+
+
+def _lacks_dlq(snapshot: SystemStatus) -> bool:
+    if snapshot.queues is None:
+        return False
+    if snapshot.queues.note:  # The list of queues may be incomplete.
+        return snapshot.queues.lacks_dlq
+    return _queue(snapshot, DLQ) is None
 
 
 def _application_queues(snapshot: SystemStatus) -> list[QueueState]:
     """Return the queues that need a consumer, excluding the reaper's queues and per-process control queues."""
-    queues = snapshot.queues.queues if snapshot.queues else ()
     others = (DLQ, RESULTS_PENDING)
     private = (control_queue(""), SITE_REPLIES_PREFIX)
     return [
         queue
-        for queue in queues
+        for queue in _all_queues(snapshot)
         if not queue.is_feed and queue.name not in others and not queue.name.startswith(private)
     ]
 
@@ -781,7 +878,8 @@ def _unserved_queues(snapshot: SystemStatus) -> list[QueueState]:
 
 def _lacks_eligible_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
     """Return whether the heartbeats show that no worker has the size or label that a queue requires."""
-    if snapshot.processes is None or (placed := placement_of(queue.name, snapshot.tiers)) is None:
+    placed = placement_of(queue.name, snapshot.tiers)
+    if snapshot.processes is None or placed is None:
         return False
     return not Fleet(snapshot.tiers, snapshot.processes).eligible(*placed)
 
@@ -789,7 +887,8 @@ def _lacks_eligible_worker(queue: QueueState, snapshot: SystemStatus) -> bool:
 def _why_ineligible(workers: list[Heartbeat], label: str) -> str:
     """Explain why none of a service's workers can run the queued tasks. `label` is empty if the tasks have no label."""
     labeled = [beat for beat in workers if not label or label in (beat.node, *beat.labels)]
-    if sized := [beat for beat in labeled if beat.cpu]:
+    sized = [beat for beat in labeled if beat.cpu]
+    if sized:
         largest = max(sized, key=lambda beat: (beat.cpu, beat.memory_mb))
         which = f"worker with the label {label}" if label else "worker"
         return f"No running {which} is large enough; {largest.node} has {size_of(largest)}."
@@ -797,7 +896,9 @@ def _why_ineligible(workers: list[Heartbeat], label: str) -> str:
         return "No running worker qualifies."
     names = {name.lower(): name for beat in workers for name in (beat.node, *beat.labels)}
     similar = get_close_matches(label.lower(), names, n=1)
-    return "No running worker has this label" + (f"; the closest match is {names[similar[0]]}." if similar else ".")
+    if similar:
+        return f"No running worker has this label; the closest match is {names[similar[0]]}."
+    return "No running worker has this label."
 
 
 def _describe(least: Amount) -> str:
@@ -806,8 +907,10 @@ def _describe(least: Amount) -> str:
 
 
 def _placed_worker_command(service: str, placement: Placement) -> str:
-    label = f" --label {placement.label}" if placement.label else ""
-    return f"{_service_command(service)}{label}    (on a suitable machine)"
+    command = _service_command(service)
+    if placement.label:
+        command += f" --label {placement.label}"
+    return f"{command}    (on a suitable machine)"
 
 
 def _service_command(service: str) -> str:
@@ -827,8 +930,10 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
     service, tier = target
     if not service:
         return f"fogactors run tier-executor --tier {tier} --import MODULE"
-    option = () if tier == tiers[0] else ("--tier", tier)
-    return shlex.join(["fogactors", "worker", f"MODULE:{service}", *option])  # Queue names are untrusted.
+    words = ["fogactors", "worker", f"MODULE:{service}"]
+    if tier != tiers[0]:
+        words += ["--tier", tier]
+    return shlex.join(words)  # Queue names are untrusted.
 
 
 # -- Formatting
@@ -836,7 +941,7 @@ def _worker_command(queue: QueueState, tiers: tuple[str, ...]) -> str:
 
 def size_text(size: int) -> str:
     """Format a number of bytes in MiB."""
-    return f"{size / (1 << 20):,.1f} MiB"
+    return f"{size / MIB:,.1f} MiB"
 
 
 def backlog_text(uplink: UplinkReport) -> str:
@@ -848,27 +953,37 @@ def backlog_text(uplink: UplinkReport) -> str:
 
 def offloaded_text(uplink: UplinkReport | None) -> str:
     """Format the percentage of offloaded tasks, such as `35% of 1,200`. Return "" if no task was eligible."""
-    if uplink is None or not (total := uplink.offloaded + uplink.kept):
+    if uplink is None:
+        return ""
+    total = uplink.offloaded + uplink.kept
+    if not total:
         return ""
     return f"{uplink.offloaded / total:.0%} of {total:,}"
 
 
 def memory_text(memory: StoreMemory) -> str:
     """List the kinds of data in the store, largest first."""
-    kinds = sorted(((size, kind) for kind, size in memory.kinds.items() if size >= 1 << 16), reverse=True)
+    kinds = sorted(((size, kind) for kind, size in memory.kinds.items() if size >= MIN_LISTED_BYTES), reverse=True)
     parts = [f"{kind.replace('_', ' ')} {size_text(size)}" for size, kind in kinds]
     other = memory.used - sum(memory.kinds.values())
-    if parts and other >= 1 << 16:
+    if parts and other >= MIN_LISTED_BYTES:
         parts.append(f"other {size_text(other)}")
-    text = f"{size_text(memory.used)} of {size_text(memory.limit)}{': ' if parts else ''}{', '.join(parts)}"
+
+    text = f"{size_text(memory.used)} of {size_text(memory.limit)}"
+    if parts:
+        text += f": {', '.join(parts)}"
     if other < -memory.used / 4:  # This is more than the error of the estimates.
         text += " (partly on disk)"
-    return text if memory.retention_s is None else f"{text}; some results are kept for only {memory.retention_s:.0f} s"
+    if memory.retention_s is not None:
+        text += f"; some results are kept for only {memory.retention_s:.0f} s"
+    return text
 
 
-def count_of(number: int, what: str) -> str:
+def count_of(number: int, noun: str) -> str:
     """Format a count with a singular or plural noun, such as `1 task` or `1,200 tasks`."""
-    return f"{number:,} {what}{'' if number == 1 else 's'}"
+    if number == 1:
+        return f"{number:,} {noun}"
+    return f"{number:,} {noun}s"
 
 
 def _are(number: int) -> str:

@@ -126,7 +126,9 @@ class QueueState(Struct, frozen=True, kw_only=True):
         """The estimated time in seconds to process the backlog, or `None` if the rate is zero or unknown."""
         if not self.ready:
             return 0.0
-        return self.ready / self.out_per_s if self.out_per_s else None
+        if not self.out_per_s:
+            return None
+        return self.ready / self.out_per_s
 
 
 _OWN: Final = control_queue("")
@@ -164,35 +166,45 @@ async def read_queues(clients: Clients, names: Sequence[str] = ()) -> Queues:
         AccessRefused: The broker rejected the login.
     """
     settings = clients.settings
-    paused = frozenset[str]()
-    beats = list[Heartbeat]()
-    tiers = tuple(tier.name for tier in settings.tiers)
     try:
-        found = await (_read_embedded(settings.bus.url) if settings.uses_up else _read_rabbitmq(settings))
+        if settings.uses_up:
+            report = await _read_embedded(settings.bus.url)
+        else:
+            report = await _read_rabbitmq(settings)
     except (BusUnavailable, AccessRefused, NoSuchService) as error:
-        found = replace(await _by_declares(clients, names), note=f"the other columns are unknown: {error}")
-    system = {queue.name for queue in fog_topology(tiers).queues}
+        report = await _by_declares(clients, names)
+        report = replace(report, note=f"the other columns are unknown: {error}")
+
+    paused: frozenset[str] = frozenset()
+    beats: list[Heartbeat] = []
     with anyio.move_on_after(STORE_S), suppress(StoreError):
         store = await clients.open_store(allow_unsafe=True)
         paused = await store.members(PAUSED_QUEUES)
         beats = await store.heartbeats(prune=False)
-        found = replace(found, limits=() if names else await read_backlogs(store))
-    queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in found.queues), system)
+        if not names:
+            limits = await read_backlogs(store)
+            report = replace(report, limits=limits)
+
+    tiers = tuple(tier.name for tier in settings.tiers)
+    system = {queue.name for queue in fog_topology(tiers).queues}
+    queues, delayed = merged((replace(queue, is_paused=queue.name in paused) for queue in report.queues), system)
     queues = with_full_workers(queues, Fleet(tiers, tuple(beats)))
     if names:
         queues = tuple(queue for queue in queues if any(fnmatchcase(queue.name, name) for name in names))
         delayed = 0
-    return replace(found, queues=queues, delayed=delayed)
+    return replace(report, queues=queues, delayed=delayed)
 
 
-def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueState, ...], int]:
+def merged(states: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueState, ...], int]:
     """Merge each dedicated delay queue into the state of its destination queue.
 
     Returns:
         The merged queues, and the total number of messages in the shared delay queues.
     """
-    by_name = {queue.name: queue for queue in found}
-    waiting = {name: it.ready + it.delayed for name, it in by_name.items() if delayed_s(name) or is_delay_queue(name)}
+    by_name = {queue.name: queue for queue in states}
+    waiting = {
+        name: queue.ready + queue.delayed for name, queue in by_name.items() if delayed_s(name) or is_delay_queue(name)
+    }
     delayed = sum(count for name, count in waiting.items() if delayed_s(name))
     queues = [
         replace(
@@ -210,28 +222,27 @@ def merged(found: Iterable[QueueState], system: set[str]) -> tuple[tuple[QueueSt
 def with_full_workers(queues: Sequence[QueueState], fleet: Fleet) -> tuple[QueueState, ...]:
     """Return all the queues, setting `has_full_workers` on those whose workers are at capacity."""
     consumed = [queue.name for queue in queues if queue.consumers]
-    return tuple(
+    updated = list(queues)
+    for index, queue in enumerate(queues):
         # If a queue has unacknowledged messages, its worker is alive. This check also works for a `TaskQueue`, which
         # has no heartbeat.
-        replace(queue, has_full_workers=True)
-        if queue.is_unserved and ((queue.has_tasks and queue.held) or fleet.has_full_worker(queue.name, consumed))
-        else queue
-        for queue in queues
-    )
+        has_held_tasks = queue.has_tasks and queue.held
+        if queue.is_unserved and (has_held_tasks or fleet.has_full_worker(queue.name, consumed)):
+            updated[index] = replace(queue, has_full_workers=True)
+    return tuple(updated)
 
 
-async def with_current_reaper(found: Queues, bus: Bus) -> Queues:
+async def with_current_reaper(report: Queues, bus: Bus) -> Queues:
     """Query the broker directly when the dead letter queue appears to have no consumer. Raises `BusError`.
 
     The management API's statistics are several seconds old, so they omit a reaper that has just started.
     """
-    queues = [
-        replace(queue, consumers=(await bus.inspect(DLQ)).consumers)
-        if queue.name == DLQ and not queue.consumers
-        else queue
-        for queue in found.queues
-    ]
-    return replace(found, queues=tuple(queues))
+    queues = list(report.queues)
+    for index, queue in enumerate(report.queues):
+        if queue.name == DLQ and not queue.consumers:
+            info = await bus.inspect(DLQ)
+            queues[index] = replace(queue, consumers=info.consumers)
+    return replace(report, queues=tuple(queues))
 
 
 def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
@@ -241,13 +252,13 @@ def unfolded(queues: Sequence[QueueState]) -> list[QueueState]:
 
     A feed queue (see `QueueState.is_feed`) without consumers counts as idle, regardless of its length.
     """
-    names = [each.name for each in queues]
+    names = [queue.name for queue in queues]
 
     def is_folded(queue: QueueState) -> bool:
         is_idle = (queue.is_idle or queue.is_feed or queue.name.startswith(_OWN)) and not queue.is_paused
         return is_idle and (queue.is_system or any(queue.name.startswith(f"{name}.") for name in names))
 
-    return [each for each in queues if not is_folded(each)]
+    return [queue for queue in queues if not is_folded(queue)]
 
 
 def _with_consumers(queues: Iterable[QueueState], consumers: Iterable[tuple[str, str]]) -> list[QueueState]:
@@ -255,7 +266,11 @@ def _with_consumers(queues: Iterable[QueueState], consumers: Iterable[tuple[str,
     for queue, name in consumers:
         # Each fogactors client has one connection for publishing and one for consuming. List both under one name.
         names.setdefault(queue, set()).add(name.removesuffix(" (consume)"))
-    return [replace(it, consumed_by=tuple(sorted(names.get(it.name, ())))) if it.consumers else it for it in queues]
+    updated = list(queues)
+    for index, state in enumerate(updated):
+        if state.consumers:
+            updated[index] = replace(state, consumed_by=tuple(sorted(names.get(state.name, ()))))
+    return updated
 
 
 async def set_paused(store: Store, commands: CommandClient, queues: Iterable[str], *, paused: bool) -> None:
@@ -266,7 +281,10 @@ async def set_paused(store: Store, commands: CommandClient, queues: Iterable[str
         BusError: The change was stored, but running executors were not notified. Repeat the call.
     """
     for queue in queues:
-        await (store.join if paused else store.leave)(PAUSED_QUEUES, queue)
+        if paused:
+            await store.join(PAUSED_QUEUES, queue)
+        else:
+            await store.leave(PAUSED_QUEUES, queue)
     await commands.ask("refresh", wait_s=0)
 
 
@@ -278,8 +296,9 @@ async def _read_rabbitmq(settings: Settings) -> Queues:
         rows = await management.queues()
         if rows and not any("messages_ready" in row for row in rows):
             raise BusUnavailable(f"{management} returned no queue statistics")
-        queues = _with_consumers(map(state_of_row, rows), await management.consumers())
-        waiting = [it for it in queues if it.ready and not (it.is_feed or delayed_s(it.name))]
+        consumers = await management.consumers()
+        queues = _with_consumers(map(state_of_row, rows), consumers)
+        waiting = [queue for queue in queues if queue.ready and not (queue.is_feed or delayed_s(queue.name))]
         longest = sorted(waiting, key=lambda queue: -queue.ready)[:AGED]
         ages = {queue.name: await _estimate_oldest(management, queue.name) for queue in longest}
         return Queues(queues=tuple(replace(queue, oldest_s=ages.get(queue.name)) for queue in queues))
@@ -289,7 +308,8 @@ async def _estimate_oldest(management: Management, queue: str) -> float | None:
     oldest_s = 0.0
     with suppress(AccessRefused):  # The queue was deleted in the meantime.
         for age_s, every_s in SAMPLES:
-            oldest_s = max(oldest_s, oldest_s_of(await management.samples(queue, age_s, every_s)))
+            samples = await management.samples(queue, age_s, every_s)
+            oldest_s = max(oldest_s, oldest_s_of(samples))
             if oldest_s < age_s - 2 * every_s:
                 break
     return oldest_s or None
@@ -304,16 +324,18 @@ def oldest_s_of(row: Mapping[str, Any]) -> float:
     """
     lengths: list[dict[str, int]] = row.get("messages_ready_details", {}).get("samples", [])
     counts: list[dict[str, int]] = row.get("message_stats", {}).get("deliver_get_details", {}).get("samples", [])
-    since = {each["timestamp"]: counts[0]["sample"] - each["sample"] for each in counts}
-    waited = list(takewhile(lambda each: each["sample"] > since.get(each["timestamp"], 0), lengths))
-    return (waited[0]["timestamp"] - waited[-1]["timestamp"]) / 1000 if waited else 0.0
+    delivered_since = {count["timestamp"]: counts[0]["sample"] - count["sample"] for count in counts}
+    waited = list(takewhile(lambda length: length["sample"] > delivered_since.get(length["timestamp"], 0), lengths))
+    if not waited:
+        return 0.0
+    return (waited[0]["timestamp"] - waited[-1]["timestamp"]) / 1000
 
 
 def state_of_row(row: Mapping[str, Any]) -> QueueState:
     """Return the state of a queue from its row in the management API."""
     policy: dict[str, Any] = row.get("effective_policy_definition") or {}  # The API returns [] if there is no policy.
     arguments: dict[str, Any] = row.get("arguments") or {}
-    lengths = [each for each in (policy.get("max-length"), arguments.get("x-max-length")) if each is not None]
+    lengths = [limit for limit in (policy.get("max-length"), arguments.get("x-max-length")) if limit is not None]
     overflow = policy.get("overflow") or arguments.get("x-overflow")
     return QueueState(
         name=row["name"],
@@ -340,26 +362,28 @@ async def _by_declares(clients: Clients, names: Sequence[str]) -> Queues:
 
     This requires the queue names, so it covers only configured queues and those of services with a running worker.
     """
-    known = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
+    candidates = [queue.name for queue in topology_of(clients.settings).queues if queue.type == "quorum"]
     with suppress(StoreError):
         store = await clients.open_store(allow_unsafe=True)
         beats = await store.heartbeats()
         services = [beat.role.removeprefix(WORKER) for beat in beats if beat.role.startswith(WORKER)]
-        known += [work_queue(service, priority) for service in services for priority in PRIORITIES]
+        candidates += [work_queue(service, priority) for service in services for priority in PRIORITIES]
         for service in sorted({service for beat in beats for service in beat.services}):
             for placement in sorted(await store.members(placements_key(service))):
-                known += routes_of(clients.settings, service).queues_of(placement)
-    known += [due_queue(name) for name in known if not is_delay_queue(name)]
-    found: list[QueueState] = []
+                candidates += routes_of(clients.settings, service).queues_of(placement)
+    candidates += [due_queue(name) for name in candidates if not is_delay_queue(name)]
+
+    states: list[QueueState] = []
     bus = await clients.open_bus()
     lacks_dlq = False
-    for name in dict.fromkeys((*known, *names)):
+    for name in dict.fromkeys((*candidates, *names)):
         try:
             info = await bus.inspect(name)
-            found.append(QueueState(name=name, ready=info.ready, consumers=info.consumers))
+            states.append(QueueState(name=name, ready=info.ready, consumers=info.consumers))
         except (QueueMissing, AccessRefused) as error:  # A restricted user cannot see all queues.
-            lacks_dlq |= name == DLQ and isinstance(error, QueueMissing)
-    return Queues(queues=tuple(found), lacks_dlq=lacks_dlq)
+            if name == DLQ and isinstance(error, QueueMissing):
+                lacks_dlq = True
+    return Queues(queues=tuple(states), lacks_dlq=lacks_dlq)
 
 
 # -- `fogactors up`
@@ -383,9 +407,12 @@ async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerat
         # Exclude the internal RPC queues, so that this request is not counted.
         depths = {name: depth for name, depth in broker.depths().items() if not name.startswith(_CALLS)}
         queues = [_measured(before.get(name), after, passed_s) for name, after in depths.items()]
-        queues = [it if it.is_feed else replace(it, oldest_s=_waited_s(broker.head(it.name))) for it in queues]
+        for index, queue in enumerate(queues):
+            if not queue.is_feed:
+                queues[index] = replace(queue, oldest_s=_waited_s(broker.head(queue.name)))
         queues = _with_consumers(queues, broker.consumers())
-        return Queues(queues=tuple(queues), journal_error=broker.journal.last_error if broker.journal else "")
+        journal_error = broker.journal.last_error if broker.journal else ""
+        return Queues(queues=tuple(queues), journal_error=journal_error)
 
     async with RPCServer(session, QUEUES, concurrency=100) as server:
         server.register_handler(measure)
@@ -394,16 +421,19 @@ async def serving_queues(session: Session, broker: MemoryBroker) -> AsyncGenerat
 
 
 def _measured(before: QueueDepth | None, after: QueueDepth, passed_s: float) -> QueueState:
-    came = after.taken - (before.taken if before else 0)
-    left = came - _length(after) + (_length(before) if before else 0)
+    arrived = after.taken
+    growth = _length(after)
+    if before is not None:
+        arrived -= before.taken
+        growth -= _length(before)
     return QueueState(
         name=after.name,
         ready=after.ready,
         held=after.unsettled,
         delayed=after.stalled,
         consumers=after.consumers,
-        in_per_s=came / passed_s,
-        out_per_s=max(0, left) / passed_s,
+        in_per_s=arrived / passed_s,
+        out_per_s=max(0, arrived - growth) / passed_s,
         max_length=after.max_length,
         ready_bytes=after.ready_bytes,
         max_bytes=after.max_bytes,
@@ -421,9 +451,12 @@ class _Times(Struct):
 
 def _waited_s(message: Message | None) -> float | None:
     """Return the seconds since a message was created or became due, or `None` if it has no timestamp."""
+    if message is None:
+        return None
     with suppress(*BAD_VALUE):
-        times = msgspec.json.decode(message.body if message else b"{}", type=_Times)
-        if since := times.not_before or times.created or times.timestamp:
+        times = msgspec.json.decode(message.body, type=_Times)
+        since = times.not_before or times.created or times.timestamp
+        if since:
             return max(0.0, (utc_now() - since).total_seconds())
     return None
 

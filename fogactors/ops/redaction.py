@@ -17,6 +17,9 @@ from fogactors.wire.binary import join_json, split_json
 from fogactors.wire.calls import BAD_VALUE
 
 HIDDEN: Final = b'"(hidden)"'
+_HIDDEN_TEXT: Final = "(hidden)"
+_MAX_CACHED_KEYS: Final = 4096
+_MAX_CACHED_KEY_LENGTH: Final = 100
 _STRING: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)(\s*:)?')
 """A pattern that matches a complete or truncated JSON string. A string followed by a colon is an object key."""
 
@@ -25,12 +28,25 @@ class Redactor:
     """A filter that hides values by pattern: `KEY` or `TASK:KEY`, with `*` as a wildcard. Keys match at any depth."""
 
     def __init__(self, patterns: Iterable[str]) -> None:
-        self._patterns = [(task or "*", key.lower()) for task, _, key in (each.rpartition(":") for each in patterns)]
-        self._hides_short = lru_cache(4096)(self._matches)
+        self._patterns: list[tuple[str, str]] = []
+        for pattern in patterns:
+            task, _, key = pattern.rpartition(":")
+            self._patterns.append((task or "*", key.lower()))
+        self._cached_matches = lru_cache(_MAX_CACHED_KEYS)(self._matches)
 
     def hides(self, task: str, key: str) -> bool:
         """Return whether a key's value is hidden. If `task` is empty, the `TASK:` part of each pattern is ignored."""
-        return (self._hides_short if len(key) < 100 else self._matches)(task, key)
+        if len(key) < _MAX_CACHED_KEY_LENGTH:
+            return self._cached_matches(task, key)
+        return self._matches(task, key)
+
+    def _first_hidden_key(self, task: str, raw: bytes) -> re.Match[bytes] | None:
+        """Return the first key in JSON, which may be truncated, whose value is hidden."""
+        for match in _STRING.finditer(raw):
+            string, colon = match.groups()
+            if colon and self.hides(task, string[1:-1].decode(errors="replace")):
+                return match
+        return None
 
     def _matches(self, task: str, key: str) -> bool:
         keys = (pattern for name, pattern in self._patterns if not task or fnmatchcase(task, name))
@@ -43,8 +59,8 @@ class Redactor:
         # Other clients may write escapes such as `\u00fc`. Normalize them so that a search for `ü` matches.
         if b"\\" in raw:
             raw = _STRING.sub(_respelled, raw)
-        keys = (found for found in _STRING.finditer(raw) if found[2])
-        if first := next((key for key in keys if self.hides(task, key[1][1:-1].decode(errors="replace"))), None):
+        first = self._first_hidden_key(task, raw)
+        if first is not None:
             try:
                 raw = self._masked(task, raw)
             except BAD_VALUE:
@@ -56,23 +72,27 @@ class Redactor:
 
     def scrubbed(self, task: str, args: bytes, output: str) -> str:
         """Remove the values of a task's hidden arguments from its output. If they are unknown, hide all of it."""
-        keys = (found[1][1:-1].decode(errors="replace") for found in _STRING.finditer(args) if found[2])
-        if not output or not (self.hides(task, "") or any(self.hides(task, key) for key in keys)):
+        if not output:
             return output
-        with suppress(*BAD_VALUE):
-            if not self.hides(task, ""):
-                for secret in sorted(self._secrets(task, msgspec.json.decode(args)), key=len, reverse=True):
-                    output = output.replace(secret, HIDDEN.decode()[1:-1])
-                return output
-        return f"{HIDDEN.decode()[1:-1]}\n"
+        if self.hides(task, ""):
+            return f"{_HIDDEN_TEXT}\n"
+        if self._first_hidden_key(task, args) is None:
+            return output
+        try:
+            secrets = sorted(self._secrets(task, msgspec.json.decode(args)), key=len, reverse=True)
+        except BAD_VALUE:
+            return f"{_HIDDEN_TEXT}\n"
+        for secret in secrets:
+            output = output.replace(secret, _HIDDEN_TEXT)
+        return output
 
     def _secrets(self, task: str, value: Any, is_hidden: bool = False) -> Iterator[str]:
-        if isinstance(value, dict | list):
-            parts: Any = (
-                cast("Any", value).items() if isinstance(value, dict) else (("", each) for each in cast("Any", value))
-            )
-            for key, part in parts:
+        if isinstance(value, dict):
+            for key, part in cast("Any", value).items():
                 yield from self._secrets(task, part, is_hidden or self.hides(task, key))
+        elif isinstance(value, list):
+            for part in cast("Any", value):
+                yield from self._secrets(task, part, is_hidden)
         elif is_hidden and isinstance(value, str | int) and not isinstance(value, bool) and value != "":
             yield from (str(value), repr(value).strip("'\""))
 
@@ -81,8 +101,10 @@ class Redactor:
             raise RecursionError
         parts = split_json(raw)
         for key, part in parts.items():
-            is_hidden = isinstance(key, str) and self.hides(task, key)
-            parts[key] = HIDDEN if is_hidden else self._masked(task, part, depth + 1)
+            if isinstance(key, str) and self.hides(task, key):
+                parts[key] = HIDDEN
+            else:
+                parts[key] = self._masked(task, part, depth + 1)
         return join_json(parts, raw)
 
     def restored(self, task: str, edited: bytes, old: bytes) -> bytes:
@@ -92,7 +114,7 @@ class Redactor:
         parts = split_json(edited)
         before = split_json(old)
         if 0 in parts:  # List items can be identified only by their position.
-            changed = sum(self.shown(task, parts[at]) != self.shown(task, before.get(at, b"")) for at in parts)
+            changed = sum(self.shown(task, parts[index]) != self.shown(task, before.get(index, b"")) for index in parts)
             if changed > 1 or len(parts) != len(before):
                 raise ValueError(
                     "in a list that contains hidden values, you can change only one item per edit, "
@@ -101,7 +123,7 @@ class Redactor:
         for key, part in parts.items():
             if part != HIDDEN:
                 parts[key] = self.restored(task, part, before.get(key, b"null"))
-            elif key in before and (isinstance(key, str) and self.hides(task, key)):
+            elif key in before and isinstance(key, str) and self.hides(task, key):
                 parts[key] = before[key]
             else:
                 raise ValueError(

@@ -57,18 +57,21 @@ async def send_reports(settings: Settings, uplink: Uplink, version: str) -> None
     check_at = -math.inf
     async with connect(settings, "report") as clients:
         while True:
+            now = loop_time()
             if not uplink.is_connected:  # A center that restarts may lose the report.
                 sent = None
                 check_at = -math.inf
-            elif (now := loop_time()) >= check_at:
+            elif now >= check_at:
                 check_at = now + uplink.settings.heartbeat.interval_s
                 with suppress(FogError):  # `UplinkMonitor` reports an unavailable center.
                     snapshot = await read_status(settings, snapshot, clients.bus, clients.store)
-                    content = _problems(snapshot), snapshot.letters and snapshot.letters.errors
-                    is_urgent = content[0] and not uplink.settings.timings.is_metered
-                    if content != sent or now >= sent_at + (REPEAT_S if is_urgent else REFRESH_S):
+                    problems = _problems(snapshot)
+                    content = (problems, snapshot.letters.errors if snapshot.letters else None)
+                    is_urgent = bool(problems) and not uplink.settings.timings.is_metered
+                    interval_s = REPEAT_S if is_urgent else REFRESH_S
+                    if content != sent or now >= sent_at + interval_s:
                         failures = await _failures(snapshot, clients.bus, uplink)
-                        report = SiteReport(version=version[:MAX_TEXT], problems=content[0], failures=failures)
+                        report = SiteReport(version=version[:MAX_TEXT], problems=problems, failures=failures)
                         await uplink.request(HealthRequest(encode(report)))
                         sent = content
                         sent_at = now
@@ -76,18 +79,24 @@ async def send_reports(settings: Settings, uplink: Uplink, version: str) -> None
 
 
 def _problems(snapshot: SystemStatus) -> tuple[SiteProblem, ...]:
-    problems = [each for each in problems_of(snapshot) if not each.code.startswith(IN_HEARTBEATS)]
-    return tuple(SiteProblem(it.code, it.summary[:MAX_TEXT], it.impact[:MAX_TEXT]) for it in problems[:MAX_PROBLEMS])
+    problems = [problem for problem in problems_of(snapshot) if not problem.code.startswith(IN_HEARTBEATS)]
+    return tuple(
+        SiteProblem(problem.code, problem.summary[:MAX_TEXT], problem.impact[:MAX_TEXT])
+        for problem in problems[:MAX_PROBLEMS]
+    )
 
 
 async def _failures(snapshot: SystemStatus, bus: Bus, uplink: Uplink) -> tuple[SiteFailure, ...]:
-    failures = list[SiteFailure]()
+    if snapshot.letters is None:
+        return ()
+    failures: list[SiteFailure] = []
     async with aclosing(StreamReader(bus)) as reader:
-        for entry in snapshot.letters.errors if snapshot.letters else ():
+        for entry in snapshot.letters.errors:
             traceback = ""
             with suppress(FogError):  # The stream may have dropped the dead letter.
-                error = (await reader.read(entry)).error
-                traceback = ((error and error.traceback) or "")[-MAX_TRACEBACK:]
+                dead_letter = await reader.read(entry)
+                if dead_letter.error and dead_letter.error.traceback:
+                    traceback = dead_letter.error.traceback[-MAX_TRACEBACK:]
             at = uplink.clock.now() - (snapshot.at - entry.last)
             name = entry.name or entry.queue or ""
             error = (entry.error or entry.reason)[:MAX_TEXT]

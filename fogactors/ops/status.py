@@ -185,9 +185,10 @@ async def read_status(
         store=StoreStatus(address=_address(settings.store.url), kind=kind),
         consumer_timeout_s=settings.bus.consumer_timeout_s,
     )
+    previous_letters = before.letters if before else None
     async with connect(settings, "status", bus, store) as clients, anyio.create_task_group() as readers:
         readers.start_soon(_read_broker, clients, status)
-        readers.start_soon(_read_store, clients, status, before and before.letters)
+        readers.start_soon(_read_store, clients, status, previous_letters)
         status.replication = await clients.store.transport.replication()
     return status
 
@@ -223,7 +224,7 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
 
 def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
     """Convert a node's row in the management API to a `BrokerNode`."""
-    alarms = [what for what, key in (("memory", "mem_alarm"), ("disk", "disk_free_alarm")) if row.get(key)]
+    alarms = [alarm for alarm, key in (("memory", "mem_alarm"), ("disk", "disk_free_alarm")) if row.get(key)]
     return BrokerNode(
         name=row["name"], running=row.get("running", False), alarms=tuple(alarms), data_dir=row.get("db_dir", "")
     )
@@ -232,13 +233,14 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 # -- Store
 
 
-async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterSummary | None) -> None:
+async def _read_store(clients: Clients, status: SystemStatus, previous: DeadLetterSummary | None) -> None:
     """Query the store, and set the fields of `status` that are derived from it."""
     try:
         store = await clients.open_store(allow_unsafe=True)
         status.at = store.clock.now()
         if not clients.settings.uses_up:
-            status.store = _redis_status(status.store.address, await store.transport.describe())
+            info = await store.transport.describe()
+            status.store = _redis_status(status.store.address, info)
     except StoreUnavailable as error:
         status.store.error = str(error)
         return
@@ -254,23 +256,26 @@ async def _read_store(clients: Clients, status: SystemStatus, known: DeadLetterS
     with suppress(StoreError):  # The same applies to damage reports.
         status.store.damage = await store.damage.read()
     with suppress(StoreError):  # The same applies to schedules.
-        status.schedule_errors = {each.id: each.error for each in await ScheduleClient(store).failing()}
+        failing = await ScheduleClient(store).failing()
+        status.schedule_errors = {schedule.id: schedule.error for schedule in failing}
     with suppress(StoreError):  # The same applies to actors.
         status.actors = await summarize(store, ACTOR_PROBLEMS)
     # Reading the heartbeats also removes old ones, and a replica may reject that write.
     with suppress(StoreUnavailable):
         status.processes = tuple(await store.heartbeats())
-        status.letters = await _read_dead_letters(store, known)
+        status.letters = await _read_dead_letters(store, previous)
         if not status.store.write_error:
             status.nodes = tuple(await read_nodes(store, status.processes))
             status.sites = await store.nodes.reports([node.name for node in status.nodes if node.uplink])
 
 
 def _redis_status(address: str, info: Mapping[str, Any]) -> StoreStatus:
-    valkey = info.get("valkey_version")
+    kind = f"Redis {info.get('redis_version', '')}".strip()
+    if info.get("valkey_version"):
+        kind = f"Valkey {info['valkey_version']}"
     return StoreStatus(
         address=address,
-        kind=f"Valkey {valkey}" if valkey else f"Redis {info.get('redis_version', '')}".strip(),
+        kind=kind,
         role=info.get("role"),
         replicas=info.get("connected_slaves"),
         used_mb=_mb(info.get("used_memory")),
@@ -285,15 +290,15 @@ def _mb(size: int | None) -> float | None:
     return None if size is None else round(size / MIB, 1)
 
 
-async def _read_dead_letters(store: Store, known: DeadLetterSummary | None) -> DeadLetterSummary:
+async def _read_dead_letters(store: Store, previous: DeadLetterSummary | None) -> DeadLetterSummary:
     position = await DeadLetterIndex(store).position()
     # Reuse the previous summary if the index is unchanged, because scanning all dead letters is slow.
-    if known is not None and known.position == position:
-        return known
+    if previous is not None and previous.position == position:
+        return previous
     count = 0
-    newest = dict[str | None, DeadLetterEntry]()
+    newest: dict[str | None, DeadLetterEntry] = {}
     async for letters in find(store, Selection()):
         count += len(letters)
         newest |= {entry.name: entry for entry in letters}
     errors = tuple(sorted(newest.values(), key=lambda entry: -entry.offset)[:LAST_ERRORS])
-    return DeadLetterSummary(count=count, last=errors[0] if errors else None, position=position, errors=errors)
+    return DeadLetterSummary(count=count, last=next(iter(errors), None), position=position, errors=errors)

@@ -99,7 +99,8 @@ async def require_management(settings: Settings) -> AsyncGenerator[Management]:
                 raise
             text = f"{error}; the broker itself is running, so its rabbitmq_management plugin may be disabled"
             raise ConfigError(f"{text}; {ASK_ADMINISTRATOR}") from None
-        require_supported("[bus] url", await management.version())
+        version = await management.version()
+        require_supported("[bus] url", version)
         yield management
 
 
@@ -143,14 +144,14 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
         if create_vhost:
             await management.create_vhost()
         before = await management.diff(wanted)
-        for each in before:
-            if each.fatal:
-                raise ConfigError(f"{each} (nothing was changed)")
+        for difference in before:
+            if difference.fatal:
+                raise ConfigError(f"{difference} (nothing was changed)")
         try:
             await management.apply_policies(wanted)
         except AccessRefused as error:
             # An administrator may already have imported the policies.
-            if any(each.what.startswith("policy ") for each in before):
+            if any(difference.what.startswith("policy ") for difference in before):
                 raise AccessRefused(f"{error}; {ASK_ADMINISTRATOR}") from error
         async with BrokerAdmin.open(settings.bus.url, "topology") as admin:
             await admin.declare(wanted)

@@ -36,17 +36,17 @@ def trees_by_process(replies: Iterable[ControlReply]) -> list[ProcessTrees]:
     # grouped by the roles that the process runs. Other roots are not compared, because their children can change
     # between two replies.
     groups: dict[tuple[str, ...], dict[str, list[tuple[ActorNode, ...]]]] = defaultdict(lambda: defaultdict(list))
-    found: list[ProcessTrees] = []
+    processes: list[ProcessTrees] = []
     for reply in replies:
         try:
             roots = msgspec.json.decode(reply.data or b"", type=tuple[ActorNode, ...])
         except BAD_VALUE as error:
-            found.append(ProcessTrees(reply.node, (reply.role,), error=reply.error or f"invalid reply: {error}"))
+            processes.append(ProcessTrees(reply.node, (reply.role,), error=reply.error or f"invalid reply: {error}"))
         else:
             layout = (child.id for root in roots if root.id == ROOT for child in root.children)
             groups[reply.node, *layout][reply.role].append(roots)
     for (node, *_), by_role in groups.items():
         # A role replies once per process, so identical processes are listed separately.
-        found += (ProcessTrees(node, tuple(sorted(by_role)), roots) for roots in max(by_role.values(), key=len))
+        processes += (ProcessTrees(node, tuple(sorted(by_role)), roots) for roots in max(by_role.values(), key=len))
     # The last sort key keeps identical processes in a stable order, regardless of the order of their replies.
-    return sorted(found, key=lambda each: (each.node, each.roles, repr(each.roots)))
+    return sorted(processes, key=lambda process: (process.node, process.roles, repr(process.roots)))

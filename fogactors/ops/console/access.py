@@ -26,6 +26,7 @@ from fogactors.util.clock import unix_time
 
 SESSION_S: Final = 12 * 3600
 MAX_SESSIONS: Final = 1000
+MAX_RECORDED_FAILURES: Final = 10_000
 MAX_FAILURES_PER_MINUTE: Final = 10
 """The number of failed logins per minute after which an address is rate limited."""
 UNGUESSABLE_LENGTH: Final = 24
@@ -66,11 +67,14 @@ class Access:
         self._config = settings.console
         self._public = urlsplit(self._config.url)
         self.prefix = self._public.path.rstrip("/")
-        logins = {it.name: (it.password, ConsoleUser(it.name, it.role == "operator")) for it in settings.console_users}
+        logins = {
+            user.name: (user.password, ConsoleUser(user.name, user.role == "operator"))
+            for user in settings.console_users
+        }
         logins[""] = (self._config.token, ConsoleUser("token", may_act=True))
-        self._logins = {name: login for name, login in logins.items() if login[0]}
+        self._logins = {name: (password, user) for name, (password, user) in logins.items() if password}
         self._sessions: dict[str, tuple[float, ConsoleUser]] = {}
-        self._failures: deque[tuple[str, float]] = deque(maxlen=10_000)
+        self._failures: deque[tuple[str, float]] = deque(maxlen=MAX_RECORDED_FAILURES)
 
     @property
     def has_logins(self) -> bool:
@@ -88,12 +92,13 @@ class Access:
         now = unix_time()
         expected, user = self._logins.get(name, ("", None))
         is_correct = hmac.compare_digest(password.encode(), expected.encode())
-        failures = sum(each == address and 0 <= now - at < 60 for each, at in self._failures)
+        failures = sum(source == address and 0 <= now - failed_at < 60 for source, failed_at in self._failures)
         if failures >= MAX_FAILURES_PER_MINUTE and not (is_correct and len(expected) >= UNGUESSABLE_LENGTH):
             raise HTTPException(429, "too many failed logins; try again in a minute")
         if not is_correct or user is None:
             self._failures.append((address, now))
             raise HTTPException(403, "incorrect name or password; to sign in with a token, leave the name empty")
+
         session = secrets.token_urlsafe(32)
         self._sessions[session] = (now + SESSION_S, user)
         if len(self._sessions) > MAX_SESSIONS:
@@ -118,12 +123,16 @@ class Access:
 
             async def send_with_headers(message: Message) -> None:
                 if message["type"] == "http.response.start":
-                    MutableHeaders(scope=message).update(HEADERS if user else {**HEADERS, "connection": "close"})
+                    headers = MutableHeaders(scope=message)
+                    headers.update(HEADERS)
+                    if user is None:
+                        headers["connection"] = "close"
                 await send(message)
 
             if f"{scope['path']}/".startswith(f"{self.prefix}/"):  # A proxy may or may not strip the prefix.
                 scope["path"] = scope["path"].removeprefix(self.prefix) or "/"
-            await (self._rejection(request, user) or app)(scope, receive, send_with_headers)
+            handler = self._rejection(request, user) or app
+            await handler(scope, receive, send_with_headers)
 
         return guarded
 
@@ -156,9 +165,10 @@ class Access:
     def _is_same_origin(self, request: Request) -> bool:
         if site := request.headers.get("sec-fetch-site"):
             return site == "same-origin"
-        own = f"{request.scope['scheme']}://{request.headers.get('host')}"
-        public = f"{self._public.scheme}://{self._public.netloc}" if self._public.netloc else own
-        return request.headers.get("origin") in (own, public)
+        origins = [f"{request.scope['scheme']}://{request.headers.get('host')}"]
+        if self._public.netloc:
+            origins.append(f"{self._public.scheme}://{self._public.netloc}")
+        return request.headers.get("origin") in origins
 
 
 def _cookie_name(request: Request) -> str:

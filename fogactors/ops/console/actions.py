@@ -102,13 +102,16 @@ class BulkJob:
 async def preview(monitor: Monitor, action: Action, user: str, ids: list[str], *, is_filtered: bool) -> BulkJob:
     """Return a job that is waiting for confirmation. Unless `is_filtered`, leave out the tasks in other states."""
     job = BulkJob(action, user, [], 0, {})
-    states = () if is_filtered else action.subject.states
+    states = action.subject.states
     for id_ in ids:
-        if states and (row := await monitor.index.task(id_)) and row["state"] not in states:
-            job.note(f"{id_} is left out, because its state is {row['state']}")
-        else:
-            job.ids.append(id_)
-    job.total, job.sample = len(job.ids), {id_: await monitor.index.task(id_) for id_ in job.ids[:SHOWN]}
+        if states and not is_filtered:
+            row = await monitor.index.task(id_)
+            if row and row["state"] not in states:
+                job.note(f"{id_} is left out, because its state is {row['state']}")
+                continue
+        job.ids.append(id_)
+    job.total = len(job.ids)
+    job.sample = {id_: await monitor.index.task(id_) for id_ in job.ids[:SHOWN]}
     return job
 
 
@@ -124,16 +127,17 @@ async def _cancel(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
         if row is not None and row["state"] in FINAL_STATES and row["generation"] >= generation:
             job.note(f"{id_} has already finished: {row['state']}")
             continue
+        name = row["name"] if row else ""
         try:
-            found = await monitor.tracker.cancel(id_, name=row["name"] if row else "", wait_s=0)
+            cancellation = await monitor.tracker.cancel(id_, name=name, wait_s=0)
         except TaskResultError as error:  # An unknown flow must not stop the job.
             job.note(str(error))
             continue
-        if found.state == "cancelled":
+        if cancellation.state == "cancelled":
             await monitor.index.mark_cancelled({id_: generation})
             job.done += 1
         else:
-            job.note(f"{id_}: {found.note}")
+            job.note(f"{id_}: {cancellation.note}")
 
 
 def _operator(monitor: Monitor, user: str, **options: Any) -> Operator:
@@ -165,10 +169,10 @@ async def _resume_flows(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> N
 
 
 async def _pause_queues(monitor: Monitor, job: BulkJob, ids: Sequence[str], *, paused: bool) -> None:
-    known = await _queues(monitor, {})
-    for name in set(ids).difference(known):
+    task_queues = await _queues(monitor, {})
+    for name in set(ids).difference(task_queues):
         job.note(f"the broker has no task queue {name}")
-    names = [name for name in ids if name in known]
+    names = [name for name in ids if name in task_queues]
     await set_paused(monitor.store, monitor.commands, names, paused=paused)
     job.done += len(names)
 
@@ -177,10 +181,12 @@ async def _command(command: Command, monitor: Monitor, job: BulkJob, ids: Sequen
     for id_ in ids:
         node, _, role = id_.rpartition("/")
         replies = await monitor.commands.ask(command, node=node, role=f"={role}", enough=bool)
-        if replies and not replies[0].error:
-            job.done += 1
+        if not replies:
+            job.note(f"{id_}: no reply")
+        elif replies[0].error:
+            job.note(f"{id_}: {replies[0].error}")
         else:
-            job.note(f"{id_}: {replies[0].error if replies else 'no reply'}")
+            job.done += 1
 
 
 async def _forget_nodes(monitor: Monitor, job: BulkJob, ids: Sequence[str]) -> None:
@@ -211,11 +217,11 @@ async def _flows(states: Sequence[str], monitor: Monitor, query: Query) -> list[
 
 async def _dead_letters(monitor: Monitor, query: Query) -> list[str]:
     selection = parsed(query, DeadLetterFilter).selection(monitor.now())
-    return [each.id async for batch in find(monitor.store, selection) for each in batch]
+    return [entry.id async for batch in find(monitor.store, selection) for entry in batch]
 
 
 async def _queues(monitor: Monitor, _: Query) -> list[str]:
-    return [each.name for each in monitor.queues if each.has_tasks]
+    return [queue.name for queue in monitor.queues if queue.has_tasks]
 
 
 async def _executors(monitor: Monitor, _: Query) -> list[str]:
@@ -298,16 +304,18 @@ _TYPES: Final[dict[Kind, Any]] = {"text": str, "integer": int, "number": float, 
 
 def _check(parameters: Sequence[ParameterInfo], args: dict[str, Raw]) -> None:
     """Raise `ConfigError` if an argument name or primitive type is wrong. Only executors can check other types."""
-    for name in args.keys() - {each.name for each in parameters}:
+    for name in args.keys() - {parameter.name for parameter in parameters}:
         raise ConfigError(f"the task has no argument {name!r}; remove it")
-    for each in parameters:
-        if each.name in args:
+    for parameter in parameters:
+        if parameter.name in args:
             try:
-                msgspec.json.decode(args[each.name], type=_TYPES[each.kind])
+                msgspec.json.decode(args[parameter.name], type=_TYPES[parameter.kind])
             except BAD_VALUE as error:
-                raise ConfigError(f"argument {each.name!r} must be {each.annotation}: {reason(error)}") from None
-        elif each.is_required:
-            raise ConfigError(f"argument {each.name!r} is missing")
+                raise ConfigError(
+                    f"argument {parameter.name!r} must be {parameter.annotation}: {reason(error)}"
+                ) from None
+        elif parameter.is_required:
+            raise ConfigError(f"argument {parameter.name!r} is missing")
 
 
 async def edit(monitor: Monitor, user: str, form: Query) -> str:
@@ -331,11 +339,13 @@ async def edit(monitor: Monitor, user: str, form: Query) -> str:
         new = edited(dead_letter, msgspec.json.format(args, indent=-1))
     except BAD_VALUE as error:
         raise ConfigError(f"invalid arguments: {reason(error)}") from None
-    known = [each for each in signatures.values() if each.name == task.name]
+    matches = [signature for signature in signatures.values() if signature.name == task.name]
     # The signature is unknown if no worker is running, and ambiguous if two services use the same task name.
-    if len(known) == 1:
-        # A step may omit the input that its flow provides.
-        _check([each for each in known[0].parameters if each.name != task.parameter or each.name in by_name], by_name)
+    if len(matches) == 1:
+        parameters = matches[0].parameters
+        if task.parameter not in by_name:  # A step may omit the input that its flow provides.
+            parameters = [parameter for parameter in parameters if parameter.name != task.parameter]
+        _check(parameters, by_name)
     await operator.save(entry, new, replay=bool(form.get("replay")))
     return new.id
 
@@ -347,14 +357,21 @@ async def submit(monitor: Monitor, user: str, form: Query) -> str:
         ConfigError: No running executor has the task registered, or the arguments are invalid.
         FogError: `Submitter.submit_raw` failed.
     """
-    task = (await monitor.signatures()).get(form.get("task", ""))
+    signatures = await monitor.signatures()
+    task = signatures.get(form.get("task", ""))
     if task is None:
         raise ConfigError("this task is not registered on any running worker; start a worker that defines it")
     args: dict[str, Raw] = {}
-    for each in task.parameters:
-        if text := form.get(f"arg.{each.name}"):
-            args[each.name] = Raw(msgspec.json.encode(text) if each.kind == "text" else text.encode())
+    for parameter in task.parameters:
+        text = form.get(f"arg.{parameter.name}")
+        if not text:
+            continue
+        if parameter.kind == "text":
+            args[parameter.name] = Raw(msgspec.json.encode(text))
+        else:
+            args[parameter.name] = Raw(text.encode())
     _check(task.parameters, args)
+
     async with create_submitter(monitor.settings, monitor.bus, monitor.store, task.service) as submitter:
         handle = await submitter.submit_raw(
             task.name,

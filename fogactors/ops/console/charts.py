@@ -27,6 +27,20 @@ class Chart(Struct, frozen=True):
     lines: dict[str, list[float | None]]
 
 
+def _queue_lengths(monitor: Monitor, times: list[int], step_s: int) -> dict[str, list[float | None]]:
+    """Return a line for each of the queues that have been the longest during the period."""
+    samples = {int(at) // step_s * step_s: queues for at, queues in monitor.lengths if at >= times[0]}
+    peaks: Counter[str] = Counter()
+    for queues in samples.values():
+        peaks |= Counter(queues)
+    names = sorted(name for name, _ in peaks.most_common(CHARTED)) or ["all queues"]
+
+    def length(name: str, time: int) -> float | None:
+        return samples[time].get(name, 0) if time in samples else None
+
+    return {name: [length(name, time) for time in times] for name in names}
+
+
 async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
     """Return the charts for the last `window_s` seconds."""
     now = monitor.now()
@@ -37,29 +51,25 @@ async def charts_of(monitor: Monitor, window_s: int) -> list[Chart]:
     known_since = (monitor.index.first or 0) / 1e6
 
     def values(column: str, rows: Iterable[Row] = totals) -> list[float | None]:
-        found = {row["time"]: row[column] for row in rows}
-        return [found.get(time) for time in times]
+        by_time = {row["time"]: row[column] for row in rows}
+        return [by_time.get(time) for time in times]
 
     def counts(column: str, rows: Iterable[Row] = totals) -> list[float | None]:
-        # Counts for times before the history begins are unknown rather than zero.
-        return [it or (0 if time >= known_since else it) for time, it in zip(times, values(column, rows), strict=True)]
+        by_time = dict(zip(times, values(column, rows), strict=True))
+        for time in times:
+            if time >= known_since:  # Counts for times before the history begins are unknown rather than zero.
+                by_time[time] = by_time[time] or 0
+        return list(by_time.values())
 
     def rates(column: str, rows: Iterable[Row] = totals) -> list[float | None]:
         # Omit the last interval, because it is incomplete and would look like a drop in the rate.
-        return [*(count and count / step_s for count in counts(column, rows)[:-1]), None]
+        complete = counts(column, rows)[:-1]
+        return [*(count / step_s if count else count for count in complete), None]
 
-    lengths = {int(at) // step_s * step_s: queues for at, queues in monitor.lengths if at >= times[0]}
-    peaks = Counter[str]()
-    for queues in lengths.values():
-        peaks |= Counter(queues)
-    names = sorted(name for name, _ in peaks.most_common(CHARTED)) or ["all queues"]
-    waiting: dict[str, list[float | None]] = {
-        name: [lengths[time].get(name, 0) if time in lengths else None for time in times] for name in names
-    }
     used = sorted({row["key"] for row in tiers if row["runs"]})[:CHARTED] or ["all tiers"]
     by_tier = {tier: rates("runs", (row for row in tiers if row["key"] == tier)) for tier in used}
     return [
-        Chart("Queue length", "messages", times, waiting),
+        Chart("Queue length", "messages", times, _queue_lengths(monitor, times, step_s)),
         Chart("Throughput", "tasks per second", times, {"succeeded": rates("succeeded")}),
         Chart("Failures", f"attempts in {step_s} s", times, {"retried": counts("retried"), "failed": counts("failed")}),
         Chart("Wait time", "seconds", times, {"mean": values("wait_s"), "longest": values("max_wait_s")}),

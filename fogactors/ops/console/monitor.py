@@ -48,6 +48,8 @@ CATCH_UP_S: Final = 0.4
 """Seconds to wait for the index to catch up. After that, the page reports that the history is still loading."""
 CHARTED: Final = 5
 """The number of queues to include in the queue length chart. The longest queues are chosen."""
+MAX_CHANGES: Final = 200
+CACHED_SEARCHES: Final = 10
 
 
 class DeadLetterFilter(Paged, frozen=True):
@@ -62,12 +64,18 @@ class DeadLetterFilter(Paged, frozen=True):
 
     def selection(self, now: float) -> Selection:
         """Convert the filter to a `Selection`. Raises `ConfigError` for an invalid time."""
+        reasons: frozenset[Reason] = frozenset()
+        if self.reason:
+            reasons = frozenset({self.reason})
+        newer_than_s = None
+        if self.since:
+            newer_than_s = now - moment(self.since, now)
         return Selection(
-            reasons=frozenset({self.reason} if self.reason else ()),
+            reasons=reasons,
             task=self.name or None,
             queue=self.queue or None,
             text=self.q,
-            newer_than_s=now - moment(self.since, now) if self.since else None,
+            newer_than_s=newer_than_s,
             states=frozenset({self.state}),
         )
 
@@ -105,13 +113,15 @@ class Monitor:
         self.history = HistoryWriter(store)
         self.redactor = Redactor(settings.console.hide)
         self.index = Index(self.redactor)
+
         self.snapshot: SystemStatus | None = None
         self.leader: str | None = None
         self.executors: list[tuple[str, str, Inspection]] = []
         self.lengths: deque[tuple[float, dict[str, int]]] = deque(maxlen=TOTALS_S // BUCKET_S)
-        self.changes: deque[tuple[float, str]] = deque(maxlen=200)
+        self.changes: deque[tuple[float, str]] = deque(maxlen=MAX_CHANGES)
         self.errors: dict[str, str] = {}
         self.caught_up = anyio.Event()
+
         self._is_guest = is_guest
         self._groups: Mapping[str, Group] = {}
         self._caught_up_at = -math.inf
@@ -134,14 +144,17 @@ class Monitor:
     @property
     def queues(self) -> tuple[QueueState, ...]:
         """All queues, or an empty tuple while the broker is unavailable."""
-        return self.snapshot.queues.queues if self.snapshot and self.snapshot.queues else ()
+        if self.snapshot is None or self.snapshot.queues is None:
+            return ()
+        return self.snapshot.queues.queues
 
     def system_map(self) -> SystemMap | None:
         """Return the map of the installation, or `None` until the first poll completes."""
         if self.snapshot is None:
             return None
         has_replies = self._inspected.is_set() and "workers" not in self.errors
-        return map_of(self.snapshot, self.executors if has_replies else None, self.leader, self._groups)
+        executors = self.executors if has_replies else None
+        return map_of(self.snapshot, executors, self.leader, self._groups)
 
     def running_tasks(self) -> RunningTasks:
         """Return the tasks that the executors have recently reported as running."""
@@ -171,7 +184,9 @@ class Monitor:
         if not was_watched:
             self._inspections.clear()
             self._wake.set()
-            self._wake, self.caught_up, self._inspected = anyio.Event(), anyio.Event(), anyio.Event()
+            self._wake = anyio.Event()
+            self.caught_up = anyio.Event()
+            self._inspected = anyio.Event()
             with anyio.move_on_after(COMMAND_WAIT_S + CATCH_UP_S):
                 await self._inspected.wait()
                 await self.caught_up.wait()
@@ -196,46 +211,66 @@ class Monitor:
                 self.errors.pop(part, None)
             except* (FogError, sqlite3.OperationalError) as errors:  # SQLite raises this error if the disk is full.
                 self.errors[part] = str(leaves(errors)[0])
-            with anyio.move_on_after(WATCHED_S if self._is_watched else UNWATCHED_S):
+            interval_s = WATCHED_S if self._is_watched else UNWATCHED_S
+            with anyio.move_on_after(interval_s):
                 await self._wake.wait()
 
     async def _read_status(self) -> None:
         # If the connection is closed, pass `None` so that `read_status` opens a new one and reports any error.
         bus = self.bus if self.bus.is_open else None
-        snapshot = self.snapshot = await read_status(self.settings, self.snapshot, bus, self.store)
+        snapshot = await read_status(self.settings, self.snapshot, bus, self.store)
+        self.snapshot = snapshot
         self._groups = groups_of(snapshot, self._groups)
         now = self.now()
         if snapshot.queues:
-            waiting = Counter({each.name: each.ready for each in self.queues if each.ready and not each.is_feed})
-            if self.lengths and self.lengths[-1][0] // BUCKET_S == now // BUCKET_S:
-                self.lengths.pop()
-            self.lengths.append((now, dict(waiting.most_common(CHARTED))))
-        with suppress(StoreError):  # Store errors are already reported in the status snapshot.
-            self.leader = None if snapshot.store.error else await self.store.holder(CLUSTER_MASTER)
-        writes = "read-only" if snapshot.store.write_error else "available"
-        states = {
-            "the broker": "unavailable" if snapshot.broker.error else "available",
-            "the store": "unavailable" if snapshot.store.error else writes,
-            **({"the leader": self.leader} if self.leader else {}),
-            **{node.name: "up" if node.running else "down" for node in snapshot.broker.nodes},
-        }
-        self.changes.extendleft((now, f"{it} is {states[it]}") for it in states if self._states.get(it) != states[it])
+            self._sample_lengths(now)
+        if snapshot.store.error:
+            self.leader = None
+        else:
+            with suppress(StoreError):  # Store errors are already reported in the status snapshot.
+                self.leader = await self.store.holder(CLUSTER_MASTER)
+        self._record_changes(snapshot, now)
+
+    def _sample_lengths(self, now: float) -> None:
+        """Record the lengths of the longest queues. Each bucket keeps only its latest sample."""
+        waiting = Counter({queue.name: queue.ready for queue in self.queues if queue.ready and not queue.is_feed})
+        if self.lengths and self.lengths[-1][0] // BUCKET_S == now // BUCKET_S:
+            self.lengths.pop()
+        self.lengths.append((now, dict(waiting.most_common(CHARTED))))
+
+    def _record_changes(self, snapshot: SystemStatus, now: float) -> None:
+        states = {"the broker": "available", "the store": "available"}
+        if snapshot.broker.error:
+            states["the broker"] = "unavailable"
+        if snapshot.store.error:
+            states["the store"] = "unavailable"
+        elif snapshot.store.write_error:
+            states["the store"] = "read-only"
+        if self.leader:
+            states["the leader"] = self.leader
+        for node in snapshot.broker.nodes:
+            states[node.name] = "up" if node.running else "down"
+
+        for name, state in states.items():
+            if self._states.get(name) != state:
+                self.changes.appendleft((now, f"{name} is {state}"))
         self._states |= states
 
     async def _follow_cluster(self) -> None:
-        def record(it: ClusterChange) -> None:
-            what = f"{it.what.replace('_', ' ')} {it.detail} {'began' if it.on else 'ended'}"
-            self.changes.appendleft((self.now(), f"{it.node}: {what}, seen by {it.seen_by}"))
+        def record(change: ClusterChange) -> None:
+            verb = "began" if change.on else "ended"
+            text = f"{change.what.replace('_', ' ')} {change.detail} {verb}"
+            self.changes.appendleft((self.now(), f"{change.node}: {text}, seen by {change.seen_by}"))
 
         await self.store.subscribe(EVENTS_CHANNEL, ClusterChange, record, retry_s=WATCHED_S)
 
     async def _ask(self, command: Command, reply_type: Any, enough: Enough | None = None) -> list[tuple[str, str, Any]]:
         """Return the node, role and reply of each executor, skipping replies that cannot be decoded."""
-        found: list[tuple[str, str, Any]] = []
+        decoded: list[tuple[str, str, Any]] = []
         for reply in await self.commands.ask(command, enough=enough):
             with suppress(*BAD_VALUE):
-                found.append((reply.node, reply.role, msgspec.json.decode(reply.data or b"", type=reply_type)))
-        return found
+                decoded.append((reply.node, reply.role, msgspec.json.decode(reply.data or b"", type=reply_type)))
+        return decoded
 
     async def _inspect(self) -> None:
         if self._is_watched:  # Every worker receives this command and replies, even over a metered link.
@@ -258,18 +293,23 @@ class Monitor:
         # There may be 100,000 cancellations, so read them infrequently.
         if loop_time() >= self._cancellations_at:
             self._cancellations_at = loop_time() + UNWATCHED_S
-            await self.index.mark_cancelled(await self.store.cancelled())
+            cancelled = await self.store.cancelled()
+            await self.index.mark_cancelled(cancelled)
         if self.errors or self.snapshot is None or self.snapshot.queues is None:
             return
         if not (self._is_watched and self._inspected.is_set()):
             return
-        executors = [each for _, _, each in self.executors]
+
+        replies = [reply for _, _, reply in self.executors]
+        empty: list[str] = []
+        # While any task is delayed, no queue counts as empty, because the task could belong to any of them.
+        if not self.snapshot.queues.delayed:
+            empty = [queue.name for queue in self.queues if queue.is_idle]
         await self.index.compare(
             self.now(),
-            running=[id_ for each in executors for id_ in each.running],
-            crowded=[each.worker for each in executors if each.load.running > len(each.running)],
-            # While any task is delayed, no queue counts as empty, because the task could belong to any of them.
-            empty=[] if self.snapshot.queues.delayed else [each.name for each in self.queues if each.is_idle],
+            running=[id_ for reply in replies for id_ in reply.running],
+            crowded=[reply.worker for reply in replies if reply.load.running > len(reply.running)],
+            empty=empty,
         )
 
     # -- Queries for individual pages
@@ -278,24 +318,27 @@ class Monitor:
         """Return a page of dead letters. Raises `StoreError` or `ConfigError`."""
         selection = wanted.selection(self.now())
         # A query scans the whole index, so its result is cached until the index changes.
-        key = (wanted, await DeadLetterIndex(self.store).position(), self.now() // UNWATCHED_S)
+        position = await DeadLetterIndex(self.store).position()
+        key = (wanted, position, self.now() // UNWATCHED_S)
         async with self._scanning:
             if key not in self._dead_letters:
-                found = DeadLetterPage()
-                newest = deque[DeadLetterEntry](maxlen=wanted.page * ROWS)
+                page = DeadLetterPage()
+                newest: deque[DeadLetterEntry] = deque(maxlen=wanted.page * ROWS)
                 async for batch in find(self.store, selection):
                     newest.extendleft(batch)
-                    found.by_queue.update(each.queue for each in batch)
-                found.rows = list(newest)[(wanted.page - 1) * ROWS :]
-                self._dead_letters = {**dict(list(self._dead_letters.items())[-10:]), key: found}
+                    page.by_queue.update(entry.queue for entry in batch)
+                page.rows = list(newest)[(wanted.page - 1) * ROWS :]
+                self._dead_letters = dict(list(self._dead_letters.items())[-CACHED_SEARCHES:])
+                self._dead_letters[key] = page
             return self._dead_letters[key]
 
     async def signatures(self) -> dict[str, Signature]:
         """Return the task signatures of the running executors, keyed by `service/name`. Raises `BusError`."""
-        until, known = self._signatures
-        if not known or loop_time() >= until:
+        until, by_name = self._signatures
+        if not by_name or loop_time() >= until:
             expected = sum(role.startswith("tier-executor") for _, role, _ in self.executors)
-            replies_by_role = await self._ask("describe", list[Signature], lambda replies: len(replies) == expected)
-            known = {f"{each.service}/{each.name}": each for _, _, reply_type in replies_by_role for each in reply_type}
-            self._signatures = loop_time() + UNWATCHED_S, known
-        return known
+            replies = await self._ask("describe", list[Signature], lambda replies: len(replies) == expected)
+            signatures = [signature for _, _, reply in replies for signature in reply]
+            by_name = {f"{signature.service}/{signature.name}": signature for signature in signatures}
+            self._signatures = loop_time() + UNWATCHED_S, by_name
+        return by_name

@@ -74,21 +74,25 @@ def parsed(query: Query, kind: type[T]) -> T:
 
 def flow_of(task_id: str) -> str:
     """Return the flow ID in the ID of a flow, a step or an error handler, or an empty string for any other ID."""
-    start, found, rest = task_id.rpartition(FLOW)
-    return start + found if found and rest[:1] in ("", ".") else ""
+    start, separator, rest = task_id.rpartition(FLOW)
+    if separator and rest[:1] in ("", "."):
+        return start + separator
+    return ""
 
 
 async def overview(monitor: Monitor, query: Query) -> Values:
-    window = query["window"] if query.get("window") in WINDOWS_S else "15m"
+    window = query.get("window", "")
+    if window not in WINDOWS_S:
+        window = "15m"
     return {
         "map": monitor.system_map(),
         "window": window,
         "windows": WINDOWS_S,
         "charts": await charts_of(monitor, WINDOWS_S[window]),
         "names": await monitor.index.totals(monitor.now() - WINDOWS_S[window], by="name"),
-        "waiting": sum(each.ready for each in monitor.queues if not each.is_feed),
-        "oldest_s": max((each.oldest_s or 0 for each in monitor.queues), default=0),
-        "running": sum(each.load.running for _, _, each in monitor.executors),
+        "waiting": sum(queue.ready for queue in monitor.queues if not queue.is_feed),
+        "oldest_s": max((queue.oldest_s or 0 for queue in monitor.queues), default=0),
+        "running": sum(reply.load.running for _, _, reply in monitor.executors),
     }
 
 
@@ -119,8 +123,11 @@ async def tasks(monitor: Monitor, query: Query) -> Values:
     wanted = parsed(query, TaskFilter)
     now = monitor.now()
     counts = await monitor.index.counts(wanted, now)
-    total = counts.get(wanted.state, 0) if wanted.state else sum(counts.values())
-    return {"filter": wanted, "counts": counts, "total": total, "rows": await monitor.index.search(wanted, now)}
+    total = sum(counts.values())
+    if wanted.state:
+        total = counts.get(wanted.state, 0)
+    rows = await monitor.index.search(wanted, now)
+    return {"filter": wanted, "counts": counts, "total": total, "rows": rows}
 
 
 async def task(monitor: Monitor, query: Query) -> Values:
@@ -130,33 +137,45 @@ async def task(monitor: Monitor, query: Query) -> Values:
     if not id_:
         raise HTTPException(404, "the URL is missing a task ID")
     row = await index.task(id_)
-    children = TaskFilter(parent=id_, sort="oldest")
-    letter = result = None
+
+    letter = None
+    result = None
     with anyio.move_on_after(STORE_S), suppress(StoreError, WireError):
         letter = await DeadLetterIndex(monitor.store).get(id_)
         # Also check the store, because the task's final history record may be delayed or lost.
         if row is None or row["state"] not in FINAL_STATES:
             result = await monitor.store.result(id_)
-    running = next((each.running[id_] for _, _, each in monitor.executors if id_ in each.running), None)
+    original = holder_of(result)
+    if result and row and result.generation < row["generation"]:
+        result = None
+
+    running = next((reply.running[id_] for _, _, reply in monitor.executors if id_ in reply.running), None)
     activity = None
     if running is not None:
+        command = "stack" if "stack" in query else "logs"
         with anyio.move_on_after(STORE_S), suppress(BusError):
-            activity = await activity_of(
-                monitor.commands, "stack" if "stack" in query else "logs", id_, monitor.redactor
-            )
+            activity = await activity_of(monitor.commands, command, id_, monitor.redactor)
+
+    attempts = await index.attempts(id_)
+    parent = None
+    if row and row["parent"]:
+        parent = await index.task(row["parent"])
+    child_filter = TaskFilter(parent=id_, sort="oldest")
+    children = await index.search(child_filter, now)
+    child_counts = await index.counts(child_filter, now)
     return {
         "id": id_,
         "task": row,
         "downloads": downloads_of(row),
         "activity": activity,
-        "result": result if result and (row is None or result.generation >= row["generation"]) else None,
-        "original": holder_of(result),
+        "result": result,
+        "original": original,
         "letter": letter,
-        "attempts": await index.attempts(id_),
+        "attempts": attempts,
         "running": running,
-        "parent": row and row["parent"] and await index.task(row["parent"]),
-        "children": await index.search(children, now),
-        "child_count": sum((await index.counts(children, now)).values()),
+        "parent": parent,
+        "children": children,
+        "child_count": sum(child_counts.values()),
     }
 
 
@@ -165,8 +184,10 @@ def downloads_of(task: Row | None) -> list[Reference]:
 
     A large JSON value is not offered, because it may contain hidden keys.
     """
-    text = f"{task['args']} {task['value']}" if task else ""
-    return [each for each in find_references(text.encode(errors="replace")) if each.kind != "json"]
+    if task is None:
+        return []
+    text = f"{task['args']} {task['value']}"
+    return [reference for reference in find_references(text.encode(errors="replace")) if reference.kind != "json"]
 
 
 async def flow(monitor: Monitor, query: Query) -> Values:
@@ -185,19 +206,30 @@ async def flow(monitor: Monitor, query: Query) -> Values:
     values = _flow_summary(row, groups, stored, now)
 
     async def lanes(rows: list[Row], steps: Mapping[str, StepStatus]) -> list[Lane]:
-        known = {each["id"]: each for each in rows}
-        ids = sorted({*known, *steps}, key=lambda id_: (len(id_), id_)) if steps else list(known)
-        return [lane_of(id_, steps.get(id_), known.get(id_), await index.attempts(id_), now) for id_ in ids]
+        by_id = {row["id"]: row for row in rows}
+        ids = list(by_id)
+        if steps:
+            ids = sorted({*by_id, *steps}, key=lambda id_: (len(id_), id_))
+        return [lane_of(id_, steps.get(id_), by_id.get(id_), await index.attempts(id_), now) for id_ in ids]
 
     step_lanes = await lanes(tasks, stored.steps)
     handler_lanes = await lanes(handlers, {})
-    group_bars = [group_bars_of(each, now) for each in groups]
+    group_bars = [group_bars_of(group, now) for group in groups]
+
     everything = sum(counts.values())
     if wanted.numbers:  # This view also lists the steps that are not in the history.
-        everything = max(everything, stored.state.steps if stored.state else 0)
-        total = max([everything, *(each["last"] for each in groups)])
+        if stored.state:
+            everything = max(everything, stored.state.steps)
+        total = max([everything, *(group["last"] for group in groups)])
+    elif wanted.state:
+        total = counts.get(wanted.state, 0)
     else:
-        total = counts.get(wanted.state, 0) if wanted.state else everything
+        total = everything
+    state_counts = {"": everything}
+    if wanted.state and wanted.state not in counts:
+        state_counts[wanted.state] = 0
+    state_counts |= counts
+
     return values | {
         "id": wanted.id,
         "filter": wanted,
@@ -205,15 +237,13 @@ async def flow(monitor: Monitor, query: Query) -> Values:
         "stored": stored.state,
         "store_error": stored.error,
         "letters": stored.letters,
-        "counts": {"": everything}
-        | ({wanted.state: 0} if wanted.state and wanted.state not in counts else {})
-        | counts,
+        "counts": state_counts,
         "total": total,
         "groups": list(zip(groups, group_bars, strict=True))[:ROWS],
-        "group_axis": Axis(values["created"], chain(*group_bars, *(each.bars for each in handler_lanes))),
+        "group_axis": Axis(values["created"], chain(*group_bars, *(lane.bars for lane in handler_lanes))),
         "handlers": handler_lanes,
         "steps": step_lanes,
-        "axis": Axis(values["created"], chain(*(each.bars for each in step_lanes))),
+        "axis": Axis(values["created"], chain(*(lane.bars for lane in step_lanes))),
     }
 
 
@@ -234,40 +264,45 @@ async def _read_flow(monitor: Monitor, wanted: StepFilter, rows: list[Row]) -> _
     from fogactors.features.flows.store import FlowStore
 
     store = monitor.store
-    found = _StoredFlow()
+    stored = _StoredFlow()
 
     async def read() -> None:
-        found.state, found.result = await FlowStore(store).state(wanted.id), await store.result(wanted.id)
-        if found.state and (numbers := wanted.numbers):
+        flows = FlowStore(store)
+        # Assign both values only after both reads, so that a timeout cannot leave a state without its result.
+        state = await flows.state(wanted.id)
+        stored.result = await store.result(wanted.id)
+        stored.state = state
+        numbers = wanted.numbers
+        if state and numbers:
             ids = {f"{wanted.id}.{number}" for number in numbers}
-            found.steps = {
-                it.task_id: it for it in await FlowStore(store).steps(wanted.id, numbers[0]) if it.task_id in ids
-            }
+            steps = await flows.steps(wanted.id, numbers[0])
+            stored.steps = {step.task_id: step for step in steps if step.task_id in ids}
         for row in rows:
             if row["state"] in FAILURES and await DeadLetterIndex(store).get(row["id"]):
-                found.letters.add(row["id"])
+                stored.letters.add(row["id"])
 
     try:
         await within(FLOW_STORE_S, read())
     except (StoreError, WireError) as error:
-        found.error = str(error)
-    found.outcome = state_of(found.state, found.result)
-    return found
+        stored.error = str(error)
+    stored.outcome = state_of(stored.state, stored.result)
+    return stored
 
 
 def _flow_summary(row: Row | None, groups: list[Row], stored: _StoredFlow, now: float) -> Values:
     """Return a flow's name, state and times from the most reliable source. The state is empty for an unknown flow."""
     name = ""
-    state = "unknown" if groups else ""
+    state = "unknown" if groups or stored.state else ""
     failure = ""
     finished = None
-    created = min((each["created"] for each in groups), default=now)
+    created = min((group["created"] for group in groups), default=now)
     if row:
         name = row["name"]
         state = row["state"]
         failure = row["error"]
         created = row["created"]
-        finished = row["at"] if state in FINAL_STATES else None
+        if state in FINAL_STATES:
+            finished = row["at"]
     if stored.state:
         name = stored.state.head.name
         created = stored.state.head.created.timestamp()
@@ -276,24 +311,31 @@ def _flow_summary(row: Row | None, groups: list[Row], stored: _StoredFlow, now: 
         finished = stored.result.finished.timestamp()
     elif stored.state and stored.state.end is None:
         failure = ""
-    state = stored.outcome or state or ("unknown" if stored.state else "")
-    until = now if state == "running" else finished
-    duration_s = None if until is None else until - created
+
+    state = stored.outcome or state
+    duration_s = None
+    if state == "running":
+        duration_s = now - created
+    elif finished is not None:
+        duration_s = finished - created
     return {"name": name, "state": state, "failure": failure, "created": created, "duration_s": duration_s}
 
 
 async def queues(monitor: Monitor, query: Query) -> Values:
-    shown = monitor.queues if query.get("all") else unfolded(monitor.queues)
-    return {"rows": sorted(shown, key=lambda each: each.is_feed or not each.ready)}
+    shown = list(monitor.queues)
+    if not query.get("all"):
+        shown = unfolded(shown)
+    return {"rows": sorted(shown, key=lambda queue: queue.is_feed or not queue.ready)}
 
 
 async def workers(monitor: Monitor, _: Query) -> Values:
-    running = [pair for _, _, each in monitor.executors for pair in each.running.items()]
+    running = [pair for _, _, reply in monitor.executors for pair in reply.running.items()]
     return {"running": sorted(running, key=lambda pair: pair[1].since)}
 
 
 async def trees(monitor: Monitor, query: Query) -> Values:
-    if not (node := query.get("node")):
+    node = query.get("node")
+    if not node:
         raise HTTPException(404, "the URL is missing a node name")
     replies: list[ControlReply] = []
     bus_error = ""
@@ -305,42 +347,48 @@ async def trees(monitor: Monitor, query: Query) -> Values:
     return {
         "node": node,
         "bus_error": bus_error,
-        "processes": [(each, list(flatten(each.roots))) for each in trees_by_process(replies)],
-        "heartbeats": sum(each.node == node for each in heartbeats or ()),
+        "processes": [(process, list(flatten(process.roots))) for process in trees_by_process(replies)],
+        "heartbeats": sum(beat.node == node for beat in heartbeats or ()),
     }
 
 
 async def letters(monitor: Monitor, query: Query) -> Values:
     wanted = parsed(query, DeadLetterFilter)
-    found = await monitor.dead_letters(wanted)
-    reasons = [(each, each.replace("_", " ")) for each in get_args(Reason)]
-    return {"filter": wanted, "rows": found.rows, "total": found.by_queue.total(), "reasons": reasons}
+    page = await monitor.dead_letters(wanted)
+    reasons = [(reason, reason.replace("_", " ")) for reason in get_args(Reason)]
+    return {"filter": wanted, "rows": page.rows, "total": page.by_queue.total(), "reasons": reasons}
 
 
 async def letter(monitor: Monitor, query: Query) -> Values:
     operator = Operator(monitor.bus, monitor.store)
     entry = await operator.get(query.get("id", ""))
-    found = await operator.read(entry)
-    values: Values = {"entry": entry, "letter": found, "args": None, "body": None}
+    dead_letter = await operator.read(entry)
+    values: Values = {"entry": entry, "letter": dead_letter, "args": None, "body": None}
     try:
-        its = task_of(found)
-        args = with_sizes(bytes(its.args), its.binary)
-        values["args" if len(args) <= BODY_BYTES else "body"] = monitor.redactor.shown(its.name, args[:BODY_BYTES])
+        task = task_of(dead_letter)
+        args = with_sizes(bytes(task.args), task.binary)
+        key = "args" if len(args) <= BODY_BYTES else "body"
+        values[key] = monitor.redactor.shown(task.name, args[:BODY_BYTES])
     except WireError:
-        if found.content_type.startswith("application/json"):  # Only JSON can be redacted.
-            values["body"] = monitor.redactor.shown(found.name or "", found.body[:BODY_BYTES])
+        if dead_letter.content_type.startswith("application/json"):  # Only JSON can be redacted.
+            values["body"] = monitor.redactor.shown(dead_letter.name or "", dead_letter.body[:BODY_BYTES])
     return values
 
 
 async def actors(monitor: Monitor, query: Query) -> Values:
     chosen = query.get("name", "")
-    return {"chosen": chosen, "keys": await list_keys(monitor.store, chosen, ROWS + 1) if chosen else []}
+    keys: list[str] = []
+    if chosen:
+        keys = await list_keys(monitor.store, chosen, ROWS + 1)
+    return {"chosen": chosen, "keys": keys}
 
 
 async def actor(monitor: Monitor, query: Query) -> Values:
-    if (address := query.get("id", "")).count("/") < 2:
+    address = query.get("id", "")
+    if address.count("/") < 2:
         raise HTTPException(404, "enter an actor's address, such as shop/Cart/alice")
-    if (found := await report(monitor.store, address, ACTOR_MESSAGES)) is None:
+    actor_report = await report(monitor.store, address, ACTOR_MESSAGES)
+    if actor_report is None:
         raise HTTPException(404, no_actor(address))
 
     def shown(text: str) -> str:
@@ -348,7 +396,7 @@ async def actor(monitor: Monitor, query: Query) -> Values:
         return monitor.redactor.shown("", text.encode()[:BODY_BYTES])
 
     return {
-        "actor": found,
+        "actor": actor_report,
         "shown": shown,
         # An outbox can hold dead letters, whose bodies are base64 and therefore cannot be redacted.
         "is_outbox": is_outbox(address),
@@ -360,16 +408,18 @@ async def schedules(monitor: Monitor, query: Query) -> Values:
     wanted = parsed(query, Paged)
     client = ScheduleClient(monitor.store)
     ids = await client.ids()
-    return {"filter": wanted, "total": len(ids), "rows": await client.get(ids[(wanted.page - 1) * ROWS :][:ROWS])}
+    rows = await client.get(ids[(wanted.page - 1) * ROWS : wanted.page * ROWS])
+    return {"filter": wanted, "total": len(ids), "rows": rows}
 
 
 async def messaging(monitor: Monitor, _: Query) -> Values:
     dead: Mapping[str | None, int] = {}
     with anyio.move_on_after(STORE_S), suppress(StoreError):
-        dead = (await monitor.dead_letters(DeadLetterFilter())).by_queue
+        page = await monitor.dead_letters(DeadLetterFilter())
+        dead = page.by_queue
     return {
-        "events": [each for each in monitor.queues if each.name.startswith((EVENTS_PREFIX, LIVE_PREFIX))],
-        "calls": [each for each in monitor.queues if each.name.startswith(RPC_PREFIX)],
+        "events": [queue for queue in monitor.queues if queue.name.startswith((EVENTS_PREFIX, LIVE_PREFIX))],
+        "calls": [queue for queue in monitor.queues if queue.name.startswith(RPC_PREFIX)],
         "dead": dead,
     }
 

@@ -149,19 +149,30 @@ async def serving_console(program: Program, settings: Settings, *, is_guest: boo
         web = ChildSpec(
             id="server", factory=lambda: WebConsole(settings, bus, context.store, listener, is_guest=is_guest)
         )
-        link = (with_link if is_guest else controlled)(context, CONSOLE, bus)
+        create_link = with_link if is_guest else controlled
+        link = create_link(context, CONSOLE, bus)
         starter = ChildSpec(id="starter", factory=lambda: LinkStarter(bus, link), restart="transient")
         tree = await program.system.start(
             SupervisorSpec(id=TREE, exceeded="pause", backoff=context.backoff, children=(web,))
         )
         # `LinkStarter` calls the supervisor immediately, so add it only after the supervisor is running.
         await tree.ask(StartChild(starter))
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - Browsers block 0.0.0.0.
-        host = f"[{host}]" if ":" in host else host
-        url = config.url or f"{'https' if config.cert_file else 'http'}://{host}:{listener.getsockname()[1]}"
-        yield f"{url.rstrip('/')}/?token={token}" if token else url
+        yield _console_url(settings, listener.getsockname()[1], token)
         # Stop the console first, because it polls a port that `fogactors up` is about to close.
         await program.system.stop(tree)
+
+
+def _console_url(settings: Settings, port: int, token: str) -> str:
+    """Return the URL to open in a browser. If `token` is not empty, the URL also signs the user in."""
+    config = settings.console
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.host, config.host)  # noqa: S104 - Browsers block 0.0.0.0.
+    if ":" in host:
+        host = f"[{host}]"
+    scheme = "https" if config.cert_file else "http"
+    url = config.url or f"{scheme}://{host}:{port}"
+    if token:
+        return f"{url.rstrip('/')}/?token={token}"
+    return url
 
 
 def _check(settings: Settings) -> None:

@@ -50,6 +50,7 @@ FORM_S: Final = 10.0
 """The timeout for reading a request body."""
 FORM_BYTES: Final = 1 << 20
 LOGIN_BYTES: Final = 8192
+MAX_FORM_FIELDS: Final = 2000
 MAX_STREAMS: Final = 50
 MAX_JOBS: Final = 100
 
@@ -111,15 +112,30 @@ class ConsoleApp:
             "PROBLEM_PAGES": pages.PROBLEM_PAGES,
             "ROWS": ROWS,
         }
-        self._templates.filters.update({each.__name__: each for each in filters})
+        self._templates.filters.update({function.__name__: function for function in filters})
         self._templates.globals.update(shared)
 
     def app(self) -> ASGIApp:
         """Return the ASGI application, wrapped in the access checks."""
         views: list[View] = [
-            *(pages.tasks, pages.task, pages.flow, pages.queues, pages.workers, pages.letters, pages.letter),
-            *(pages.actors, pages.actor, pages.timeline, pages.node),
-            *(pages.schedules, pages.messaging, pages.cluster, pages.submit, pages.trees, self.job, self.login),
+            pages.tasks,
+            pages.task,
+            pages.flow,
+            pages.queues,
+            pages.workers,
+            pages.letters,
+            pages.letter,
+            pages.actors,
+            pages.actor,
+            pages.timeline,
+            pages.node,
+            pages.schedules,
+            pages.messaging,
+            pages.cluster,
+            pages.submit,
+            pages.trees,
+            self.job,
+            self.login,
         ]
         posts = {
             "/logout": self._sign_out,
@@ -154,8 +170,8 @@ class ConsoleApp:
 
     def _url(self, path: str, base: Struct | None = None, **query: Any) -> str:
         """Return a URL whose query is the filter `base`, updated with `query`. Empty values are omitted."""
-        given: dict[str, Any] = msgspec.to_builtins(base or {}) | query
-        text = urlencode({key: value for key, value in given.items() if value})
+        parameters: dict[str, Any] = msgspec.to_builtins(base or {}) | query
+        text = urlencode({key: value for key, value in parameters.items() if value})
         return f"{self._access.prefix}{path}?{text}".removesuffix("?")
 
     def _values(self, request: Request, values: Values) -> Values:
@@ -191,14 +207,18 @@ class ConsoleApp:
             return StreamingResponse(updates, media_type="text/event-stream", headers={"x-accel-buffering": "no"})
         if self._access.user(request):
             await self._monitor.watch()
-        return self._render(request, view.__name__, await view(self._monitor, request.query_params))
+        values = await view(self._monitor, request.query_params)
+        return self._render(request, view.__name__, values)
 
     async def _download(self, request: Request) -> Response:
         """Send a file or a binary value that is listed on a task's page."""
         query = request.query_params
-        offered = pages.downloads_of(await self._monitor.index.task(query.get("id", "")))
+        task = await self._monitor.index.task(query.get("id", ""))
         wanted = (query.get("payload"), query.get("name", ""))
-        if (reference := next((each for each in offered if (each.id, each.name) == wanted), None)) is None:
+        for reference in pages.downloads_of(task):
+            if (reference.id, reference.name) == wanted:
+                break
+        else:
             raise HTTPException(404, "the history has no such task, or the task has no such file")
         try:
             parts = await self._monitor.payloads.stream(reference)
@@ -215,7 +235,8 @@ class ConsoleApp:
                 started_at = loop_time()
                 await self._monitor.watch()
                 try:
-                    values = self._values(request, await view(self._monitor, request.query_params))
+                    page_values = await view(self._monitor, request.query_params)
+                    values = self._values(request, page_values)
                 except (FogError, HTTPException):
                     return  # The browser marks the page as out of date and reconnects.
                 yield b"data: %b\n\n" % msgspec.json.encode(template.render(values, is_live=True))
@@ -237,7 +258,9 @@ class ConsoleApp:
     async def _sign_in(self, request: Request) -> Response:
         form = await _form(request, LOGIN_BYTES)
         location = form.get("next", "")
-        response = RedirectResponse(self._url(location if re.fullmatch(r"/[a-z]*(\?.*)?", location) else "/"), 303)
+        if not re.fullmatch(r"/[a-z]*(\?.*)?", location):
+            location = "/"
+        response = RedirectResponse(self._url(location), 303)
         try:
             self._access.sign_in(request, response, form.get("name", ""), form.get("password", ""))
         except HTTPException as error:
@@ -262,9 +285,12 @@ class ConsoleApp:
         self._emit(ConsoleAction(at=at, user=user, action=action, count=len(ids), ids=ids[: actions.SHOWN]))
 
     async def job(self, _: Monitor, query: Query) -> Values:
+        return {"job": self._find_job(query)}
+
+    def _find_job(self, query: Query) -> actions.BulkJob:
         if query.get("id") not in self._jobs:
             raise HTTPException(404, "this preview has expired; select the items again")
-        return {"job": self._jobs[query["id"]]}
+        return self._jobs[query["id"]]
 
     async def _preview(self, request: Request) -> Response:
         form = await _form(request)
@@ -272,22 +298,25 @@ class ConsoleApp:
         user = self._name(request)
         if action is None:
             raise HTTPException(400, "unknown action")
-        if is_filtered := form.get("scope") == "all":
+        is_filtered = form.get("scope") == "all"
+        if is_filtered:
             ids = await action.subject.matching(self._monitor, QueryParams(form.get("filter", "")))
         else:
-            ids = list(dict.fromkeys(unquote(each) for each in form.getlist("id") if each))
+            ids = list(dict.fromkeys(unquote(value) for value in form.getlist("id") if value))
         job = await actions.preview(self._monitor, action, user, ids, is_filtered=is_filtered)
         id_ = secrets.token_urlsafe(16)
         # Keep only one preview per user, because each may hold 200,000 IDs.
-        kept = [(key, each) for key, each in self._jobs.items() if (each.user, each.state) != (user, "preview")]
-        self._jobs = {**dict(kept[-MAX_JOBS:]), id_: job}
+        kept = [(key, older) for key, older in self._jobs.items() if (older.user, older.state) != (user, "preview")]
+        self._jobs = dict(kept[-MAX_JOBS:])
+        self._jobs[id_] = job
         return RedirectResponse(self._url("/job", id=id_), 303)
 
     async def _start_or_stop(self, request: Request) -> Response:
         form = await _form(request)
-        job: actions.BulkJob = (await self.job(self._monitor, form))["job"]
+        job = self._find_job(form)
         if form.get("stop"):
-            job.state = "stopped" if job.state == "running" else job.state
+            if job.state == "running":
+                job.state = "stopped"
         elif job.state == "preview":  # Start the job only once, even if the user clicks twice.
             job.user = self._name(request)
             job.state = "running"
@@ -305,9 +334,12 @@ class ConsoleApp:
             id_ = await act(self._monitor, user, form)
         except FogError as error:
             status, text = _explained(error)
-            values = {**await view(self._monitor, form), "error": text, "form": form}
-            return self._render(request, view.__name__, values, status)
-        self._log(user, act.__name__ + (" and replay" if form.get("replay") else ""), [id_])
+            values = await view(self._monitor, form)
+            return self._render(request, view.__name__, {**values, "error": text, "form": form}, status)
+        action = act.__name__
+        if form.get("replay"):
+            action += " and replay"
+        self._log(user, action, [id_])
         return RedirectResponse(self._url("/task", id=id_), 303)
 
 
@@ -319,7 +351,7 @@ async def _form(request: Request, max_bytes: int = FORM_BYTES) -> QueryParams:
                 body += chunk
                 if len(body) > max_bytes:
                     raise HTTPException(413, f"the form is larger than {max_bytes} bytes")
-        return QueryParams(parse_qsl(body.decode(), max_num_fields=2000))
+        return QueryParams(parse_qsl(body.decode(), max_num_fields=MAX_FORM_FIELDS))
     except (TimeoutError, ClientDisconnect, ValueError):
         raise HTTPException(400, "cannot read the form; submit it again") from None
 
@@ -328,12 +360,17 @@ def _explained(error: Exception) -> tuple[int, str]:
     """Return the HTTP status code and the message for an error."""
     if isinstance(error, HTTPException):
         return error.status_code, error.detail
-    is_unavailable = isinstance(error, BusUnavailable | StoreError)
-    return 503 if is_unavailable else 404 if isinstance(error, DeadLetterMissing) else 400, str(error)
+    if isinstance(error, BusUnavailable | StoreError):
+        return 503, str(error)
+    if isinstance(error, DeadLetterMissing):
+        return 404, str(error)
+    return 400, str(error)
 
 
 def _printable(value: object) -> object:
     """Escape control characters, which could reverse the text direction or be harmful when pasted into a terminal."""
     if isinstance(value, str) and not isinstance(value, Markup):
         return printable(value, keep="\n\r\t")
-    return "" if value is None else value
+    if value is None:
+        return ""
+    return value

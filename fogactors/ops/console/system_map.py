@@ -85,8 +85,10 @@ def groups_of(snapshot: SystemStatus, known: Mapping[str, Group]) -> Mapping[str
     for node in snapshot.nodes:
         if node.uplink:
             groups[node.name] = "sites"
+        elif node.name in workers:
+            groups[node.name] = "workers"
         elif node.name in alive:
-            groups[node.name] = "workers" if node.name in workers else "others"
+            groups[node.name] = "others"
         else:
             groups[node.name] = known.get(node.name, "workers")
     return groups
@@ -116,10 +118,10 @@ def map_of(
     )
 
     nodes = {node.name: node for node in snapshot.nodes or ()}
-    beats = defaultdict[str, list[Heartbeat]](list)
+    beats: defaultdict[str, list[Heartbeat]] = defaultdict(list)
     for beat in snapshot.processes or ():
         beats[beat.node].append(beat)
-    replies = defaultdict[str, list[Inspection]](list)
+    replies: defaultdict[str, list[Inspection]] = defaultdict(list)
     for name, _, reply in executors or ():
         replies[name].append(reply)
 
@@ -138,7 +140,8 @@ def map_of(
                 _describe_site(card, node, node.uplink, snapshot.sites.get(name, SiteReport()))
             system.sites.append(card)
         elif replies[name] or groups[name] == "workers":
-            _describe_worker(card, beats[name], None if executors is None else replies[name])
+            node_replies = None if executors is None else replies[name]
+            _describe_worker(card, beats[name], node_replies)
             system.workers.append(card)
         else:
             roles = {UP if beat.role == "up" else beat.role for beat in beats[name]}
@@ -159,7 +162,9 @@ def _broker_cards(snapshot: SystemStatus, leader: str | None) -> list[Card]:
 
     cards: list[Card] = []
     for node in broker.nodes:
-        card = Card(node.name, role="leader" if node.name == leader and node.running else "")
+        card = Card(node.name)
+        if node.name == leader and node.running:
+            card.role = "leader"
         if not node.running:
             card.mark("down", "down")
         if node.alarms:
@@ -206,14 +211,18 @@ def _describe_site(card: Card, node: NodeState, uplink: UplinkReport, report: Si
         card.lines.append(f"last known backlog: {uplink.messages:,}")
         return
     if condition_of(node) != "up":
-        card.mark("warning" if uplink.is_connected else "down", condition_of(node))
+        health = "warning" if uplink.is_connected else "down"
+        card.mark(health, condition_of(node))
     if uplink.limit and uplink.size >= NEAR * uplink.limit:
         card.mark("warning", "nearly full")
     if report.problems:
         card.mark("warning", count_of(len(report.problems), "problem"))
     if node.cpu_percent is not None:
         card.load = Gauge(node.cpu_percent / 100, f"{node.cpu_percent}% CPU")
-    card.lines.append(f"backlog: {uplink.messages:,}, oldest {span(uplink.age_s)}" if uplink.messages else "no backlog")
+    if uplink.messages:
+        card.lines.append(f"backlog: {uplink.messages:,}, oldest {span(uplink.age_s)}")
+    else:
+        card.lines.append("no backlog")
 
 
 def _describe_worker(card: Card, beats: Sequence[Heartbeat], replies: Sequence[Inspection] | None) -> None:

@@ -174,10 +174,14 @@ async def read_stream(index: Index, wanted: StreamFilter, running: RunningTasks,
         runs = [_run_of(row, row["state"], row["at"]) for row in finished]
         runs += [_open_run_of(row, running) for row in unfinished]
         runs = sorted((run for run in runs if run.end >= since), key=lambda run: run.start)
-        start = max(since, runs[0].start) if is_fitted and runs else since
+        start = since
+        if is_fitted and runs:
+            start = max(since, runs[0].start)
         crashes = _crashes_of(unfinished, running)
         for crash in _unrecorded_crashes(_stopped(writers, running), finished, redeliveries):
-            if not any(abs(known.at - crash.at) < SILENCE_S and known.worker == crash.worker for known in crashes):
+            if not any(
+                abs(recorded.at - crash.at) < SILENCE_S and recorded.worker == crash.worker for recorded in crashes
+            ):
                 crashes.append(crash)
         return TaskStream(runs, crashes, start, until, wanted.page, is_cut=is_cut)
 
@@ -224,7 +228,7 @@ def _unrecorded_crashes(
     stopped: Iterable[Row], finished: Sequence[Row], redeliveries: Sequence[Row]
 ) -> Iterator[WorkerCrash]:
     """Yield the crashes that redeliveries imply. A process that stops gracefully causes no failed deliveries."""
-    queues = defaultdict[int, set[str | None]](set)
+    queues: defaultdict[int, set[str | None]] = defaultdict(set)
     for row in finished:
         queues[row["writer"]].add(row["queue"])
     for process in stopped:
@@ -265,7 +269,7 @@ class TaskStream:
         crashes = [crash for crash in crashes if since <= crash.at <= until]
         crashed = {crash.worker for crash in crashes}
 
-        by_worker = defaultdict[str, list[AttemptBar]](list)
+        by_worker: defaultdict[str, list[AttemptBar]] = defaultdict(list)
         for run in runs:
             by_worker[run.worker].append(run)
         self.worker_count = len(by_worker)
@@ -324,7 +328,9 @@ class TaskStream:
         preferred_px = min(96, max(16, 400 // self.worker_count))
         row_px = min(24, max(3, preferred_px // row_count))
         label_y = self.height + LABEL_PX - 8
-        top = self.height + LABEL_PX + (FLAG_PX if has_crash else 0)
+        top = self.height + LABEL_PX
+        if has_crash:
+            top += FLAG_PX
         for run, row in zip(runs, rows, strict=True):
             run.x = self.x_of(run.start)
             # Leave a gap, so that consecutive attempts do not look like a single one.
@@ -338,7 +344,7 @@ class TaskStream:
     def _add_paths(self) -> None:
         separate = set(self.bars)
         for lane in self.lanes.values():
-            shapes = defaultdict[Kind, list[str]](list)
+            shapes: defaultdict[Kind, list[str]] = defaultdict(list)
             for run in lane.runs:
                 if run not in separate:
                     shapes[run.kind].append(f"M{run.x} {run.y:g}h{run.width}v{run.height}H{run.x}")

@@ -24,6 +24,8 @@ _TICKS_S: Final = (
     *(factor * unit for unit in (1, 60) for factor in (10, 15, 30, 60, 120, 300)),
 )
 _UNFINISHED: Final = ("pending", "submitted")
+_LONG_TICK_S: Final = 6 * 3600
+"""The multiple to which intervals that exceed `_TICKS_S` are rounded, in seconds."""
 
 
 class Bar(NamedTuple):
@@ -62,27 +64,34 @@ class Lane:
 
 def lane_of(id_: str, step: StepStatus | None, task: Row | None, attempts: Sequence[Row], now: float) -> Lane:
     """Combine a step's data from the store and from the history. At least one of `step` and `task` is required."""
-    lane = Lane(id_, step.name if step else "", step.state if step else "", task, step.parent if step else None)
+    if step is None:
+        lane = Lane(id_, "", "", task)
+    else:
+        lane = Lane(id_, step.name, step.state, task, step.parent)
     if task is None:
         return lane
     # Prefer the store's state, because the store is the first to record an outcome or a resumed step. Only the history
     # has the intermediate states of an unfinished step.
     if step is None or (step.state in _UNFINISHED and task["state"] not in (*FINAL_STATES, "unknown")):
-        lane.name, lane.state = task["name"], task["state"]
+        lane.name = task["name"]
+        lane.state = task["state"]
+
     since = task["created"]
     generation = attempts[0]["generation"] if attempts else 0
-    for each in attempts:
-        is_running = each is attempts[-1] and each["state"] == lane.state == "running"
-        start = each["started"] or each["at"]
-        end = now if is_running else each["at"]
-        if each["generation"] == generation:  # The time until a replay is not time spent in a queue.
+    for attempt in attempts:
+        is_running = attempt is attempts[-1] and attempt["state"] == lane.state == "running"
+        start = attempt["started"] or attempt["at"]
+        end = now if is_running else attempt["at"]
+        if attempt["generation"] == generation:  # The time until a replay is not time spent in a queue.
             lane.bars.append(Bar("waiting", min(since, start), start))
-        if each["started"]:
-            lane.bars.append(Bar(each["state"], start, max(start, end)))
+        if attempt["started"]:
+            lane.bars.append(Bar(attempt["state"], start, max(start, end)))
         since = end
-        generation = each["generation"]
+        generation = attempt["generation"]
     if lane.state in ("queued", "retrying", "crashed", "handed_back"):
-        lane.bars.append(Bar("waiting", min(now, task["at"] if task["generation"] != generation else since), now))
+        if task["generation"] != generation:
+            since = task["at"]
+        lane.bars.append(Bar("waiting", min(now, since), now))
     return lane
 
 
@@ -91,15 +100,24 @@ def group_bars_of(group: Row, now: float) -> list[Bar]:
     end = now if group["unfinished"] else group["at"]
     if group["started"] is None:
         return [Bar("waiting", group["created"], end)]
-    finished = "succeeded" if group["succeeded"] == group["steps"] else "cancelled"
-    kind = "failed" if group["failed"] else "running" if group["unfinished"] else finished
+    if group["failed"]:
+        kind = "failed"
+    elif group["unfinished"]:
+        kind = "running"
+    elif group["succeeded"] == group["steps"]:
+        kind = "succeeded"
+    else:
+        kind = "cancelled"
     return [Bar("waiting", group["created"], group["started"]), Bar(kind, group["started"], end)]
 
 
 def tick_interval(span_s: float) -> float:
     """Return a round number of seconds that divides a period into fewer than `MAX_TICKS` parts."""
     least_s = span_s / (MAX_TICKS - 1)
-    return next((tick_s for tick_s in _TICKS_S if tick_s >= least_s), math.ceil(least_s / 21_600) * 21_600)
+    for tick_s in _TICKS_S:
+        if tick_s >= least_s:
+            return tick_s
+    return math.ceil(least_s / _LONG_TICK_S) * _LONG_TICK_S
 
 
 class Axis:
@@ -118,8 +136,8 @@ class Axis:
     @property
     def ticks(self) -> list[tuple[float, str]]:
         """The position of each tick in percent, and its label."""
-        times = [(self._first + at) * self._tick_s for at in range(self._count + 1)]
-        return [(round(100 * at / self._count, 2), _label(time, times[-1])) for at, time in enumerate(times)]
+        times = [(self._first + index) * self._tick_s for index in range(self._count + 1)]
+        return [(round(100 * index / self._count, 2), _label(time, times[-1])) for index, time in enumerate(times)]
 
     def place(self, bar: Bar) -> tuple[float, float]:
         """Return the position and the width of a bar, in percent."""
@@ -132,4 +150,5 @@ def _label(seconds: float, longest_s: float) -> str:
     if longest_s < 120:
         return f"{round(seconds, 3):g} s"
     minutes, rest = divmod(round(seconds, 3), 60)
-    return f"{minutes // 60:.0f}:{minutes % 60:02.0f}:{'0' * (rest < 10)}{round(rest, 3):g}"
+    padding = "0" if rest < 10 else ""
+    return f"{minutes // 60:.0f}:{minutes % 60:02.0f}:{padding}{round(rest, 3):g}"
