@@ -64,7 +64,7 @@ class Relay:
         self._backlog = backlog
         self._sender = sender
         self._inbox = inbox
-        self._requests = asyncio.Queue[tuple[bytes, Callable[[bytes], None]]]()
+        self._requests: asyncio.Queue[tuple[bytes, Callable[[bytes], None]]] = asyncio.Queue()
         self._replies: dict[str, asyncio.Future[RelayReply]] = {}
         self._slots = asyncio.Semaphore(CONCURRENCY)
 

@@ -78,7 +78,7 @@ REQUEST_BYTES: Final = 600
 MAX_TASKS: Final = 1000
 """The maximum number of unfinished offloaded tasks."""
 MAX_FORCED_UPLOADS: Final = 4
-"""The maximum number of concurrent uploads that have no timeout, because their tasks cannot run at the site."""
+"""The maximum number of concurrent uploads that have no timeout, because their tasks must run at the center."""
 MAX_PROBLEM_LENGTH: Final = 1000
 SCAN_PAUSE_FACTOR: Final = 20
 """The ratio of the pause after a scan to the duration of that scan. It limits the CPU time that scans use."""
