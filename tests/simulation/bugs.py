@@ -28,10 +28,10 @@ class Bug(NamedTuple):
 
 BUGS = {
     "ack-before-result": Bug(
-        "        others = await self._store.record_new(",
+        "        unstored = await self._store.record_new(",
         "        for held, _ in batch:\n"
         "            await held.delivery.ack()\n"
-        "        others = await self._store.record_new(",
+        "        unstored = await self._store.record_new(",
     ),
     "ack-before-retry": Bug(
         "                await self._retry_later(held, outcome)\n",

@@ -14,6 +14,7 @@ from typing import Final
 ENTRIES: Final = 2048
 """The number of attempts that one process can list. The other processes do not see any further attempts."""
 REGION_BYTES: Final = 8 * ENTRIES
+"""The size of one process's part of the table. Each entry is a 64-bit hash."""
 
 
 class SharedAttempts(set[Hashable]):
@@ -39,11 +40,13 @@ class SharedAttempts(set[Hashable]):
     def add(self, attempt: Hashable, /) -> None:
         super().add(attempt)
         if self._unused and attempt not in self._entries:
-            entry = self._entries[attempt] = self._unused.pop()
+            entry = self._unused.pop()
+            self._entries[attempt] = entry
             self._region[entry] = hash(attempt)
 
     def discard(self, attempt: Hashable, /) -> None:
         super().discard(attempt)
-        if (entry := self._entries.pop(attempt, None)) is not None:
+        entry = self._entries.pop(attempt, None)
+        if entry is not None:
             self._region[entry] = 0
             self._unused.append(entry)

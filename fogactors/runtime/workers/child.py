@@ -51,20 +51,25 @@ class ParentLink:
         self._sending = threading.Lock()
         self.send(manifest)
         try:
-            liveness, attempts = socket.recv_fds(connection, 1, 2)[1]
-            self._liveness = Liveness(liveness)
-            os.close(liveness)
-            self.assignment = given = cast("Assignment", self._receive())
+            _, descriptors, _, _ = socket.recv_fds(connection, bufsize=1, maxfds=2)
+            liveness_file, attempts_file = descriptors
+            self._liveness = Liveness(liveness_file)
+            os.close(liveness_file)
+            assignment = cast("Assignment", self._receive())
         except (OSError, ValueError, EOFError):
             raise SystemExit from None  # The parent has exited, or has no work for this process.
-        self._budget = given.share and SharedBudget(given.share, given.capacity, given.local, self.send)
-        if self._budget is not None:
-            self._budget.attempts = SharedAttempts(attempts, given.number - 1)
-        os.close(attempts)
-        pauses = defaultdict[str, PauseState](lambda: PauseState(on_change=self._send_status))
-        for name in given.paused:
+        self.assignment = assignment
+
+        self._budget: SharedBudget | None = None
+        if assignment.share is not None:
+            self._budget = SharedBudget(assignment.share, assignment.capacity, assignment.local, self.send)
+            self._budget.attempts = SharedAttempts(attempts_file, assignment.number - 1)
+        os.close(attempts_file)
+
+        pauses: defaultdict[str, PauseState] = defaultdict(lambda: PauseState(on_change=self._send_status))
+        for name in assignment.paused:
             pauses[name].paused = True
-        self.part = WorkerPart(given.instance, given.number, self._budget, pauses)
+        self.part = WorkerPart(assignment.instance, assignment.number, self._budget, pauses)
         self._status = WorkerStatus()
         self._is_ready = False
 
@@ -107,19 +112,22 @@ class ParentLink:
         program.system.events.subscribe(on_stuck, lambda kind: kind is WorkerStuck)
         grace_s = program.settings.timings.stuck_grace_s
         dead_s = program.settings.heartbeat.loop_dead_s
-        async with background(partial(StuckWatch(self._liveness, grace_s, dead_s, replace, self.send).run, program)):
+        stuck_watch = StuckWatch(self._liveness, grace_s, dead_s, replace, self.send)
+        async with background(partial(stuck_watch.run, program)):
             for start in self.assignment.interrupted:
                 with suppress(StoreError):
                     await program.clients.store.release_start(start)
             await anyio.sleep_forever()
 
     def _receive(self) -> object:
-        def read(size: int) -> bytes:
-            if len(data := self._socket.recv(size, socket.MSG_WAITALL)) < size:
-                raise EOFError
-            return data
+        [size] = HEADER.unpack(self._read(HEADER.size))
+        return decode_from_parent(self._read(size))
 
-        return decode_from_parent(read(HEADER.unpack(read(HEADER.size))[0]))
+    def _read(self, size: int) -> bytes:
+        data = self._socket.recv(size, socket.MSG_WAITALL)
+        if len(data) < size:
+            raise EOFError
+        return data
 
     async def _listen(self) -> None:
         with suppress(EOFError, OSError):

@@ -61,6 +61,8 @@ FAILED_STARTS: Final = 2
 """The number of consecutive failures to start after which a process is reported."""
 SLOW_START_S: Final = 30.0
 """The time after which a process that is still starting is reported, in seconds."""
+EXIT_POLL_S: Final = 0.005
+"""The interval at which the parent checks whether the fork server has exited, in seconds."""
 BACKOFF: Final = Backoff(first_s=0.2, max_s=10.0)
 
 _SERVER: Final = "FOGACTORS_FORK_SERVER"
@@ -86,7 +88,8 @@ class ForkServer:
         self._start_options: dict[str, Any] = {"env": dict(os.environ), "cwd": Path.cwd(), "start_new_session": True}
         ours, theirs = socket.socketpair()
         sys.stdout.flush()
-        if (pid := os.fork()) == 0:
+        pid = os.fork()
+        if pid == 0:
             ours.close()
             os.setsid()  # The server must survive a signal to the parent's process group, in order to clean up.
             main(forkserver.serve(theirs))
@@ -108,7 +111,7 @@ class ForkServer:
         self._pipe.socket.close()
         deadline = time.monotonic() + REAP_S
         while not self._has_exited() and time.monotonic() < deadline:
-            time.sleep(0.005)
+            time.sleep(EXIT_POLL_S)
 
     def _has_exited(self) -> bool:
         with suppress(ChildProcessError):
@@ -131,8 +134,10 @@ async def load(server: ForkServer) -> tuple[ForkedProcess, Manifest | None]:
     """Start a process, and wait for it to import the application. The manifest is `None` if the process has exited."""
     process = await server.fork()
     try:
-        if isinstance(manifest := decode_from_worker(await process.channel.receive()), Manifest):
-            return process, manifest
+        frame = await process.channel.receive()
+        message = decode_from_worker(frame)
+        if isinstance(message, Manifest):
+            return process, message
     except EOFError:
         with anyio.move_on_after(REAP_S):  # Let the process finish printing its error.
             await process.wait()
@@ -150,7 +155,8 @@ def _shared_memory(size: int) -> BinaryIO:
     else:
         # Some Python builds, such as conda's, lack `os.memfd_create` even on Linux. Prefer a tmpfs, because the kernel
         # would otherwise write the memory-mapped file to disk.
-        file = TemporaryFile(dir=_TMPFS if os.access(_TMPFS, os.W_OK) else None)  # noqa: SIM115
+        directory = _TMPFS if os.access(_TMPFS, os.W_OK) else None
+        file = TemporaryFile(dir=directory)  # noqa: SIM115
     file.truncate(size)
     return file
 
@@ -211,9 +217,12 @@ class Workers:
         self._shares = shares
         self._local = local
         self._reloads = reloads
-        self._states = [_ProcessState(index, None if index else first) for index in range(len(shares))]
+        self._states = [_ProcessState(index) for index in range(len(shares))]
+        self._states[0].loaded = first
         self._allocator = Allocator(shares, local, self._send)
-        self._has_started = self._is_reloading = self._has_reloaded = False
+        self._has_started = False
+        self._is_reloading = False
+        self._has_reloaded = False
         self._changed = anyio.Event()
         self._replacing = anyio.Lock()
 
@@ -239,7 +248,8 @@ class Workers:
     async def reload(self) -> None:
         """Replace all processes, so that they import the application again."""
         async with self._replacing:
-            self._is_reloading = self._has_reloaded = True
+            self._is_reloading = True
+            self._has_reloaded = True
             await self._stop()
             self._is_reloading = False
             await self._start()
@@ -277,8 +287,8 @@ class Workers:
 
     def checks(self) -> dict[str, str]:
         """Return the readiness checks of the healthiest process, because a restart is not an outage."""
-        found = [state.status.checks or {PROGRAM: "starting"} for state in self._states]
-        return min(found, key=lambda checks: sum(text != OK for text in checks.values()))
+        reports = [state.status.checks or {PROGRAM: "starting"} for state in self._states]
+        return min(reports, key=lambda checks: sum(text != OK for text in checks.values()))
 
     def problems(self) -> tuple[str, ...]:
         """Describe each process that is frozen or cannot start."""
@@ -322,54 +332,58 @@ class Workers:
                 process, manifest = await load(self._server)
         if process is None:
             return
+
         try:
-            if manifest is not None and self._reloads and manifest.services != self._manifest.services:
-                self._stopping.request(RESTART)  # The parent has registered the old services.
-                return
             if manifest is not None:
+                if self._reloads and manifest.services != self._manifest.services:
+                    self._stopping.request(RESTART)  # The parent has registered the old services.
+                    return
                 await self._supervise(state, process, actor)
         finally:
             await process.kill()
-            was_ready, state.process, state.status = state.status.is_ready, None, WorkerStatus()
-            state.unresponsive_s = 0.0
-            self._allocator.leave(state.index)
-            os.pwrite(self._attempts.fileno(), bytes(REGION_BYTES), state.index * REGION_BYTES)
+            was_ready = state.status.is_ready
+            self._clear(state)
+        self._handle_exit(state, process, actor, was_ready=was_ready)
+
+    def _clear(self, state: _ProcessState) -> None:
+        """Forget a process that has exited, and release its capacity and its attempts."""
+        state.process = None
+        state.status = WorkerStatus()
+        state.unresponsive_s = 0.0
+        self._allocator.leave(state.index)
+        os.pwrite(self._attempts.fileno(), bytes(REGION_BYTES), state.index * REGION_BYTES)
+
+    def _handle_exit(
+        self, state: _ProcessState, process: ForkedProcess, actor: WorkerProcess, *, was_ready: bool
+    ) -> None:
+        """Decide what follows the exit of a process. Raises `WorkerExited` if the process must be restarted."""
         code = process.returncode or 0
         if actor.ctx.stop_requested or self._stopping.event.is_set():
             is_shutdown = self._stopping.event.is_set() and not self._is_reloading
             if is_shutdown and self._stopping.code == 0 and code != -signal.SIGTERM:
                 self._stopping.code = code if code >= 0 else EXIT_STUCK
-        elif was_ready or not (self._reloads or (not self._has_started and code in FATAL_CODES)):
-            text = "was stuck" if code == EXIT_STUCK or actor.has_killed else process.describe_exit()
-            raise WorkerExited(f"worker process {process.pid} {text}")
-        elif not self._reloads:
+        elif not was_ready and self._reloads:
+            if state.index == 0:
+                print(f"fogactors: the worker {process.describe_exit()}; waiting for a change", file=sys.stderr)
+        elif not was_ready and not self._has_started and code in FATAL_CODES:
             self._stopping.request(code)
-        elif state.index == 0:
-            print(f"fogactors: the worker {process.describe_exit()}; waiting for a change", file=sys.stderr)
+        elif code == EXIT_STUCK or actor.has_killed:
+            raise WorkerExited(f"worker process {process.pid} was stuck")
+        else:
+            raise WorkerExited(f"worker process {process.pid} {process.describe_exit()}")
 
     async def _supervise(self, state: _ProcessState, process: ForkedProcess, actor: WorkerProcess) -> None:
         """Serve a process until it exits."""
+        liveness = self._share_memory(process)
+        state.process = process
+        self._assign(state)
 
         async def drain() -> None:
             async with move_on_when(self._stopping.event.wait):  # A shutdown must not wait for `replace`.
                 await actor.ctx.wait_stop()
             process.send_signal(signal.SIGTERM)
-            await anyio.sleep(RELOAD_S if self._is_reloading else self._stop_s)
-
-        with _shared_memory(Liveness.SIZE) as file:
-            liveness = Liveness(file.fileno())
-            liveness.alive_at[0] = inf
-            with suppress(OSError):  # The process has exited.
-                socket.send_fds(process.channel.socket, [b"p"], [file.fileno(), self._attempts.fileno()])
-        share = self._shares[state.index]
-        capacity = sum(self._shares[1:], self._shares[0])
-        is_shared = len(self._shares) > 1
-        state.process = process
-        given = (state.index + 1, self.instance, self._url, share if is_shared else None, capacity, self._local)
-        self._send(state.index, Assignment(*given, state.paused, state.interrupted, self._has_reloaded))
-        if is_shared:
-            self._allocator.join(state.index)
-        state.interrupted = []
+            timeout_s = RELOAD_S if self._is_reloading else self._stop_s
+            await anyio.sleep(timeout_s)
 
         async def kill_after(wait: Callable[[], Awaitable[None]]) -> None:
             await wait()
@@ -382,11 +396,42 @@ class Workers:
         async with background(*killers, partial(self._watch_loop, state, liveness)):
             await process.wait()
 
+    def _share_memory(self, process: ForkedProcess) -> Liveness:
+        """Send a process the descriptors of its liveness record and of the table of attempts."""
+        with _shared_memory(Liveness.SIZE) as file:
+            liveness = Liveness(file.fileno())
+            liveness.alive_at[0] = inf
+            with suppress(OSError):  # The process has exited.
+                socket.send_fds(process.channel.socket, [b"p"], [file.fileno(), self._attempts.fileno()])
+        return liveness
+
+    def _assign(self, state: _ProcessState) -> None:
+        """Tell a process to start working, and give it its share of the capacity."""
+        is_shared = len(self._shares) > 1
+        share = self._shares[state.index] if is_shared else None
+        assignment = Assignment(
+            number=state.index + 1,
+            instance=self.instance,
+            url=self._url,
+            share=share,
+            capacity=sum(self._shares[1:], self._shares[0]),
+            local=self._local,
+            paused=state.paused,
+            interrupted=state.interrupted,
+            is_reload=self._has_reloaded,
+        )
+        self._send(state.index, assignment)
+        if is_shared:
+            self._allocator.join(state.index)
+        state.interrupted = []
+
     async def _listen(self, state: _ProcessState, process: ForkedProcess) -> None:
         """Handle a process's messages, and return if it asks to be killed."""
         with suppress(EOFError):
             while True:
-                match message := decode_from_worker(await process.channel.receive()):
+                frame = await process.channel.receive()
+                message = decode_from_worker(frame)
+                match message:
                     case Surplus():
                         self._allocator.offered(state.index, message)
                     case UsageReport():
@@ -414,7 +459,10 @@ class Workers:
             ticked_at = liveness.ticked_at[0]
             await anyio.sleep(CHECK_S)
             is_responsive = liveness.ticked_at[0] != ticked_at
-            state.unresponsive_s = 0.0 if is_responsive else state.unresponsive_s + CHECK_S
+            if is_responsive:
+                state.unresponsive_s = 0.0
+            else:
+                state.unresponsive_s += CHECK_S
             self._allocator.set_responsive(state.index, is_responsive)
 
     async def _watch_gil(self, process: ForkedProcess, liveness: Liveness) -> None:
@@ -425,28 +473,42 @@ class Workers:
         while True:
             await anyio.sleep(CHECK_S)
             # Count the checks instead of reading the clock, because the parent may have been suspended too.
-            checks = checks + 1 if loop_time() - liveness.alive_at[0] > CHECK_S else 0
-            if (blocked_s := checks * CHECK_S) < settings.heartbeat.loop_blocked_s:
+            if loop_time() - liveness.alive_at[0] > CHECK_S:
+                checks += 1
+            else:
+                checks = 0
+            blocked_s = checks * CHECK_S
+            if blocked_s < settings.heartbeat.loop_blocked_s:
                 stack = None
                 continue
+
             if stack is None:
-                stack = "\n".join(await process.stacks())
+                stacks = await process.stacks()
+                stack = "\n".join(stacks)
                 name = f"a call that holds the GIL in process {process.pid}"
                 log_event(loop_blocked(utc_now(), settings.node.name, blocked_s, name, stack))
             process.send_signal(INTERRUPT)
-            # If no time limit applied when the process stopped responding, the blocking code has no time limit.
-            has_limit = liveness.deadline[0] > liveness.alive_at[0] - settings.timings.stuck_grace_s
-            overdue_s = loop_time() - liveness.deadline[0] - settings.timings.stuck_grace_s
-            if overdue_s > INTERRUPT_S if has_limit else blocked_s >= settings.heartbeat.loop_dead_s:
+
+            if self._is_overdue(liveness, blocked_s):
                 report_stuck("the process is unresponsive, and all its time limits have expired", stack, process.pid)
                 return
             if blocked_s >= max_blocked_s(settings):
                 report_stuck(f"the process has been unresponsive for {blocked_s:.0f} s", stack, process.pid)
                 return
 
+    def _is_overdue(self, liveness: Liveness, blocked_s: float) -> bool:
+        """Return whether the code that is blocking a process has used up all the time that it is allowed."""
+        grace_s = self._settings.timings.stuck_grace_s
+        # If no time limit applied when the process stopped responding, the blocking code has no time limit.
+        has_limit = liveness.deadline[0] > liveness.alive_at[0] - grace_s
+        if has_limit:
+            return loop_time() - liveness.deadline[0] - grace_s > INTERRUPT_S
+        return blocked_s >= self._settings.heartbeat.loop_dead_s
+
     def _send(self, index: int, message: Struct) -> None:
         # The buffer cannot fill up, because the parent sends only a few messages for each one that it receives.
-        if (process := self._states[index].process) is not None:
+        process = self._states[index].process
+        if process is not None:
             process.channel.send_nowait(encode(message))
 
 

@@ -51,13 +51,16 @@ def count_processes(wanted: int, size: Amount, slots: int, manifest: Manifest, s
     """
     if wanted:
         return min((wanted, "as configured"), (slots, "limited by the concurrency"))
-    if single := single or (manifest.exclusive and f"the default for a service with {manifest.exclusive}"):
+    if single:
         return 1, single
-    each_mb = manifest.memory_mb + RUNNING_MB
+    if manifest.exclusive:
+        return 1, f"the default for a service with {manifest.exclusive}"
+
+    process_mb = manifest.memory_mb + RUNNING_MB
     limits = (
         (int(size.cpu), "one per core"),
         (slots, "limited by the concurrency"),
-        (int(size.memory_mb * MEMORY_SHARE / each_mb), f"limited by memory, at {each_mb} MiB each"),
+        (int(size.memory_mb * MEMORY_SHARE / process_mb), f"limited by memory, at {process_mb} MiB each"),
     )
     count, reason = min(limits, key=lambda limit: max(1, limit[0]))
     return max(1, count), reason
@@ -65,7 +68,8 @@ def count_processes(wanted: int, size: Amount, slots: int, manifest: Manifest, s
 
 def divide(size: Amount, slots: int, count: int) -> list[Amount]:
     """Divide a capacity into `count` shares that each hold a whole number of slots."""
-    return [size * (len(range(number, slots, count)) / slots) for number in range(count)]
+    slot_counts = [len(range(index, slots, count)) for index in range(count)]  # Deal the slots out in turn.
+    return [size * (slot_count / slots) for slot_count in slot_counts]
 
 
 def largest_local(shares: Sequence[Amount], slots: int) -> Amount:
@@ -119,7 +123,9 @@ class SharedBudget(Budget):
             self.frozen = message.frozen
             self._wake_first()
             return
-        want, self._want = self._want, None  # The parent may have discarded the request.
+
+        want = self._want
+        self._want = None  # The parent may have discarded the request.
         if isinstance(message, Allowance):
             self.owned = self.owned + message.amount
             self.free = self.free + message.amount
@@ -127,6 +133,7 @@ class SharedBudget(Budget):
                 self._want = Want(want.need, want.priority)  # The parent keeps a request after granting an alternative.
         else:
             self._is_recalled = message.is_active
+
         if self._line:
             self._wake_first()
         else:
@@ -135,21 +142,21 @@ class SharedBudget(Budget):
     def release(self, amount: Amount) -> None:
         super().release(amount)
         if self._is_recalled:  # The next local task would otherwise take this capacity out of turn.
-            self._hand_back(amount, self._want)
+            self._send_surplus(amount, self._want)
 
     def is_wanted_elsewhere(self) -> bool:
         return self._is_recalled
 
     def offer(self, idle: Amount, want: Want | None) -> None:
         if self._is_recalled:
-            self._hand_back(idle, want)
+            self._send_surplus(idle, want)
         elif want is not None and self._local.fits(want.need) and self.owned.fits(want.need):
-            self._hand_back(NONE, None)
+            self._send_surplus(NONE, None)
         else:
             excess = self.owned - self.size
-            self._hand_back(Amount(min(idle.cpu, excess.cpu), min(idle.memory_mb, excess.memory_mb)), want)
+            self._send_surplus(Amount(min(idle.cpu, excess.cpu), min(idle.memory_mb, excess.memory_mb)), want)
 
-    def _hand_back(self, amount: Amount, want: Want | None) -> None:
+    def _send_surplus(self, amount: Amount, want: Want | None) -> None:
         amount = _at_least_zero(amount)
         if want != self._want or not NONE.fits(amount):
             self.owned = self.owned - amount
@@ -208,12 +215,12 @@ class Allocator:
     def offered(self, index: int, offer: Surplus) -> None:
         self.set_responsive(index, True)
         self._owned[index] -= offer.amount
-        known = self._wants.get(index)
+        previous = self._wants.get(index)
         want = offer.want
         if want is None:
             self._wants.pop(index, None)
         else:
-            if known is None or (want.need, want.priority) != (known.need, known.priority):
+            if previous is None or (want.need, want.priority) != (previous.need, previous.priority):
                 self._wants[index] = Source(str(index), "", want.priority, want.need)
             self._alternatives[index] = [Source(str(index), "", priority, need) for need, priority in want.alternatives]
         self._rebalance()
@@ -249,32 +256,46 @@ class Allocator:
                 self._send(index, restrictions)
 
     def _rebalance(self) -> None:
-        while self._is_recalling and self._wants:
-            wants = [*self._wants.values(), *(each for index in self._wants for each in self._alternatives[index])]
-            if (chosen := self._policy.choose(wants, self._pool)[0]) is None:
-                break
-            self._policy.record_start(chosen, wants, self._pool)
-            index = int(chosen.queue)
-            self._alternatives[index] = []
-            if chosen is self._wants[index]:
-                del self._wants[index]
-            self._allow(index, chosen.need)
+        """Distribute the pool, and start or end a recall if necessary."""
+        if self._is_recalling:
+            self._grant_requests()
+
         extra = self._spread()
-        must_recall = any(
-            not (self._local.fits(each.need) and (self._owned[index] + extra[index]).fits(each.need))
-            for index, each in self._wants.items()
-        )
+        must_recall = any(self._needs_recall(index, want.need, extra) for index, want in self._wants.items())
         if must_recall != self._is_recalling:
             self._is_recalling = must_recall
             for index in self._responsive:
                 self._send(index, Recall(must_recall))
             if must_recall:
-                return self._rebalance()  # The pool may suffice, even if no process has capacity to release.
+                self._rebalance()  # The pool may suffice, even if no process has capacity to release.
+
         if not must_recall:
             self._wants.clear()
             for index, amount in extra.items():
                 self._allow(index, amount)
-        return None
+
+    def _grant_requests(self) -> None:
+        """Grant requests from the pool, in the order set by the policy, until no further task may start."""
+        while self._wants:
+            requests = list(self._wants.values())
+            for index in self._wants:
+                requests += self._alternatives[index]
+            chosen, _ = self._policy.choose(requests, self._pool)
+            if chosen is None:
+                return
+
+            self._policy.record_start(chosen, requests, self._pool)
+            index = int(chosen.queue)
+            self._alternatives[index] = []
+            if chosen is self._wants[index]:
+                del self._wants[index]
+            self._allow(index, chosen.need)
+
+    def _needs_recall(self, index: int, need: Amount, extra: dict[int, Amount]) -> bool:
+        """Return whether a process's next task must not simply wait for the process's own capacity."""
+        if not self._local.fits(need):
+            return True
+        return not (self._owned[index] + extra[index]).fits(need)
 
     def _spread(self) -> dict[int, Amount]:
         """Divide the pool in proportion to how far each process is below its share."""
@@ -283,7 +304,7 @@ class Allocator:
         pool = _at_least_zero(self._pool)
         cpu = min(1.0, pool.cpu / (total.cpu or 1))
         memory = min(1.0, pool.memory_mb / (total.memory_mb or 1))
-        return {index: Amount(each.cpu * cpu, each.memory_mb * memory) for index, each in lacking.items()}
+        return {index: Amount(amount.cpu * cpu, amount.memory_mb * memory) for index, amount in lacking.items()}
 
     def _allow(self, index: int, amount: Amount) -> None:
         if not NONE.fits(amount):

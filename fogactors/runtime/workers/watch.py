@@ -113,16 +113,23 @@ class StuckWatch:
         threading.Thread(target=self._watch_loop, args=arguments, name="fogactors watch", daemon=True).start()
         try:
             while True:
-                self._ticked_at = now = self._loop.time()
+                now = self._loop.time()
+                self._ticked_at = now
                 self._offset_s = now - time.monotonic()
                 self._liveness.deadline[0] = max(TimeLimits.running().values(), default=0.0)
-                hung = next((each for each in tuple(threads.abandoned) if now > each.deadline + self._grace_s), None)
+                hung = self._hung_thread(now)
                 if hung is not None and not await _has_long_tasks(program):
                     self._replace(f"a thread of {hung.owner} is still running after its time limit", hung.stack())
                 await anyio.sleep(TICK_S)
         finally:
             stopped.set()
             self._liveness.alive_at[0] = inf
+
+    def _hung_thread(self, now: float) -> threads.ThreadCall | None:
+        for thread in tuple(threads.abandoned):
+            if now > thread.deadline + self._grace_s:
+                return thread
+        return None
 
     def _now(self) -> float:
         """Return the time on the event loop's clock. uvloop does not advance that clock while it is blocked."""
@@ -132,19 +139,27 @@ class StuckWatch:
         main = threading.main_thread().ident or 0
         overdue_s = 0.0
         while not stopped.wait(TICK_S):
-            self._liveness.alive_at[0] = now = self._now()
+            now = self._now()
+            self._liveness.alive_at[0] = now
             job, deadline = self._blocking_job()
-            deadline = min(deadline, self._ticked_at + max_s)
-            if now - self._ticked_at < 2 * TICK_S or now < deadline + self._grace_s:
+            if not self._is_overdue(min(deadline, self._ticked_at + max_s), now):
                 overdue_s = 0.0
+                continue
+
             # Count the checks instead of reading the clock, because the whole process may have been suspended.
-            elif (overdue_s := overdue_s + TICK_S) <= INTERRUPT_S:
+            overdue_s += TICK_S
+            if overdue_s <= INTERRUPT_S:
                 signal.pthread_kill(main, INTERRUPT)
             else:
                 name = "code outside any task" if job is None else job.get_name()
                 report_stuck(f"{name} has blocked the event loop for {now - self._ticked_at:.0f} s", thread_stack(main))
                 self._send(KillRequest(other_starts(job)))
                 return
+
+    def _is_overdue(self, deadline: float, now: float) -> bool:
+        """Return whether the event loop is blocked by code that has exceeded its deadline and the grace period."""
+        is_blocked = now - self._ticked_at >= 2 * TICK_S
+        return is_blocked and now >= deadline + self._grace_s
 
     def _blocking_job(self) -> tuple[asyncio.Task[Any] | None, float]:
         """Return the asyncio task that is running, and the latest time at which its time limit can expire."""
@@ -157,10 +172,11 @@ class StuckWatch:
 
     def _interrupt(self, _signal: int, frame: FrameType | None) -> None:
         """Raise `CancelledError` in the blocking code. Python runs signal handlers in the blocked main thread."""
-        (job, deadline), now = self._blocking_job(), self._now()
-        blocked_s = now - self._ticked_at
-        is_overdue = blocked_s >= 2 * TICK_S and now >= deadline + self._grace_s
-        if job is not None and is_overdue and TimeLimits.blame(job, blocked_s):
+        job, deadline = self._blocking_job()
+        now = self._now()
+        if job is None or not self._is_overdue(deadline, now):
+            return
+        if TimeLimits.blame(job, now - self._ticked_at):
             self._loop.call_soon(self._replace, f"{job.get_name()} has blocked the event loop", format_stack(frame))
             raise asyncio.CancelledError
 
@@ -185,7 +201,7 @@ async def _has_long_tasks(program: Program) -> bool:
     for path in program.executors():
         with suppress(ActorError):
             inspection = await program.system.ref(f"{path}/{EXECUTOR}").ask(Inspect(), timeout=TICK_S)
-            ages = [(now - each.since).total_seconds() for each in inspection.running.values()]
+            ages = [(now - status.since).total_seconds() for status in inspection.running.values()]
             if sum(age > drain_s for age in ages) > sum(inspection.load.stuck.values()):
                 return True
     return False

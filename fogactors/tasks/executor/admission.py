@@ -223,8 +223,8 @@ def early_by(task: TaskMessage, delivery: Delivery, now: datetime, clock: Clock)
         rest_s = (task.not_before - max(now, task.created)).total_seconds()
     elif task.wait_s:
         rest_s = task.wait_s
-        if delivery.death is not None:
-            rest_s -= delayed_s(delivery.death.queue)
+        if death := delivery.death:
+            rest_s -= delayed_s(death.queue)
     else:
         return 0.0
     return 0.0 if close_enough(rest_s) else rest_s

@@ -84,11 +84,15 @@ class Cancellations(Loader):
 
     def should_stop(self, task: TaskMessage) -> bool:
         """Return whether a task or its flow has been cancelled."""
-        return bool(self._recorded or self._notified) and (task in self or self.has_flow_of(task))
+        if not self._recorded and not self._notified:
+            return False
+        return task in self or self.has_flow_of(task)
 
     def has_flow_of(self, task: TaskMessage) -> bool:
         """Return whether a task is a step of a cancelled flow. Replayed steps do not count as part of their flow."""
-        flow_id = flow_of(task) if FLOW in task.id and not is_replay(task) else None
+        if FLOW not in task.id or is_replay(task):
+            return False
+        flow_id = flow_of(task)
         return flow_id is not None and self.has_id(flow_id)
 
     def has_id(self, id_: str) -> bool:
@@ -109,17 +113,18 @@ class Cancellations(Loader):
         while True:
             await anyio.sleep(self._timings.idle_s(self._timings.cancel_poll_s))
             tasks = [task for task in running() if not self.should_stop(task)]
-            wanted = [(task.id, task.generation) for task in tasks]
-            wanted += {(flow_id, task.flow_generation): None for task in tasks if (flow_id := flow_of(task))}
+            wanted = _cancellable_ids(tasks)
             with suppress(StoreError):
-                timeout_s = self._store.round_trip.extend(self._timings.store_timeout_s)
-                if wanted and await within(timeout_s, self._store.has_cancelled(wanted)):
+                if wanted and await within(self._store_timeout_s(), self._store.has_cancelled(wanted)):
                     self.refresh()
 
+    def _store_timeout_s(self) -> float:
+        return self._store.round_trip.extend(self._timings.store_timeout_s)
+
     async def _load(self) -> None:
-        began = loop_time()
+        started = loop_time()
         recorded = await self._store.cancelled()
-        self._load_s = loop_time() - began
+        self._load_s = loop_time() - started
         self._was_complete = True
         # Keep the cancellations that are missing from the store until a check confirms that no data was lost.
         had_any = bool(self)
@@ -132,7 +137,8 @@ class Cancellations(Loader):
 
     async def _write_back(self) -> bool:
         """Write all cancellations to the store if it has lost data since the last call. Return whether it had."""
-        if (loss := await self._store.loss.check()) == self._loss:
+        loss = await self._store.loss.check()
+        if loss == self._loss:
             return False
         await self._store.restore_cancelled(self._notified | self._recorded)
         self._loss = loss
@@ -141,10 +147,7 @@ class Cancellations(Loader):
     async def close(self) -> None:
         """Check for data loss one last time, because no other worker may remember these cancellations."""
         if self:
-            with (
-                anyio.move_on_after(self._store.round_trip.extend(self._timings.store_timeout_s)),
-                suppress(StoreError),
-            ):
+            with anyio.move_on_after(self._store_timeout_s()), suppress(StoreError):
                 await self._write_back()
 
     def add(self, task_id: str, generation: int) -> None:
@@ -156,30 +159,36 @@ class Cancellations(Loader):
     async def catch_up_after_connect(self, emit: Callable[[object], None]) -> None:
         """Call `catch_up`. After a reconnect, stop waiting if the broker responds but the stream is unavailable."""
         if not self._was_complete:
-            return await self.catch_up(emit)
+            await self.catch_up(emit)
+            return
+
         async with move_on_when(partial(self.catch_up, emit)):
-            await anyio.sleep(self._store.round_trip.extend(self._timings.store_timeout_s))
-            replies = 0
-            offset = self._offset
-            while replies < PROBES:
-                await anyio.sleep(1)
-                with suppress(BusError):
-                    await self._bus.check(Topology(exchanges=(Exchange(CANCELLATIONS, "fanout"),)))
-                    replies = replies + 1 if offset == self._offset else 0
-                    offset = self._offset
+            await anyio.sleep(self._store_timeout_s())
+            await self._wait_until_stream_stalls()
             error = f"the stream {CANCELLATIONS} is unavailable"
             emit(CancellationsUnknown(at=self._config.now(), worker=self._config.worker, waits=False, error=error))
-        return None
+
+    async def _wait_until_stream_stalls(self) -> None:
+        """Return once the broker has replied to `PROBES` checks without delivering anything from the stream."""
+        replies = 0
+        offset = self._offset
+        while replies < PROBES:
+            await anyio.sleep(1)
+            with suppress(BusError):
+                await self._bus.check(Topology(exchanges=(Exchange(CANCELLATIONS, "fanout"),)))
+                replies = replies + 1 if offset == self._offset else 0
+                offset = self._offset
 
     async def catch_up(self, emit: Callable[[object], None] = lambda _: None) -> None:
         """Wait until all earlier cancellations are known, or until the broker connection is lost."""
         has_warned = False
-        quiet_s = self._store.round_trip.extend(self._timings.store_timeout_s)
+        quiet_s = self._store_timeout_s()
         async with move_on_when(self.reload):
             await anyio.sleep(quiet_s)
             while self._bus.is_open:
                 try:
-                    return await self._read_stream(quiet_s)
+                    await self._read_stream(quiet_s)
+                    return
                 except BusError as error:
                     # Retrying cannot fix a missing queue or permission, so do not block all tasks during the outage.
                     waits = not isinstance(error, QueueMissing | AccessRefused)
@@ -190,17 +199,17 @@ class Cancellations(Loader):
                     if not waits:
                         break
                 await anyio.sleep(self._timings.retry_s)
-        return None
 
     async def _read_stream(self, quiet_s: float) -> None:
         """Read the stream up to a new marker, because AMQP does not report where a stream ends."""
-        inbox = asyncio.Queue[Delivery | str]()
+        inbox: asyncio.Queue[Delivery | str] = asyncio.Queue()
         put = inbox.put_nowait
         consumer = await self._bus.consume(CANCELLATIONS, put, prefetch=PREFETCH, on_lost=put, offset=self._offset)
         try:
             marker = await self._publish_marker()
+            timeout_s = STREAM_TIMEOUT_S if marker else quiet_s
             while True:
-                with anyio.fail_after(STREAM_TIMEOUT_S if marker else quiet_s):
+                with anyio.fail_after(timeout_s):
                     delivery = await inbox.get()
                 if isinstance(delivery, str):
                     raise BusUnavailable(f"lost the consumer of {CANCELLATIONS}: {delivery}")
@@ -241,3 +250,12 @@ class Cancellations(Loader):
                 self.add(control.task_id, control.generation)
             return control.id
         return ""
+
+
+def _cancellable_ids(tasks: list[TaskMessage]) -> list[tuple[str, int]]:
+    """Return the ID and the generation of each task, and of each flow that the tasks belong to."""
+    flows: dict[tuple[str, int], None] = {}
+    for task in tasks:
+        if flow_id := flow_of(task):
+            flows[flow_id, task.flow_generation] = None
+    return [(task.id, task.generation) for task in tasks] + list(flows)

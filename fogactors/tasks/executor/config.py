@@ -96,4 +96,6 @@ class ExecutorConfig(Struct, frozen=True, kw_only=True):
 
     def tiers_in(self, tiers: Tiers) -> tuple[Tier, ...]:
         """Return the tiers that the worker serves, smallest first. Raises `NoTierFits` if its tier does not exist."""
-        return tiers.up_to(self.tier) if self.tier else tiers.served_by(self.capacity_in(tiers).size)
+        if self.tier:
+            return tiers.up_to(self.tier)
+        return tiers.served_by(self.capacity_in(tiers).size)

@@ -60,7 +60,9 @@ def is_always_registered(task: TaskMessage) -> bool:
 def start_of(task: TaskMessage, name: str = "") -> AttemptStart:
     """Return the store's record for a start of this copy of a task. `name` identifies the delivery."""
     # `not_before` distinguishes two publishes of the same retry. Republishing a message does not change it.
-    mark = task.submission or (task.not_before.isoformat() if task.not_before is not None else "")
+    mark = task.submission or ""
+    if not mark and task.not_before is not None:
+        mark = task.not_before.isoformat()
     return AttemptStart(task.id, task.generation, task.attempt, mark, task.hops, name)
 
 
@@ -72,7 +74,10 @@ def is_suspect(held: HeldTask) -> bool:
 def possible_crashes(held: HeldTask) -> int:
     """Return an upper bound on a task's crash count, including failed deliveries that left no record."""
     most = held.task.crashes + _failed_deliveries(held)
-    return most if held.crashes is None else min(most, held.crashes + (not is_always_registered(held.task)))
+    if held.crashes is None:
+        return most
+    unrecorded = 0 if is_always_registered(held.task) else 1
+    return min(most, held.crashes + unrecorded)
 
 
 def _failed_deliveries(held: HeldTask) -> int:
@@ -80,13 +85,19 @@ def _failed_deliveries(held: HeldTask) -> int:
 
 
 def _crashes(held: HeldTask, unreleased: int) -> int:
-    failed = _failed_deliveries(held)
-    return held.task.crashes + (failed if unreleased == UNCOUNTED else min(failed, unreleased))
+    """Return a task's crash count, given the number of earlier registrations that were not released."""
+    new_crashes = _failed_deliveries(held)
+    if unreleased != UNCOUNTED:
+        new_crashes = min(new_crashes, unreleased)
+    return held.task.crashes + new_crashes
 
 
-def _update(held: HeldTask, starts: int | None) -> None:
-    if starts:
-        held.crashes = _crashes(held, starts if starts == UNCOUNTED else starts - 1)
+def _update_crashes(held: HeldTask, starts: int | None) -> None:
+    """Update `held.crashes` from the store's reply to a registration. `starts` includes that registration."""
+    if starts == UNCOUNTED:
+        held.crashes = _crashes(held, UNCOUNTED)
+    elif starts:
+        held.crashes = _crashes(held, starts - 1)
 
 
 _counters: Final[WeakSet[CrashCounter]] = WeakSet()
@@ -97,8 +108,9 @@ def other_starts(cause: asyncio.Task[Any] | None) -> list[AttemptStart]:
 
     Call this from another thread while the event loop is blocked. The list is empty if any attempt may be the cause.
     """
-    is_known = cause in TimeLimits.running()
-    return [start for each in _counters for start in each.other_starts(cause)] if is_known else []
+    if cause not in TimeLimits.running():
+        return []
+    return [start for counter in _counters for start in counter.other_starts(cause)]
 
 
 class CrashCounter:
@@ -115,7 +127,8 @@ class CrashCounter:
 
     def other_starts(self, cause: object) -> list[AttemptStart]:
         """Return the registrations, except the one for the attempt that runs in the asyncio task `cause`."""
-        return [*self._to_release, *(start for held, start in self._registered.items() if held.job is not cause)]
+        registered = [start for held, start in self._registered.items() if held.job is not cause]
+        return [*self._to_release, *registered]
 
     async def register(self, held: HeldTask, *, unless_finished: bool = False) -> bool:
         """Register an attempt that is about to start, and update `held.crashes` if the store replies.
@@ -129,16 +142,19 @@ class CrashCounter:
         if has_deadline and not await self.has_started_before(held):
             start = replace(start, is_revocable=True)  # The executor may still have to requeue the task unstarted.
         start = self._registered.setdefault(held, start)
-        send = self._store.start_unfinished if unless_finished else self._store.start_attempt
-        starts = await send(start, held.limit_s)
-        _update(held, starts)
+        if unless_finished:
+            starts = await self._store.start_unfinished(start, held.limit_s)
+        else:
+            starts = await self._store.start_attempt(start, held.limit_s)
+        _update_crashes(held, starts)
+
         if starts is not None and starts > 1 and possible_crashes(held) > CRASHES_ALLOWED:
             held.crashes = None
             # A worker that has only lost its connection may be about to release its registration.
             await anyio.sleep(RECHECK_S)
             start = self._registered.setdefault(held, start)  # If it was released meanwhile, it needs another release.
             starts = await self._store.start_attempt(start, held.limit_s)
-            _update(held, starts)
+            _update_crashes(held, starts)
         return starts != 0
 
     async def claim(self, held: HeldTask) -> bool:
@@ -158,7 +174,8 @@ class CrashCounter:
         """Register an attempt only if it has never started. See `Store.claim_attempt`."""
         if self._store.is_unavailable:
             return None
-        self._registered[held] = start = replace(self._start_of(held), is_revocable=True)
+        start = replace(self._start_of(held), is_revocable=True)
+        self._registered[held] = start
         reply = await self._store.claim_attempt(start, held.limit_s)
         if reply is not None and reply[0] != "claimed":
             self.forget(held)
@@ -166,7 +183,8 @@ class CrashCounter:
 
     async def revoke(self, held: HeldTask) -> None:
         """Remove the claim of an attempt that has not run, before another worker receives its message."""
-        if (start := self._registered.pop(held, None)) is not None and not await self._store.release_start(start):
+        start = self._registered.pop(held, None)
+        if start is not None and not await self._store.release_start(start):
             self._to_release[start] = None
 
     async def finish(self, held: HeldTask) -> None:
@@ -180,7 +198,8 @@ class CrashCounter:
         """Register a started attempt, unless it is already registered or its delivery has been lost."""
         is_held = held.stage != "done" and not held.subscription.is_closed
         if is_held and held.started is not None and held not in self._registered:
-            self._registered[held] = start = self._start_of(held)
+            start = self._start_of(held)
+            self._registered[held] = start
             async with self._background:
                 if self._registered.get(held) is start and held.result is None:  # The task may have finished by now.
                     await self._store.start_attempt(start, held.limit_s)
@@ -202,20 +221,26 @@ class CrashCounter:
         """
         if held.crashes is not None:
             most = held.crashes
+        elif held.started is None:
+            most = held.task.crashes + _failed_deliveries(held)
         else:
-            most = held.task.crashes + (_failed_deliveries(held) if held.started is None else 0)
+            most = held.task.crashes
         if most <= held.task.crashes:
             return held.task.crashes
+
         others = await self._count_others(held)
         if others is not None and others > 0 and not self._store.is_draining:
             await anyio.sleep(RECHECK_S)
             others = await self._count_others(held)
-        return None if others is None else min(most, _crashes(held, others))
+        if others is None:
+            return None
+        return min(most, _crashes(held, others))
 
     async def _count_others(self, held: HeldTask) -> int | None:
         """Release this worker's registrations of a task, and count the rest. Return `None` during a store outage."""
         self.release(held)
-        for start in [each for each in self._to_release if each.task_id == held.task.id]:
+        own_starts = [start for start in self._to_release if start.task_id == held.task.id]
+        for start in own_starts:
             if self._store.is_unavailable or not await self._store.release_start(start):
                 return None
             self._to_release.pop(start, None)
@@ -224,13 +249,20 @@ class CrashCounter:
 
     async def has_started_before(self, held: HeldTask) -> bool:
         """Return whether any worker has started this task. The task must satisfy `is_always_registered`."""
-        starts = await self._store.count_starts(self._start_of(held)) if held.may_have_run else None
-        return _failed_deliveries(held) > 0 if starts is None else starts.has_started
+        if held.may_have_run:
+            starts = await self._store.count_starts(self._start_of(held))
+            if starts is not None:
+                return starts.has_started
+        return _failed_deliveries(held) > 0
 
     def release(self, held: HeldTask) -> None:
         """Schedule the removal of a task's registration, because the process has survived. Call `flush` afterward."""
-        if (start := self._registered.pop(held, None)) is not None:
-            self._to_release[start if held.started is None else replace(start, is_revocable=False)] = None
+        start = self._registered.pop(held, None)
+        if start is None:
+            return
+        if held.started is not None:
+            start = replace(start, is_revocable=False)
+        self._to_release[start] = None
 
     def forget(self, held: HeldTask) -> None:
         """Leave a task's registration in the store. It counts as a crash if the same message is redelivered."""

@@ -34,13 +34,18 @@ class ResultHolds:
 
     def due(self, held: HeldTask, now: float) -> list[Handle[Any]]:
         """Remove and return a task's handles whose results must now be held."""
+        handles = held.handles
+        if handles is None or held.finished is not None:
+            return []
+
         due: list[Handle[Any]] = []
-        if (handles := held.handles) is None or held.finished is not None:
-            return due
         for _ in range(len(handles)):  # The task's threads may add handles meanwhile.
             created, reference = handles.popleft()
             handle = reference()
-            if handle is None or (ttl_s := unread_ttl_s(handle, self._config.result_ttl_s)) is None:
+            if handle is None:
+                continue
+            ttl_s = unread_ttl_s(handle, self._config.result_ttl_s)
+            if ttl_s is None:
                 continue
             if now - created >= HOLD_AFTER * min(ttl_s, MIN_RETENTION_S):
                 due.append(handle)

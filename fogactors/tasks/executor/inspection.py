@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, Literal
 
@@ -65,40 +65,42 @@ class Inspector:
 
     def load(self) -> Load:
         state = self._state
-        size = self._state.budget.size
-        used = self._state.budget.owned - self._state.budget.free
+        size = state.budget.size
+        used = state.budget.owned - state.budget.free
+        too_large = self._passed_on.too_large(self._clock())
+        isolated = (state.suspect.task.name,) if state.suspect else ()
         return Load(
             tier=self._tier,
             cpu=size.cpu,
             memory_mb=int(size.memory_mb),
             cpu_used=round(used.cpu, 3),
             memory_used_mb=round(used.memory_mb),
-            running=sum(map(_is_running, state.tasks | state.stuck)),
+            running=sum(_is_running(held) for held in self._all_tasks()),
             waiting=sum(held.stage in WAITING or held.stage == "preparing" for held in state.tasks),
             unrecorded=self._store.unrecorded,
             limited=sum(held.stage == "limited" for held in state.tasks),
             unknown=self._passed_on.unknown_names(self._clock()),
             stuck=dict(Counter(held.task.name for held in state.stuck)),
             quarantined=tuple(source.queue for source in state.sources if source.is_quarantined),
-            too_large={
-                name: (need.cpu, need.memory_mb) for name, need in self._passed_on.too_large(self._clock()).items()
-            },
-            isolated=(state.suspect.task.name,) if state.suspect else (),
+            too_large={name: (need.cpu, need.memory_mb) for name, need in too_large.items()},
+            isolated=isolated,
         )
 
     def inspect(self) -> Inspection:
         now = self._config.now()
-        oldest = sorted(
-            filter(_is_running, self._state.tasks | self._state.stuck), key=lambda held: held.started or now
-        )
+        oldest = [held for held in self._all_tasks() if _is_running(held)]
+        oldest.sort(key=lambda held: held.started or now)
         running = {held.task.id: self._status(held) for held in oldest[:MAX_REPORTED_RUNNING]}
         return Inspection(self._config.worker, self.load(), self._state.block_reason, running)
 
     def status_of(self, task_id: str) -> HeldTaskStatus | None:
         """Return a task's status, or `None` if this executor does not have it. A running copy takes precedence."""
-        copies = [held for held in self._state.tasks | self._state.stuck if held.task.id == task_id]
-        held = next(filter(_is_running, copies), None) or next((each for each in copies if not each.outcome), None)
-        return self._passed_on.status_of(task_id, self._clock()) if held is None else self._status(held)
+        if held := self._running_copy(task_id):
+            return self._status(held)
+        for held in self._all_tasks():
+            if held.task.id == task_id and held.outcome is None:
+                return self._status(held)
+        return self._passed_on.status_of(task_id, self._clock())
 
     def remember_cancelled(self, held: HeldTask) -> None:
         """Save the status of a started task for the reply to a later `cancel` command.
@@ -115,13 +117,23 @@ class Inspector:
 
     async def examine(self, task_id: str, stack_of: Callable[[HeldTask], Awaitable[str]] | None) -> Activity | None:
         """Return what a task is doing, or `None` if it is not running here."""
-        tasks = self._state.tasks | self._state.stuck
-        if (held := next((each for each in tasks if each.task.id == task_id and _is_running(each)), None)) is None:
+        held = self._running_copy(task_id)
+        if held is None:
             return None
-        task, (output, written) = held.task, held.output.read() if held.output else ("", 0)
-        fields: dict[str, Any] = {"generation": task.generation, "args": bytes(task.args)[:JSON_BYTES]}
-        stack = await stack_of(held) if stack_of else ""
-        return Activity(status=self._status(held), output=output, written=written, stack=stack, **fields)
+
+        task = held.task
+        output, written = held.output.read() if held.output else ("", 0)
+        stack = ""
+        if stack_of is not None:
+            stack = await stack_of(held)
+        return Activity(
+            status=self._status(held),
+            generation=task.generation,
+            args=bytes(task.args)[:JSON_BYTES],
+            output=output,
+            written=written,
+            stack=stack,
+        )
 
     def statuses(
         self, known: Mapping[str, HeldTaskStatus], min_age_s: float, *, review_suspended: bool
@@ -135,26 +147,43 @@ class Inspector:
         """
         now = self._clock()
         waiting = self._passed_on.statuses(now)
-        running = dict[str, HeldTaskStatus]()
-        for held in self._state.tasks | self._state.stuck:
-            id_ = held.task.id
-            if (previous := known.get(id_)) is None and now - held.since < min_age_s:
+        running: dict[str, HeldTaskStatus] = {}
+        for held in self._all_tasks():
+            task_id = held.task.id
+            previous = known.get(task_id)
+            if previous is None and now - held.since < min_age_s:
                 continue
             if previous is not None and held.stage == "suspended" and not review_suspended:
-                running.setdefault(id_, previous)
+                running.setdefault(task_id, previous)
             elif previous is not None and held.stage == "limited" and previous.note == _LIMITED:
-                waiting[id_] = previous  # A backlog can wait for hours, during which its statuses do not change.
+                waiting[task_id] = previous  # A backlog can wait for hours, during which its statuses do not change.
             elif _is_running(held):
-                running.setdefault(id_, self._status(held))
+                running.setdefault(task_id, self._status(held))
             elif not held.outcome:
-                waiting[id_] = self._status(held)
+                waiting[task_id] = self._status(held)
         return waiting | running
 
+    def _all_tasks(self) -> Iterable[HeldTask]:
+        """Return the tasks that the executor holds, including the settled ones that have stuck threads."""
+        return self._state.tasks | self._state.stuck
+
+    def _running_copy(self, task_id: str) -> HeldTask | None:
+        for held in self._all_tasks():
+            if held.task.id == task_id and _is_running(held):
+                return held
+        return None
+
     def _status(self, held: HeldTask) -> HeldTaskStatus:
-        held.received = held.received or self._config.now() - timedelta(seconds=self._clock() - held.since)
-        progress, note = (None, _LIMITED) if held.stage == "limited" else progress_of(held.task.id)
+        if held.received is None:
+            held.received = self._config.now() - timedelta(seconds=self._clock() - held.since)
+        if held.stage == "limited":
+            progress = None
+            note = _LIMITED
+        else:
+            progress, note = progress_of(held.task.id)
+        state = "running" if _is_running(held) else "waiting"
         return HeldTaskStatus(
-            state="running" if _is_running(held) else "waiting",
+            state=state,
             name=held.task.name,
             attempt=held.task.attempt,
             since=held.started or held.received,
@@ -166,7 +195,9 @@ class Inspector:
 
 
 def _is_running(held: HeldTask) -> bool:
-    return held.stage == "running" or held.stuck_threads > 0 or (held.started is not None and held.stage != "orphaned")
+    if held.stage == "running" or held.stuck_threads > 0:
+        return True
+    return held.started is not None and held.stage != "orphaned"
 
 
 Kind = Literal["text", "integer", "number", "boolean", "json"]
@@ -211,7 +242,7 @@ def signature_of(task: TaskDef[..., Any], service: str) -> Signature:
         service=service,
         name=task.name,
         summary=(task.__doc__ or "").strip().partition("\n")[0],
-        parameters=[_parameter(name, *each) for name, each in task.parameters.items()],
+        parameters=[_parameter(name, hint, is_required) for name, (hint, is_required) in task.parameters.items()],
         deadline_s=task.settings.deadline_s,
         **task.settings.message_fields(),
     )

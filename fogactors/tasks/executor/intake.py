@@ -81,7 +81,8 @@ class Intake:
                     await self._subscribe(subscription)
                     self._state.subscribed(subscription, loop_time())
                 case Unsubscribe():
-                    if (consumer := self._consumers.get(subscription)) is not None:
+                    consumer = self._consumers.get(subscription)
+                    if consumer is not None:
                         await consumer.cancel()
                     self._state.unsubscribed(subscription)
                 case CloseChannel():
@@ -106,22 +107,29 @@ class Intake:
             self._changed()
 
         source = subscription.source
-        if (declaration := self._declarations.get(source)) is not None and not declaration.is_done:
-            async with self._declaring:  # Declare once for all queues, because each declaration is a round trip.
-                if not declaration.is_done:
-                    await self._bus.declare(declaration.topology)
-                    declaration.is_done = True
+        await self._declare(source)
+        priority = PREFERRED_PRIORITY if source.is_preferred else 0
         self._consumers[subscription] = await self._bus.consume(
             source.queue,
             on_delivery,
             prefetch=subscription.prefetch,
-            priority=PREFERRED_PRIORITY if source.is_preferred else 0,
+            priority=priority,
             on_lost=on_lost,
             consumer_timeout_s=self._config.consumer_timeout_s,
         )
 
+    async def _declare(self, source: Source[HeldTask]) -> None:
+        declaration = self._declarations.get(source)
+        if declaration is None or declaration.is_done:
+            return
+        async with self._declaring:  # Declare once for all queues, because each declaration is a round trip.
+            if not declaration.is_done:
+                await self._bus.declare(declaration.topology)
+                declaration.is_done = True
+
     async def _close(self, subscription: QueueConsumer[HeldTask]) -> None:
-        if (consumer := self._consumers.pop(subscription, None)) is not None:
+        consumer = self._consumers.pop(subscription, None)
+        if consumer is not None:
             with suppress(BusError):
                 await consumer.close()
 
@@ -130,12 +138,16 @@ class Intake:
         source = subscription.source
         if isinstance(error, QueueMissing) and source in self._declarations:
             self._declarations[source].is_done = False
-        if not (source.failures or subscription.is_confirmed) and subscription.is_active and self._bus.is_open:
-            at = self._config.now()
-            worker = self._config.worker
+
+        is_first_failure = not source.failures and not subscription.is_confirmed
+        if is_first_failure and subscription.is_active and self._bus.is_open:
             self._emit(
                 QueueUnavailable(
-                    at=at, worker=worker, queue_tier=source.tier, priority=source.priority, error=str(error)
+                    at=self._config.now(),
+                    worker=self._config.worker,
+                    queue_tier=source.tier,
+                    priority=source.priority,
+                    error=str(error),
                 )
             )
         self._state.subscription_lost(subscription, loop_time())

@@ -93,8 +93,11 @@ class Jobs:
     async def close(self, seconds: float) -> None:
         """Cancel all jobs, and wait up to `seconds` for them to finish."""
         self.is_closed = True
-        until = self.loop.time() + seconds
-        while self._jobs and (rest_s := until - self.loop.time()) > 0:
+        deadline = self.loop.time() + seconds
+        while self._jobs:
+            rest_s = deadline - self.loop.time()
+            if rest_s <= 0:
+                return
             for job in self._jobs:
                 job.cancel()
             await asyncio.wait(self._jobs, timeout=min(rest_s, CANCEL_RETRY_S))
@@ -110,7 +113,8 @@ class Jobs:
     def _finished(self, job: Job) -> None:
         self._jobs.discard(job)
         collector.check()
-        if not job.cancelled() and isinstance(error := job.exception(), Exception) and not self.is_closed:
+        error = None if job.cancelled() else job.exception()
+        if isinstance(error, Exception) and not self.is_closed:
             self._failed(error)
         if self._idle is not None and not self._jobs:
             self._idle.set()

@@ -60,21 +60,23 @@ class PassedOn:
 
     def unknown_names(self, now: float) -> tuple[str, ...]:
         """Return up to `REPORTED_NAMES` names of unknown tasks that are still in a delay queue."""
-        names = {each.status.name for each in self._delayed.values() if each.is_unknown and each.until > now}
+        names = {task.status.name for task in self._delayed.values() if task.is_unknown and task.until > now}
         return tuple(sorted(names)[:REPORTED_NAMES])
 
     def too_large(self, now: float) -> dict[str, Amount]:
         """Return the requirements, by name, of up to `REPORTED_NAMES` oversized tasks that are still delayed."""
-        delayed = (each for each in self._delayed.values() if not each.is_unknown and each.until > now)
-        needs = {each.status.name: each.need for each in delayed}
+        oversized = [task for task in self._delayed.values() if not task.is_unknown and task.until > now]
+        needs = {task.status.name: task.need for task in oversized}
         return {name: needs[name] for name in sorted(needs)[:REPORTED_NAMES]}
 
     def status_of(self, task_id: str, now: float) -> HeldTaskStatus | None:
         """Return the status of a task that is still in its delay queue, or `None` for any other task."""
         delayed = self._delayed.get(task_id)
-        return delayed.status if delayed is not None and delayed.until > now else None
+        if delayed is None or delayed.until <= now:
+            return None
+        return delayed.status
 
     def statuses(self, now: float) -> dict[str, HeldTaskStatus]:
         """Return the statuses of the tasks that are still in a delay queue, by ID, and forget the other tasks."""
-        self._delayed = {id_: each for id_, each in self._delayed.items() if each.until > now}
-        return {id_: each.status for id_, each in self._delayed.items()}
+        self._delayed = {task_id: task for task_id, task in self._delayed.items() if task.until > now}
+        return {task_id: task.status for task_id, task in self._delayed.items()}

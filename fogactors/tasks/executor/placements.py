@@ -45,8 +45,10 @@ class Placements(Loader):
     def tier_sources(self) -> list[Source[HeldTask]]:
         """Return the queues of the worker's tiers, which it always consumes from."""
         priorities = self._routes.priorities
-        own = self._served[-1]
-        sources = [each for tier in self._served for each in self._sources(Placement(tier), is_preferred=tier == own)]
+        largest = self._served[-1]
+        sources: list[Source[HeldTask]] = []
+        for tier in self._served:
+            sources += self._sources(Placement(tier), is_preferred=tier == largest)
         return sorted(sources, key=lambda source: priorities.index(source.priority))
 
     def add(self, text: str) -> None:
@@ -87,7 +89,8 @@ class Placements(Loader):
             self._needs_search = False
             classes = size_classes(self._tiers.largest.size, self._capacity.size)
             for size, label in chain(product(self._served, labels), product(classes, ("", *labels))):
-                if (placement := str(Placement(size, label))) not in self._known and await self._exists(placement):
+                placement = str(Placement(size, label))
+                if placement not in self._known and await self._exists(placement):
                     self.add(placement)
 
     async def _exists(self, placement: str) -> bool:
@@ -124,17 +127,23 @@ class Placements(Loader):
         least = placement.least or Amount(0, 0)
         tier = self._tiers.largest if placement.least else self._tiers.get(placement.size)
         need = self._capacity.need(tier, least.cpu or None, least.memory_mb or None)
+        if not size.fits(need):
+            need = size
+
         # Labeled and larger tasks take precedence, because fewer workers can run them. Size classes rank above the
         # largest tier.
         names = self._tiers.names
         share = min(1.0, max(least.cpu / size.cpu, least.memory_mb / size.memory_mb))
-        precedence = names.index(tier.name) + share + (len(names) + 1 if placement.label else 0)
+        precedence = names.index(tier.name) + share
+        if placement.label:
+            precedence += len(names) + 1
+
         return [
             Source(
                 self._routes.of(priority, str(placement)).queue,
                 tier.name,
                 priority,
-                need if size.fits(need) else size,
+                need,
                 precedence=precedence,
                 is_preferred=is_preferred,
             )

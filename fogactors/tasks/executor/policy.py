@@ -46,6 +46,9 @@ FULL_UTILIZATION: Final = 0.9
 IDLE_RATE: Final = 0.1
 """The number of starts per second below which a remote worker considers a queue idle."""
 MIN_RUN_S: Final = 0.001
+"""The shortest task duration used to extrapolate throughput, in seconds."""
+MIN_GROWTH: Final = 1.25
+"""The smallest factor by which a remote worker increases a lookahead, because each change requires a new consumer."""
 
 
 def adjust_lookahead(source: Source[Any], slots: int, utilization: float, current_utilization: float) -> int:
@@ -57,9 +60,16 @@ def adjust_lookahead(source: Source[Any], slots: int, utilization: float, curren
     most = lookahead_for(source.rate / max(utilization, MIN_UTILIZATION), slots)
     # The recent utilization is also low if long tasks have only just started on an idle worker.
     is_starved = source.ran_out and max(utilization, current_utilization) < STARVED_UTILIZATION
-    wanted = most if is_starved else min(max(source.lookahead, lookahead_for(source.rate, slots)), most)
+    if is_starved:
+        wanted = most
+    else:
+        needed = lookahead_for(source.rate, slots)
+        wanted = min(max(source.lookahead, needed), most)
+
     # Ignore small changes, because changing the prefetch requires a new consumer.
-    return source.lookahead if source.lookahead / 2 < wanted < 2 * source.lookahead else wanted
+    if source.lookahead / 2 < wanted < 2 * source.lookahead:
+        return source.lookahead
+    return wanted
 
 
 def adjust_remote_lookahead(source: Source[Any], slots: int, utilization: float, refill_s: float) -> int:
@@ -71,8 +81,9 @@ def adjust_remote_lookahead(source: Source[Any], slots: int, utilization: float,
     if source.run_s is None or source.rate < IDLE_RATE:
         return 0
     wanted = lookahead_for(slots / max(source.run_s, MIN_RUN_S), slots, refill_s)
-    must_grow = source.ran_out and utilization < FULL_UTILIZATION and wanted > 1.25 * source.lookahead
-    return wanted if must_grow or wanted <= source.lookahead / 2 else source.lookahead
+    must_grow = source.ran_out and utilization < FULL_UTILIZATION and wanted > MIN_GROWTH * source.lookahead
+    must_shrink = wanted <= source.lookahead / 2
+    return wanted if must_grow or must_shrink else source.lookahead
 
 
 def lookahead_for(rate: float, slots: int, refill_s: float = ROUND_TRIP_S) -> int:
@@ -81,7 +92,9 @@ def lookahead_for(rate: float, slots: int, refill_s: float = ROUND_TRIP_S) -> in
     This is the number of tasks that start within `refill_s` seconds. It is 0 if tasks take much longer than that.
     """
     per_round_trip = int(rate * refill_s)
-    return 0 if per_round_trip < max(2, slots / 2) else min(per_round_trip, MAX_LOOKAHEAD)
+    if per_round_trip < max(2, slots / 2):
+        return 0
+    return min(per_round_trip, MAX_LOOKAHEAD)
 
 
 class SchedulingPolicy:
@@ -106,10 +119,10 @@ class SchedulingPolicy:
             second item lists the queues of those larger tasks.
         """
         too_large: list[Source[T]] = []
-        for source in sorted(sources, key=self.rank) if len(sources) > 1 else sources:
+        for source in sorted(sources, key=self.rank):
             if not free.fits(source.need):
                 too_large.append(source)
-            elif too_large and (blockers := _blockers(source, too_large)):
+            elif blockers := _blockers(source, too_large):
                 return None, blockers
             else:
                 return source, []
@@ -126,9 +139,11 @@ class SchedulingPolicy:
 
     def record_start(self, started: Source[T], sources: Sequence[Source[T]], free: Amount) -> None:
         """Update the counters when a task starts. `sources` and `free` describe the state just before the start."""
-        started.skipped = started.passed = 0
+        started.skipped = 0
+        started.passed = 0
         if len(sources) == 1 and not any(self._skipped):  # This is the common case, in which no counter changes.
             return
+
         skipped = [0] * len(PRIORITIES)
         # Other tasks start while an overdue task is being fetched. Count those starts toward its priority's next
         # turn, or that priority would get less than its guaranteed share.
@@ -149,7 +164,7 @@ class SchedulingPolicy:
 
 def _blockers(source: Source[T], too_large: list[Source[T]]) -> list[Source[T]]:
     """Return the queues in `too_large` whose next task must start before that of `source`."""
-    return [each for each in too_large if each.level < source.level or each.passed >= PASSES]
+    return [larger for larger in too_large if larger.level < source.level or larger.passed >= PASSES]
 
 
 def _overdue(skipped: int) -> int:

@@ -36,11 +36,36 @@ class Preparer:
         # If the request does not allow the start, the separate checks below determine what happens next.
         is_simple = held.is_batchable and held.task.deadline is None
         if is_simple and await self._crashes.register(held, unless_finished=True):
-            return _check_crashes(held) or await self._start_or_isolate(held)
-        postpones = any(each.postpones for each in held.hooks)
+            if outcome := _check_crashes(held):
+                return outcome
+            return await self._start_or_isolate(held)
+        return await self._prepare_in_steps(held)
+
+    async def _prepare_in_steps(self, held: HeldTask) -> Verdict | Outcome:
+        # A task that a feature keeps postponing is checked for a result only once it could start.
+        postpones = any(hooks.postpones for hooks in held.hooks)
         may_be_postponed_copy = postpones and held.task.may_be_duplicate and not held.delivery.redelivered
-        if not may_be_postponed_copy and (done := await self._finished(held)):
-            return done
+        if not may_be_postponed_copy:
+            outcome = await self._earlier_outcome(held)
+            if outcome is not None:
+                return outcome
+
+        if verdict := await self._acquire(held):
+            return verdict
+
+        if postpones:
+            outcome = await self._earlier_outcome(held)
+            if outcome is not None:
+                return outcome
+
+        if not _needs_lookup(held):
+            return await self._start(held)
+        if outcome := await self._register(held):
+            return outcome
+        return await self._start_or_isolate(held)
+
+    async def _acquire(self, held: HeldTask) -> Verdict | Outcome | None:
+        """Let the features complete a task and acquire what it needs. Return `None` if the task may proceed."""
         for hooks in held.hooks:
             if outcome := await hooks.prepare(held):
                 return outcome
@@ -49,11 +74,7 @@ class Preparer:
         for hooks in held.hooks:
             if verdict := await hooks.acquire(held):
                 return verdict
-        if postpones and (done := await self._finished(held)):
-            return done
-        if not _needs_lookup(held):
-            return await self._start(held)
-        return await self._register(held) or await self._start_or_isolate(held)
+        return None
 
     async def _start_or_isolate(self, held: HeldTask) -> Verdict | Outcome:
         if is_suspect(held):
@@ -64,8 +85,14 @@ class Preparer:
     async def prepare_isolated(self, held: HeldTask) -> Verdict | Outcome:
         """Finish preparing an isolated task, now that no other task is running."""
         # Another worker may have finished the task while it was waiting.
-        outcome = await self._finished(held) or await check_deadline(self._now(), self._store, self._crashes, held)
-        return outcome or await self._register(held) or await self._start(held)
+        outcome = await self._earlier_outcome(held)
+        if outcome is None:
+            outcome = await check_deadline(self._now(), self._store, self._crashes, held)
+        if outcome is None:
+            outcome = await self._register(held)
+        if outcome is not None:
+            return outcome
+        return await self._start(held)
 
     async def _start(self, held: HeldTask) -> Verdict | Outcome:
         for hooks in held.hooks:
@@ -73,19 +100,23 @@ class Preparer:
                 return outcome
         return "start"
 
-    async def _finished(self, held: HeldTask) -> Outcome | None:
-        return await self._store.earlier_outcome(held.task) if _needs_lookup(held) else None
+    async def _earlier_outcome(self, held: HeldTask) -> Outcome | None:
+        if not _needs_lookup(held):
+            return None
+        return await self._store.earlier_outcome(held.task)
 
     async def _register(self, held: HeldTask) -> Outcome | None:
-        return _check_crashes(held) if await self._crashes.register(held) else Duplicate()
+        if not await self._crashes.register(held):
+            return Duplicate()
+        return _check_crashes(held)
 
 
 def _check_crashes(held: HeldTask) -> Outcome | None:
     """Return an outcome if a task has crashed too often, or if it requires a recorded start and recording failed."""
     if held.crashes is None and held.task.must_register:
         return NotRun("the store could not record its start", may_have_run=False)
-    if held.crashes is not None and (crashes := possible_crashes(held)) > CRASHES_ALLOWED:
-        held.crashes = crashes
+    if held.crashes is not None and possible_crashes(held) > CRASHES_ALLOWED:
+        held.crashes = possible_crashes(held)
         return FailedPermanently("worker_lost", error_info(WorkerLost(DIED)))
     return None
 
@@ -96,10 +127,13 @@ async def check_deadline(now: datetime, store: GuardedStore, crashes: CrashCount
     clock = store.clock
     if expired_outcome(task, now, clock) and not clock.knows(task.clock_offset):
         await store.read_clock()
-    if (expired := expired_outcome(task, now, clock)) is None:
+    expired = expired_outcome(task, now, clock)
+    if expired is None:
         return None
+
     is_late = clock.is_shared and not await crashes.has_started_before(held)
-    if store.is_unavailable and (held.may_have_run or not is_late or not clock.knows(task.clock_offset)):
+    is_certain = is_late and not held.may_have_run and clock.knows(task.clock_offset)
+    if store.is_unavailable and not is_certain:
         return NotRun("its deadline may have passed, and the store is unavailable")
     return expired if is_late else None
 

@@ -33,6 +33,8 @@ FAILURES: Final = (RetryLater, FailedPermanently, Crashed, NotRun)
 
 `NotRun` includes tasks whose child process or resource fails to start.
 """
+MIN_RUN_TICKS: Final = 0.5
+"""The number of ticks after which a running attempt counts as not having failed immediately."""
 RECHECK_S: Final = 0.1
 """The delay before a new pause is reviewed, in seconds.
 
@@ -59,7 +61,7 @@ class Quarantine:
         self._jobs = executor.jobs
         self._changed = executor.changed
         self._emit = executor.emit
-        self._records = defaultdict[Source[HeldTask], TrackRecord](TrackRecord)
+        self._records: defaultdict[Source[HeldTask], TrackRecord] = defaultdict(TrackRecord)
         self._reviewing: set[Source[HeldTask]] = set()
 
     def check_start(self, held: HeldTask) -> Returned | None:
@@ -84,12 +86,7 @@ class Quarantine:
 
     def tick(self) -> None:
         """Report to the store which tasks succeed on this worker, and review the queues whose tasks keep failing."""
-        now = self._config.now()
-        tick_s = self._timings.executor_tick_s
-        running = defaultdict[Source[HeldTask], list[str]](list)
-        for held in self._state.tasks:
-            if held.stage in STARTED and held.started and 0.5 < (now - held.started).total_seconds() / tick_s < MEMORY:
-                running[held.subscription.source].append(held.task.name)
+        running = self._running_names()
         vouched: list[tuple[str, str]] = []
         for source in self._records.keys() | running.keys():
             record = self._records[source]
@@ -98,13 +95,25 @@ class Quarantine:
             if self._state.is_connected and source.refusal is None:
                 vouched += [(source.queue, name) for name in record.vouched_names(running[source])]
         if vouched:
-            self._jobs.start(self._vouch(vouched, FIRST_PAUSE * tick_s))
+            self._jobs.start(self._vouch(vouched, FIRST_PAUSE * self._timings.executor_tick_s))
+
+    def _running_names(self) -> defaultdict[Source[HeldTask], list[str]]:
+        """Return the names of the attempts that started recently and have not failed immediately, by queue."""
+        now = self._config.now()
+        names: defaultdict[Source[HeldTask], list[str]] = defaultdict(list)
+        for held in self._state.tasks:
+            if held.stage in STARTED and held.started is not None:
+                ticks = (now - held.started).total_seconds() / self._timings.executor_tick_s
+                if MIN_RUN_TICKS < ticks < MEMORY:
+                    names[held.subscription.source].append(held.task.name)
+        return names
+
+    def _timeout_s(self) -> float:
+        return self._round_trip.extend(self._timings.store_timeout_s)
 
     async def _vouch(self, tasks: list[tuple[str, str]], ttl_s: float) -> None:
         with suppress(StoreError):  # If the request fails, the next tick sends it again.
-            await within(
-                self._round_trip.extend(self._timings.store_timeout_s), self._store.vouch(self._id, tasks, ttl_s)
-            )
+            await within(self._timeout_s(), self._store.vouch(self._id, tasks, ttl_s))
 
     def _start_review(self, source: Source[HeldTask]) -> None:
         if self._records[source].needs_review and source not in self._reviewing and not self._jobs.is_closed:
@@ -124,14 +133,14 @@ class Quarantine:
         record = self._records[source]
         has_others = False
         vouched: list[str] | None = None
-        with anyio.move_on_after(self._round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
+        with anyio.move_on_after(self._timeout_s()), suppress(StoreError):
             vouched = await self._store.withdraw_and_read(self._id, source.queue, list(record.streak))
-        with anyio.move_on_after(self._round_trip.extend(self._timings.store_timeout_s)), suppress(BusError):
+        with anyio.move_on_after(self._timeout_s()), suppress(BusError):
             # The broker's count includes cancelled consumers that still have unsettled tasks, and consumers that start
             # during the request.
             own = set(source.subscriptions)
-            consumers = (await self._bus.inspect(source.queue)).consumers
-            has_others = consumers > len(own.union(source.subscriptions))
+            queue = await self._bus.inspect(source.queue)
+            has_others = queue.consumers > len(own.union(source.subscriptions))
         record.review(vouched, has_other_consumers=has_others)
         self._apply(source)
 
@@ -139,9 +148,16 @@ class Quarantine:
         """Carry out the current decision about a queue, and log any change."""
         record = self._records[source]
         queue = source.queue
-        (self._state.block if record.is_paused else self._state.unblock)(FAILING, source)
-        (self.suspects.add if record.is_backing_off else self.suspects.discard)(source)
+        if record.is_paused:
+            self._state.block(FAILING, source)
+        else:
+            self._state.unblock(FAILING, source)
+        if record.is_backing_off:
+            self.suspects.add(source)
+        else:
+            self.suspects.discard(source)
         self._changed()
+
         if record.is_quarantined == source.is_quarantined:
             return
         source.is_quarantined = record.is_quarantined

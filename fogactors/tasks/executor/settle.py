@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, assert_never
 
@@ -102,7 +102,8 @@ class Settler:
     async def settle(self, held: HeldTask, outcome: Outcome) -> bool:
         """Carry out an outcome. Return false if the broker did not accept a message that the outcome requires."""
         outcome = without_rerun(held, outcome)
-        if not (is_settled := await self._persist(held.delivery, partial(self._settle, held, outcome))):
+        is_settled = await self._persist(held.delivery, partial(self._settle, held, outcome))
+        if not is_settled:
             await self._requeue_as_crash(held)  # A task that can never be settled must not run forever.
         return is_settled
 
@@ -116,18 +117,21 @@ class Settler:
         """
         results: list[TaskResult] = []
         for held, outcome in batch:
-            held.result = self._result(held, "succeeded", outcome)
+            held.result = self._success(held, outcome)
             results.append(held.result)
+
         # A lost connection releases a registration, but the attempt's record must still expire with the result.
         registered = [
             result
             for (held, _), result in zip(batch, results, strict=True)
             if held.needs_preparation or self._crashes.is_registered(held)
         ]
-        others = await self._store.record_new(results, registered, batch[0][0].task.result_channel)
-        for at, (held, _) in enumerate(batch):
-            if at not in others:
-                self._announce_result(held, results[at])
+        oldest, _ = batch[0]
+        unstored = await self._store.record_new(results, registered, oldest.task.result_channel)
+
+        for index, (held, _) in enumerate(batch):
+            if index not in unstored:
+                self._announce_result(held, results[index])
                 await held.delivery.ack(can_delay=self._stores_results)
                 on_settled(held)
 
@@ -135,8 +139,11 @@ class Settler:
         """Dead-letter a message that no worker could run."""
         if task is None:
             await report_unreadable("task", dead_letter, delivery.queue)
-        elif dead_letter.error and (interceptor := intercept_task(task, delivery.queue, None, is_started=False)):
-            await interceptor.report(dead_letter.error, dead_letter.reason, is_final=True)
+        elif dead_letter.error is not None:
+            interceptor = intercept_task(task, delivery.queue, None, is_started=False)
+            if interceptor is not None:
+                await interceptor.report(dead_letter.error, dead_letter.reason, is_final=True)
+
         if not await self._persist(delivery, partial(self._reject, delivery, dead_letter, task)):
             await delivery.requeue()
 
@@ -175,10 +182,12 @@ class Settler:
     async def _settle(self, held: HeldTask, outcome: Outcome) -> None:
         for hooks in held.hooks:
             await hooks.settling(held, outcome)
+
+        # The cases that return settle the delivery themselves.
         match outcome:
             case Succeeded():
                 # Reuse the result that was sent earlier, because the store may have saved it without replying.
-                held.result = held.result or self._result(held, "succeeded", outcome)
+                held.result = held.result or self._success(held, outcome)
                 await self._record(held, held.result)
             case RetryLater():
                 await self._retry_later(held, outcome)
@@ -191,10 +200,7 @@ class Settler:
             case Recorded():
                 pass
             case Crashed(error):
-                await _report(held, ErrorInfo(type=ChildCrashed.__name__, message=error), "worker_lost", is_final=False)
-                self._emit(WorkerCrashed(**self._event_fields(held), error=error))
-                self._add_history(held, "crashed", ErrorInfo(type="WorkerCrashed", message=error))
-                return await self._requeue_as_crash(held)
+                return await self._crashed(held, error)
             case Returned(reason):
                 return await self._return(held, reason)
             case NotRun(reason):
@@ -205,15 +211,9 @@ class Settler:
             case Early(rest_s):
                 await self._delay(held, rest_s)
             case Recycled():
-                # Check that the store accepts writes. A full store cannot register attempts, so it would wrongly report
-                # that the task has never crashed.
-                await self._store.probe()
-                crashes = await self._crashes.count(held)
-                delay_s = RECYCLE_DELAY_S if crashes is None else 0
-                await self._requeue_copy(held, delay_s, crashes=crashes or held.task.crashes)
+                await self._recycle(held)
             case Mismatch() | TooLarge():
-                if (instead := await self._pass_on(held, outcome)) is not None:
-                    return await self._settle(held, instead)
+                return await self._pass_on(held, outcome)
             case _:
                 assert_never(outcome)
         return await held.delivery.ack()
@@ -226,24 +226,31 @@ class Settler:
         elif outcome.may_resume:
             result.code = "flow_failed"
             result.note = "its flow had failed"
-        if await self._write(result) == "duplicate" and await self._store.earlier_outcome(held.task) != Cancelled():
+
+        is_duplicate = await self._write(result) == "duplicate"
+        if is_duplicate and await self._store.earlier_outcome(held.task) != Cancelled():
             self._emit(DuplicateResult(**self._event_fields(held)))
         else:  # The caller of `cancel` may have stored the result, but it has not been published.
             self._announce_result(held, result)
 
     async def _retry_later(self, held: HeldTask, outcome: RetryLater) -> None:
         await _report(held, outcome.error, reason_of(outcome.error.type), is_final=False)
-        due = self._store.clock.now_for(held.task.clock_offset, self._config.now()) + timedelta(seconds=outcome.delay_s)
+
+        clock = self._store.clock
+        due = None
+        if clock.is_shared:
+            due = clock.now_for(held.task.clock_offset, self._config.now()) + timedelta(seconds=outcome.delay_s)
         changes = {
             "attempt": held.task.attempt + 1,
             "crashes": 0,
             "unknown_s": 0,
             "hops": held.task.hops + 1,
-            "not_before": due if self._store.clock.is_shared else None,
+            "not_before": due,
             "wait_s": outcome.delay_s,
         }
         if not outcome.is_published:
             await self._publish_delayed(held, changes, outcome.delay_s)
+
         trace = retry_traceback(outcome.error, held.task.attempt)
         fields = held.message_event_fields(self._worker, self._config.now())
         error = brief(outcome.error)
@@ -263,6 +270,7 @@ class Settler:
             dead_letter.body = amend(dead_letter.body, {"binary": held.task.binary}, dead_letter.content_type)
         await self._dead_letter(dead_letter)
         await _report(held, outcome.error, outcome.reason, is_final=True)
+
         result = result_of(dead_letter, held.task)
         if result is not None:
             result.started = held.started
@@ -272,10 +280,25 @@ class Settler:
         await self._dead_letter(dead_letter)
         result = result_of(dead_letter, task)
         if result is not None and await self._write(result) == "recorded":
-            announce(self._bus, result, task.reply_to if task is not None else None, feed=self._config.feed)
+            reply_to = task.reply_to if task is not None else None
+            announce(self._bus, result, reply_to, feed=self._config.feed)
             if task is not None and self._history is not None:
                 self._history.add(task, delivery.queue, result.state, result.finished, error=result.error)
         await delivery.ack()
+
+    async def _crashed(self, held: HeldTask, error: str) -> None:
+        await _report(held, ErrorInfo(type=ChildCrashed.__name__, message=error), "worker_lost", is_final=False)
+        self._emit(WorkerCrashed(**self._event_fields(held), error=error))
+        self._add_history(held, "crashed", ErrorInfo(type="WorkerCrashed", message=error))
+        await self._requeue_as_crash(held)
+
+    async def _recycle(self, held: HeldTask) -> None:
+        # Check that the store accepts writes. A full store cannot register attempts, so it would wrongly report that
+        # the task has never crashed.
+        await self._store.probe()
+        crashes = await self._crashes.count(held)
+        delay_s = RECYCLE_DELAY_S if crashes is None else 0
+        await self._requeue_copy(held, delay_s, crashes=crashes or held.task.crashes)
 
     async def _requeue_as_crash(self, held: HeldTask) -> None:
         await self._crashes.register_started(held)
@@ -299,41 +322,63 @@ class Settler:
     async def _delay(self, held: HeldTask, rest_s: float) -> None:
         if held.task.wait_s is None and not self._store.clock.is_shared:
             # The delay was measured on the local clock, which may be wrong. Let the next worker measure it again.
-            return await self._requeue_copy(held, min(rest_s, RECHECK_DELAY_S), wait_s=None)
+            await self._requeue_copy(held, min(rest_s, RECHECK_DELAY_S), wait_s=None)
+            return
+
         due: dict[str, Any] = {"wait_s": min(rest_s, MAX_DELAY_S)}
         # Set an absolute start time, so that time spent waiting for space in a full queue does not extend the delay.
         if held.task.not_before is None and self._store.clock.is_shared:
             due["not_before"] = now_of(held.task, self._config.now(), self._store.clock) + timedelta(seconds=rest_s)
-        return await self._requeue_copy(held, rest_s, **due)
+        await self._requeue_copy(held, rest_s, **due)
 
-    async def _pass_on(self, held: HeldTask, outcome: Mismatch | TooLarge) -> Outcome | None:
-        """Republish a task for a worker that can run it. If the task should stop waiting, return its outcome instead.
+    async def _pass_on(self, held: HeldTask, outcome: Mismatch | TooLarge) -> None:
+        """Republish a task for a worker that can run it, unless the task should stop waiting for such a worker."""
+        now = self._config.now()
+        final_outcome = await self._outcome_after_waiting(held, outcome, now)
+        if final_outcome is not None:
+            await self._settle(held, final_outcome)
+            return
 
-        A mismatched task waits for at most `unknown_for_s`. Its message carries the sum of its delays so far.
-        """
-        task = held.task
-        at = self._config.now()
-        if held.may_have_run and (earlier := await self._store.earlier_outcome(task)):
-            return earlier
-        if expired := await check_deadline(at, self._store, self._crashes, held):
-            return expired
         if isinstance(outcome, TooLarge):
-            reason = outcome.reason
-            delay_s = backoff_for_hops(task.hops)
+            delay_s = backoff_for_hops(held.task.hops)
             await self._requeue_copy(held, delay_s)
-        elif (rest_s := self._config.unknown_for_s - task.unknown_s) <= 0:
+            self.passed_on.add(held, outcome.reason, delay_s, now, loop_time(), is_unknown=False)
+        else:
+            await self._pass_on_mismatch(held, outcome, now)
+        await held.delivery.ack()
+
+    async def _outcome_after_waiting(
+        self, held: HeldTask, outcome: Mismatch | TooLarge, now: datetime
+    ) -> Outcome | None:
+        """Return the outcome of a task that must not be passed on again, or `None` if it may keep waiting."""
+        task = held.task
+        if held.may_have_run:
+            earlier = await self._store.earlier_outcome(task)
+            if earlier is not None:
+                return earlier
+        if expired := await check_deadline(now, self._store, self._crashes, held):
+            return expired
+        if isinstance(outcome, Mismatch) and task.unknown_s >= self._config.unknown_for_s:
             error = TaskArgumentError(unmatched(outcome.reason, task.unknown_s))
             return FailedPermanently("bad_arguments", error_info(error))
-        else:
-            if self.passed_on.is_new_name(task.name):
-                fields = held.message_event_fields(self._worker, self._config.now())
-                self._emit(MessageUnknown(**fields, timeout_s=self._config.unknown_for_s, mismatch=outcome.reason))
-            detail = f" with these arguments ({outcome.reason})" if outcome.reason else ""
-            reason = f"it does not recognize this task{detail}"
-            delay_s = next_delay_s(task.unknown_s)
-            await self._requeue_copy(held, min(rest_s, delay_s), unknown_s=task.unknown_s + min(rest_s, delay_s))
-        self.passed_on.add(held, reason, delay_s, at, loop_time(), is_unknown=isinstance(outcome, Mismatch))
         return None
+
+    async def _pass_on_mismatch(self, held: HeldTask, outcome: Mismatch, now: datetime) -> None:
+        """Delay a mismatched task. Its message carries the sum of its delays, which is at most `unknown_for_s`."""
+        task = held.task
+        timeout_s = self._config.unknown_for_s
+        if self.passed_on.is_new_name(task.name):
+            fields = held.message_event_fields(self._worker, self._config.now())
+            self._emit(MessageUnknown(**fields, timeout_s=timeout_s, mismatch=outcome.reason))
+
+        backoff_s = next_delay_s(task.unknown_s)
+        delay_s = min(backoff_s, timeout_s - task.unknown_s)
+        await self._requeue_copy(held, delay_s, unknown_s=task.unknown_s + delay_s)
+
+        reason = "it does not recognize this task"
+        if outcome.reason:
+            reason += f" with these arguments ({outcome.reason})"
+        self.passed_on.add(held, reason, backoff_s, now, loop_time(), is_unknown=True)
 
     # -- storing and publishing
 
@@ -368,6 +413,7 @@ class Settler:
     def _announce_result(self, held: HeldTask, result: TaskResult) -> None:
         task = held.task
         source = held.subscription.source
+        run_s = (result.finished - held.started).total_seconds() if held.started else 0.0
         self._emit(
             TaskFinished(
                 at=result.finished,
@@ -379,7 +425,7 @@ class Settler:
                 attempt=task.attempt,
                 traceparent=task.traceparent,
                 state=result.state,
-                run_s=(result.finished - held.started).total_seconds() if held.started else 0.0,
+                run_s=run_s,
             )
         )
         if self._history is not None:
@@ -411,11 +457,14 @@ class Settler:
         changes["hops"] = held.task.hops + 1
         if held.started is not None and held.task.deadline is not None:
             changes["deadline"] = None  # The task has met its deadline.
+
         if not delay_s and not self._routes.declared:  # A worker may lack permission to publish to a custom exchange.
+            wait_s = 0 if held.task.not_before else None
+            message = _copy(held, {"wait_s": wait_s} | changes, held.delivery.priority)
             with suppress(QueueFull):
-                message = _copy(held, {"wait_s": 0 if held.task.not_before else None} | changes, held.delivery.priority)
-                return await self._publish(*self._routes.to_queue(held.delivery.queue), message)
-        return await self._publish_delayed(held, changes, delay_s)
+                await self._publish(*self._routes.to_queue(held.delivery.queue), message)
+                return
+        await self._publish_delayed(held, changes, delay_s)
 
     async def _publish_delayed(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> None:
         step = step_for(delay_s, RETRY_STEPS_S)
@@ -431,16 +480,13 @@ class Settler:
 
     # -- building results and events
 
-    def _result(self, held: HeldTask, state: TaskState, done: Succeeded | None = None) -> TaskResult:
+    def _result(self, held: HeldTask, state: TaskState) -> TaskResult:
         task = held.task
-        result = TaskResult(
+        return TaskResult(
             task_id=task.id,
             name=task.name,
             state=state,
             generation=task.generation,
-            skipped=done is not None and done.skipped,
-            value=None if done is None or done.note else done.value,
-            note=done and done.note,
             attempts=held.attempts,
             worker=self._worker,
             created=task.created,
@@ -451,9 +497,16 @@ class Settler:
             submission=task.submission,
             result_ttl=task.result_ttl,
         )
-        if done is not None and done.flow_id:
+
+    def _success(self, held: HeldTask, outcome: Succeeded) -> TaskResult:
+        result = self._result(held, "succeeded")
+        result.skipped = outcome.skipped
+        result.note = outcome.note
+        if not outcome.note:
+            result.value = outcome.value
+        if outcome.flow_id:
             result.code = "returned_flow"
-            result.see = done.flow_id
+            result.see = outcome.flow_id
         return result
 
     def _event_fields(self, held: HeldTask) -> dict[str, Any]:
@@ -462,9 +515,8 @@ class Settler:
 
 async def _report(held: HeldTask, error: ErrorInfo, reason: Reason, *, is_final: bool) -> None:
     """Pass a failure to the middleware, unless it has already received it."""
-    held.interceptor = held.interceptor or intercept_task(
-        held.task, held.delivery.queue, held.definition, is_started=False
-    )
+    if held.interceptor is None:
+        held.interceptor = intercept_task(held.task, held.delivery.queue, held.definition, is_started=False)
     if held.interceptor is not None:
         await held.interceptor.report(error, reason, is_final=is_final)
 
@@ -494,7 +546,7 @@ def dead_lettered(dead_letter: DeadLetter, worker: str) -> MessageDeadLettered:
         traceparent=dead_letter.traceparent,
         reason=dead_letter.reason,
         error=brief(dead_letter.error),
-        traceback=dead_letter.error and dead_letter.error.traceback,
+        traceback=dead_letter.error.traceback if dead_letter.error else None,
     )
 
 
@@ -509,13 +561,16 @@ def announce(bus: Bus, result: TaskResult, reply_to: str | None, *, feed: bool =
         reply_to: The routing key for the reply, or `None` if no reply was requested.
         feed: Whether to publish to the feed.
     """
-    kind = "success" if result.state == "succeeded" else "failed"
-    ways = [(RESULTS, f"results.{kind}.{result.name}")] if feed else []
+    destinations: list[tuple[str, str]] = []
+    if feed:
+        kind = "success" if result.state == "succeeded" else "failed"
+        destinations.append((RESULTS, f"results.{kind}.{result.name}"))
     if reply_to:
-        ways.append((REPLIES, reply_to))
-    if not ways:
+        destinations.append((REPLIES, reply_to))
+    if not destinations:
         return
+
     message = Message(encode(result), type="result", correlation_id=result.correlation_id)
-    for exchange, key in ways:
+    for exchange, key in destinations:
         if fits_property(key):  # A task from another client may have a name or `reply_to` that is too long.
             bus.send(exchange, key, message)

@@ -36,6 +36,12 @@ MAX_RETRY_S: Final = 1.6
 """The range of the exponential backoff after a failure to subscribe, in seconds."""
 MAX_PREFETCH: Final = 20_000
 """The maximum prefetch of a consumer. AMQP allows at most 65,535."""
+MAX_DOUBLINGS: Final = 10
+"""The limit for the exponent of the backoff, which would otherwise overflow during a long outage."""
+RUN_SMOOTHING: Final = 8
+"""The approximate number of recent attempts that `Source.run_s` averages."""
+ROUNDING_ERROR: Final = 1e-3
+"""The reserved capacity that may remain after all of a queue's tasks have released theirs."""
 
 
 @dataclass(slots=True, eq=False)
@@ -175,12 +181,12 @@ class Source(Generic[T]):
     @property
     def active(self) -> tuple[QueueConsumer[T], ...]:
         """The subscriptions from which the executor wants deliveries."""
-        return tuple(each for each in self.subscriptions if each.is_active)
+        return tuple(subscription for subscription in self.subscriptions if subscription.is_active)
 
     @property
     def is_cancelling(self) -> bool:
         """Whether deliveries may still arrive from a consumer that is being cancelled."""
-        return any(not each.is_active and not each.is_cancelled for each in self.subscriptions)
+        return any(not subscription.is_active and not subscription.is_cancelled for subscription in self.subscriptions)
 
     def can_subscribe(self, now: float) -> bool:
         return not self.is_returning and now >= self.retry_at
@@ -189,7 +195,8 @@ class Source(Generic[T]):
         """Return the queue's use of the worker since the given time, or `None` if the queue has been idle."""
         is_waiting = self.waited_at >= since
         is_served = self.ran_at >= since
-        if not (is_waiting or is_served or self.held_cpu + self.held_mb > 1e-3):  # Allow for rounding errors.
+        has_capacity = self.held_cpu + self.held_mb > ROUNDING_ERROR
+        if not (is_waiting or is_served or has_capacity):
             return None
         return QueueUsage(self.queue, self.level, Amount(self.held_cpu, self.held_mb), self.need, is_waiting, is_served)
 
@@ -197,7 +204,8 @@ class Source(Generic[T]):
 
     def subscribe(self, prefetch: int, now: float, *, replace: bool = False) -> Subscribe[T]:
         """Add a consumer. With `replace`, the existing consumers are cancelled once the new one is confirmed."""
-        subscription = QueueConsumer(self, min(prefetch, MAX_PREFETCH), self.active if replace else ())
+        replaced = self.active if replace else ()
+        subscription = QueueConsumer(self, min(prefetch, MAX_PREFETCH), replaced)
         self.subscriptions.append(subscription)
         self.credit += subscription.prefetch
         self.must_subscribe = False
@@ -221,8 +229,12 @@ class Source(Generic[T]):
 
     def unsubscribe(self, subscriptions: tuple[QueueConsumer[T], ...]) -> list[ConsumerInstruction[T]]:
         """Cancel consumers. If the broker has not confirmed a consumer yet, defer its cancellation until then."""
-        cancelled = [each for each in subscriptions if self._deactivate(each)]
-        return [Unsubscribe(each) for each in cancelled if each.is_confirmed]
+        instructions: list[ConsumerInstruction[T]] = []
+        for subscription in subscriptions:
+            was_active = self._deactivate(subscription)
+            if was_active and subscription.is_confirmed:
+                instructions.append(Unsubscribe(subscription))
+        return instructions
 
     def unsubscribed(self, subscription: QueueConsumer[T]) -> list[ConsumerInstruction[T]]:
         """Record that the broker has cancelled a consumer on request."""
@@ -232,16 +244,18 @@ class Source(Generic[T]):
     def lost(self, subscription: QueueConsumer[T], now: float) -> list[ConsumerInstruction[T]]:
         """Record that a consumer could not be started, or that its channel can no longer be used."""
         subscription.is_lost = True
-        if self._deactivate(subscription) and not self.active:
+        was_active = self._deactivate(subscription)
+        if was_active and not self.active:
             self.must_subscribe = True
             self.expected_until = -math.inf
         if not subscription.is_confirmed and not subscription.is_closed:
-            self.retry_at = now + min(FIRST_RETRY_S * 2 ** min(self.failures, 10), MAX_RETRY_S)
+            self.retry_at = now + min(FIRST_RETRY_S * 2 ** min(self.failures, MAX_DOUBLINGS), MAX_RETRY_S)
             self.failures += 1
             self.expected_until = -math.inf
         return self._close(subscription)
 
     def _deactivate(self, subscription: QueueConsumer[T]) -> bool:
+        """Stop counting a consumer's credit. Return whether the consumer was active."""
         if not subscription.is_active:
             return False
         subscription.is_active = False
@@ -271,7 +285,10 @@ class Source(Generic[T]):
 
     def ran_for(self, seconds: float) -> None:
         """Update `run_s` with the duration of an attempt."""
-        self.run_s = seconds if self.run_s is None else self.run_s + (seconds - self.run_s) / 8
+        if self.run_s is None:
+            self.run_s = seconds
+        else:
+            self.run_s += (seconds - self.run_s) / RUN_SMOOTHING
 
     def finished(self, subscription: QueueConsumer[T], now: float) -> None:
         """Record that a delivery is about to be settled."""
@@ -281,7 +298,7 @@ class Source(Generic[T]):
             if self.credit <= 0:
                 self.expected_until = now + REFILL_S
 
-    def settled(self, subscription: QueueConsumer[T], now: float) -> list[ConsumerInstruction[T]] | None:
+    def settled(self, subscription: QueueConsumer[T], now: float) -> list[ConsumerInstruction[T]]:
         """Record that a finished delivery has been settled."""
         subscription.settling -= 1
         subscription.unsettled -= 1
@@ -292,4 +309,4 @@ class Source(Generic[T]):
             self.credit += 1
         elif subscription.is_cancelled and not subscription.unsettled:
             return self._close(subscription)
-        return None
+        return []

@@ -141,9 +141,12 @@ DUPLICATE_DELAY_S: Final = 4.0
 """The delay for a duplicate of a task that is already running, in seconds."""
 MAX_IDLE_CHANNELS: Final = 100
 """The number of cancelled consumers whose channels may stay open for tasks that are waiting for a permit."""
+GROWTH_DIVISOR: Final = 16
+"""The ratio of a queue's unsettled deliveries to the minimum prefetch of its next consumer."""
 
 ISOLATING: Final = "another task must run alone"
 _NOTHING: Final = Amount(-1.0, -1.0)
+"""The free capacity while it is another executor's turn. No task fits in it."""
 
 
 class Entry(Struct, eq=False):
@@ -255,7 +258,8 @@ class WorkerState(Generic[T]):
         self._orphans: dict[T, None] = {}
         self._report_at = -math.inf
         self._connected_at = 0.0
-        self._measured_at = self._stepped_at = 0.0
+        self._measured_at = 0.0
+        self._stepped_at = 0.0
         self._utilization = 0.0
         self._busy_s = 0.0
         """The integral of `_utilization` since the last throughput measurement."""
@@ -269,12 +273,14 @@ class WorkerState(Generic[T]):
     @property
     def is_idle(self) -> bool:
         """Whether all tasks have been settled and all consumers have been closed."""
-        return len(self.tasks) == len(self._orphans) and not any(each.subscriptions for each in self.sources)
+        return len(self.tasks) == len(self._orphans) and not any(source.subscriptions for source in self.sources)
 
     @property
     def _refill_s(self) -> float:
         """The time that a remote worker needs to replace a finished task, or 0 if the servers are nearby."""
-        return REFILL_ROUND_TRIPS * self.round_trip_s if self.round_trip_s >= REMOTE_S else 0.0
+        if self.round_trip_s < REMOTE_S:
+            return 0.0
+        return REFILL_ROUND_TRIPS * self.round_trip_s
 
     def attempt_of(self, key: Hashable) -> T | None:
         """Return the running or orphaned task that matches a delivery's key, or `None` if there is no match."""
@@ -303,11 +309,13 @@ class WorkerState(Generic[T]):
 
         This applies to all queues unless `source` is given.
         """
-        if reason not in (blocks := self._blocks if source is None else source.blocks):
+        blocks = self._blocks if source is None else source.blocks
+        if reason not in blocks:
             blocks.append(reason)
 
     def unblock(self, reason: str, source: Source[T] | None = None) -> None:
-        if reason in (blocks := self._blocks if source is None else source.blocks):
+        blocks = self._blocks if source is None else source.blocks
+        if reason in blocks:
             blocks.remove(reason)
 
     def pause_queues(self, queues: Collection[str]) -> None:
@@ -338,7 +346,10 @@ class WorkerState(Generic[T]):
         if subscription.is_closed:
             return
         self._instructions += subscription.source.lost(subscription, now)
-        for task in tuple(self.tasks) if subscription.unsettled else ():
+        if not subscription.unsettled:
+            return
+
+        for task in tuple(self.tasks):
             if task.redelivery is not None and task.redelivery.subscription is subscription:
                 task.redelivery = None
             if task.subscription is subscription:
@@ -359,7 +370,7 @@ class WorkerState(Generic[T]):
         subscription.source.finished(subscription, now)
 
     def rejected(self, subscription: QueueConsumer[T], now: float) -> None:
-        self._instructions += subscription.source.settled(subscription, now) or ()
+        self._instructions += subscription.source.settled(subscription, now)
 
     # -- events about tasks
 
@@ -367,26 +378,31 @@ class WorkerState(Generic[T]):
         """Accept a delivery. If its `outcome` is already set, it is settled without running."""
         source = task.subscription.source
         source.delivered(task.subscription)
-        if (attempt := self._attempts.get(task.key)) is not None and not isinstance(task.outcome, Recycled):
+
+        attempt = self._attempts.get(task.key)
+        if attempt is not None and not isinstance(task.outcome, Recycled):
             if attempt.subscription.is_closed and attempt.redelivery is None:
                 self._move(task, "join")
-                return self._join(attempt, task, now)
+                self._join(attempt, task, now)
+                return
             # Do not simply acknowledge this copy. It may be a redelivery of the same message from a channel whose loss
             # has not been detected yet.
             task.outcome = Postponed(DUPLICATE_DELAY_S)
+
         self.tasks[task] = None
         if task.outcome is not None:
-            return self._settle(task, "stop", task.outcome, now)
-        self._move(task, "admit")
-        task.queued_at = now
-        source.waiting.append(task)
-        return None
+            self._settle(task, "stop", task.outcome, now)
+        else:
+            self._move(task, "admit")
+            task.queued_at = now
+            source.waiting.append(task)
 
     def prepared(self, task: T, verdict: Verdict | Outcome, now: float) -> None:
         """Record that a task's `prepare` instruction is complete, and act on the verdict."""
         reason = self._refusal(task.subscription.source)
         if reason == ISOLATING and task is self.suspect:
             reason = None
+
         if not isinstance(verdict, str):
             self.finished(task, verdict, now)
         elif task.outcome is not None:
@@ -396,32 +412,39 @@ class WorkerState(Generic[T]):
         elif verdict == "start":
             self._run(task, now)
         else:
-            self._release(task)
-            self._move(task, verdict)
-            if verdict == "download":
-                self._downloading[task] = None
-                task.subscription.source.starts -= 1  # The task starts again later, and must be counted only once.
-            if verdict == "isolate":
-                self.suspect = task
-                self.block(ISOLATING)
-            else:
-                self._end_isolation(task)
+            self._set_aside(task, verdict)
+
+    def _set_aside(self, task: T, verdict: Verdict) -> None:
+        """Release the capacity of a prepared task that must wait for a download, a permit or its isolation."""
+        self._release(task)
+        self._move(task, verdict)
+        if verdict == "download":
+            self._downloading[task] = None
+            task.subscription.source.starts -= 1  # The task starts again later, and must be counted only once.
+        if verdict == "isolate":
+            self.suspect = task
+            self.block(ISOLATING)
+        else:
+            self._end_isolation(task)
 
     def wake(self, task: T, now: float) -> None:
         """Let a `downloading` or `limited` task be prepared again, ahead of the other tasks from its queue."""
-        if task.stage in ("downloading", "limited"):
+        if task.stage not in ("downloading", "limited"):
+            return
+        task.queued_at = now
+        if task.stage == "downloading":
             # Another worker would have to repeat the download, so the task may wait here as long as the download took.
-            task.queued_at = now + (now - task.dequeued_at + MAX_HOLD_S if task.stage == "downloading" else 0)
+            task.queued_at += now - task.dequeued_at + MAX_HOLD_S
             self._downloading.pop(task, None)
-            self._move(task, "wake")
-            task.subscription.source.waiting.appendleft(task)
+        self._move(task, "wake")
+        task.subscription.source.waiting.appendleft(task)
 
     def regroup_limited(self, now: float) -> None:
         """Requeue the `limited` tasks that keep too many channels open, so that they are redelivered together.
 
         A busy worker replaces its consumers often. Without this, each waiting task could keep its own channel open.
         """
-        by_channel = defaultdict[QueueConsumer[T], list[T]](list)
+        by_channel: defaultdict[QueueConsumer[T], list[T]] = defaultdict(list)
         for task in self.tasks:
             if task.stage == "limited" and task.subscription.is_cancelled:
                 by_channel[task.subscription].append(task)
@@ -459,8 +482,7 @@ class WorkerState(Generic[T]):
 
     def finished(self, task: T, outcome: Outcome, now: float, *, is_stuck: bool = False) -> None:
         """Record the end of an attempt. If `is_stuck` is true, its capacity is held until `thread_exited` is called."""
-        if self._resuming:
-            self._stop_resuming(task)
+        self._stop_resuming(task)
         task.subscription.source.ran_for(now - task.dequeued_at)
         if is_stuck:
             self.stuck[task] = None
@@ -468,6 +490,7 @@ class WorkerState(Generic[T]):
                 self.budget.stuck[task] = task.amount
         else:
             self._release(task)
+
         is_conclusive = task.stage != "preparing" and isinstance(outcome, CONCLUSIVE)
         if not is_conclusive:
             self._unlist(task)  # A redelivery of this task must run again instead of joining this attempt.
@@ -491,21 +514,29 @@ class WorkerState(Generic[T]):
         """Record that a `settle` instruction is complete. `is_recorded` is false if the outcome could not be saved."""
         subscription = task.subscription
         if not subscription.is_closed:
-            self._instructions += subscription.source.settled(subscription, now) or ()
+            self._instructions += subscription.source.settled(subscription, now)
         elif self._attempts.get(task.key) is task:
-            self._move(task, "orphan")
-            self._end_isolation(task)
-            self._orphans[task] = None
-            task.orphaned_at = min(task.orphaned_at, now)
-            task.retry_at = math.inf if is_recorded else now + ORPHAN_RETRY_S
-            if is_recorded:
-                task.outcome = Recorded()
-            if (redelivery := task.redelivery) is not None:
-                task.redelivery = None
-                self._join(task, redelivery, now)
+            self._orphan(task, now, is_recorded=is_recorded)
             return
         self._move(task, "acknowledge")
         self._forget(task)
+
+    def _orphan(self, task: T, now: float, *, is_recorded: bool) -> None:
+        """Keep the outcome of an attempt whose delivery was lost, until the task is redelivered."""
+        self._move(task, "orphan")
+        self._end_isolation(task)
+        self._orphans[task] = None
+        task.orphaned_at = min(task.orphaned_at, now)
+        if is_recorded:
+            task.outcome = Recorded()
+            task.retry_at = math.inf
+        else:
+            task.retry_at = now + ORPHAN_RETRY_S
+
+        redelivery = task.redelivery
+        if redelivery is not None:
+            task.redelivery = None
+            self._join(task, redelivery, now)
 
     # -- decisions
 
@@ -517,11 +548,14 @@ class WorkerState(Generic[T]):
             self._adjust_prefetch(now)
         if self._orphans:
             self._review_orphans(now)
-        self._start_tasks(self._find_contenders(now), now)
+
+        contenders = self._find_contenders(now)
+        self._start_tasks(contenders, now)
         self._report_usage(now)
         for source in self.sources:
             if source.waiting or source.is_returning:
                 self._return_if_overdue(source, now)
+
         self._utilization = self.budget.utilization
         self._stepped_at = now
         instructions = self._instructions
@@ -533,7 +567,8 @@ class WorkerState(Generic[T]):
         if now >= self._report_at:
             self._report_at = now + SAMPLE_S
             since = now - RECENT_S - self._refill_s
-            usages = [usage for source in self.sources if (usage := source.usage(since))]
+            samples = [source.usage(since) for source in self.sources]
+            usages = [usage for usage in samples if usage is not None]
             self.budget.report(self, usages, now)
             if not self.budget.deferred and not any(usage.is_waiting or usage.is_served for usage in usages):
                 return
@@ -543,69 +578,90 @@ class WorkerState(Generic[T]):
         """Open and close consumers as required. Return the queues known or presumed to have a waiting task."""
         contenders: list[Source[T]] = []
         for source in self.sources:
-            refusal = self._refusal(source) if self._blocks or source.blocks or source.is_paused else None
-            if refusal != source.refusal:
-                source.refusal = refusal
-                source.must_subscribe = True
-                if refusal is not None:
-                    self._start_returning(source)
-            if refusal is not None or not self.is_connected:
+            self._update_refusal(source)
+            if source.refusal is not None or not self.is_connected:
                 continue
-            can_subscribe = (source.must_subscribe or source.credit <= 0) and source.can_subscribe(now)
+
+            can_subscribe = source.can_subscribe(now)
             if source.must_subscribe and can_subscribe:
                 detached = sum(task.subscription.source is source for task in self.tasks)
                 prefetch = max(self._slots_for(source) + (self._fixed_lookahead or 0), detached)
                 self._instructions.append(source.subscribe(prefetch, now))
             elif now < source.retry_at:
                 self._wake_by(source.retry_at)
-            if source.waiting or now < source.expected_until or (source.credit <= 0 and can_subscribe):
+
+            may_hide_tasks = source.credit <= 0 and can_subscribe
+            if source.waiting or now < source.expected_until or may_hide_tasks:
                 contenders.append(source)
             else:
-                source.skipped = source.passed = 0
+                source.skipped = 0
+                source.passed = 0
         return contenders
 
+    def _update_refusal(self, source: Source[T]) -> None:
+        """Start returning a queue's tasks if the queue has become blocked, or subscribe again if it no longer is."""
+        refusal = self._refusal(source)
+        if refusal != source.refusal:
+            source.refusal = refusal
+            source.must_subscribe = True
+            if refusal is not None:
+                self._start_returning(source)
+
     def _start_tasks(self, contenders: list[Source[T]], now: float) -> None:
-        """Allocate free capacity to suspended tasks first, and then to the queues in the order set by the policy."""
-        budget = self.budget
-        policy = self._policy
-        if self._resume_tasks(now) and self.suspect is not None:
+        """Allocate free capacity to suspended and isolated tasks first, and then to the queues."""
+        has_resumed_all = self._resume_tasks(now)
+        if has_resumed_all and self.suspect is not None:
             self._start_suspect(self.suspect, now)
-        if (task := self.suspect or self._next_to_resume()) is not None:
-            budget.join_line(self, self._wake)  # This also blocks the other executors that share the budget.
-            if task.has_capacity or task.stage not in ("isolated", "resuming"):
-                return self._offer(budget.free, None)
-            want = Want(task.amount, task.subscription.source.priority)
-            fits = budget.free.fits(task.amount)
-            return self._offer(budget.free - task.amount, None) if fits else self._offer(budget.free, want)
+        first_in_line = self.suspect or self._next_to_resume()
+        if first_in_line is not None:
+            self._keep_capacity_for(first_in_line)
+            return
+
         for source in contenders:
             if source.waiting:
                 source.need = source.waiting[0].amount
-        if budget.stuck or budget.frozen != NONE:
+        if self.budget.stuck or self.budget.frozen != NONE:
             contenders = self._without_unreachable(contenders, now)
-        if budget.deferred:
+        if self.budget.deferred:
             contenders = self._without_deferred(contenders, now)
+        self._serve_queues(contenders, now)
+
+    def _keep_capacity_for(self, task: T) -> None:
+        """Start no queued task, because an isolated or resuming task takes precedence."""
+        budget = self.budget
+        budget.join_line(self, self._wake)  # This also blocks the other executors that share the budget.
+        if task.has_capacity or task.stage not in ("isolated", "resuming"):
+            self._offer(budget.free, None)
+        elif budget.free.fits(task.amount):
+            self._offer(budget.free - task.amount, None)
+        else:
+            self._offer(budget.free, Want(task.amount, task.subscription.source.priority))
+
+    def _serve_queues(self, contenders: list[Source[T]], now: float) -> None:
+        """Start or request the queues' tasks in the order set by the policy, until no further task may start."""
+        budget = self.budget
         free = budget.free if budget.is_turn_of(self) else _NOTHING
         undecided = contenders.copy()
         want = None
         awaited = NONE
         while undecided:
-            source, blockers = policy.choose(undecided, free)
+            source, blockers = self._policy.choose(undecided, free)
             if source is None:
                 for unserved in undecided:
                     unserved.waited_at = now
                 self._recheck(undecided, blockers, free, now)
-                first = blockers[0] if blockers else min(undecided, key=policy.rank)
-                others = policy.candidates(undecided) if budget.is_wanted_elsewhere() else ()
-                smaller = (each for each in others if not each.need.fits(first.need))
-                want = Want(first.need, first.priority, tuple((each.need, each.priority) for each in smaller))
+                want = self._want(undecided, blockers)
                 break
+
             if not source.waiting:
-                before = free
-                free = self._request(source, free, now)
-                awaited += source.need if free == before else NONE
+                remaining = self._request(source, free, now)
+                if remaining == free:
+                    awaited += source.need
+                free = remaining
                 undecided.remove(source)
                 continue
-            policy.record_start(source, contenders, free)
+
+            self._policy.record_start(source, contenders, free)
             free -= source.need
             self._start_next(source, now)
             if source.waiting:
@@ -616,8 +672,20 @@ class WorkerState(Generic[T]):
             if budget.is_wanted_by_others(self):
                 budget.leave_line(self)
                 break
-        budget.join_line(self, self._wake) if contenders else budget.leave_line(self)
-        return self._offer(free - awaited, want)
+
+        if contenders:
+            budget.join_line(self, self._wake)
+        else:
+            budget.leave_line(self)
+        self._offer(free - awaited, want)
+
+    def _want(self, unserved: list[Source[T]], blockers: list[Source[T]]) -> Want:
+        """Describe the next task that lacks capacity. During a recall, also list the smaller tasks that could start."""
+        first = blockers[0] if blockers else min(unserved, key=self._policy.rank)
+        if not self.budget.is_wanted_elsewhere():
+            return Want(first.need, first.priority)
+        smaller = [source for source in self._policy.candidates(unserved) if not source.need.fits(first.need)]
+        return Want(first.need, first.priority, tuple((source.need, source.priority) for source in smaller))
 
     def _offer(self, idle: Amount, want: Want | None) -> None:
         if self.budget.is_turn_of(self):
@@ -630,7 +698,8 @@ class WorkerState(Generic[T]):
     def _without_unreachable(self, contenders: list[Source[T]], now: float) -> list[Source[T]]:
         """Filter out queues whose next task must wait for a stuck thread or process, so that they block no others."""
         usable = self.budget.usable
-        if unreachable := [source for source in contenders if not usable.fits(source.need)]:
+        unreachable = [source for source in contenders if not usable.fits(source.need)]
+        if unreachable:
             self._recheck(unreachable, [], self.budget.free, now)
             self._wake_by(now + RECHECK_S)  # Poll, because the stuck thread may belong to another executor.
         return [source for source in contenders if source not in unreachable]
@@ -665,9 +734,12 @@ class WorkerState(Generic[T]):
             room -= self._awaited_downloads(source, room, now)
         if source.credit <= 0 and room > source.settling and source.can_subscribe(now):
             # Grow geometrically, so that thousands of suspended tasks do not need thousands of channels.
-            growth = sum(each.unsettled for each in source.subscriptions) // 16
-            lookahead = 0 if source.active else self._fixed_lookahead or 0
-            self._instructions.append(source.subscribe(max(room - source.settling, growth) + lookahead, now))
+            growth = sum(subscription.unsettled for subscription in source.subscriptions) // GROWTH_DIVISOR
+            prefetch = max(room - source.settling, growth)
+            if not source.active:
+                prefetch += self._fixed_lookahead or 0
+            self._instructions.append(source.subscribe(prefetch, now))
+
         if now >= source.expected_until:
             return free
         self._wake_by(source.expected_until)
@@ -678,10 +750,14 @@ class WorkerState(Generic[T]):
 
         Small tasks may overtake a slow download, but a worker must not take a whole queue of tasks that need downloads.
         """
-        ends = [task.dequeued_at + QUICK_DOWNLOAD_S for task in self._downloading if task.subscription.source is source]
-        if quick := [end for end in ends if end > now]:
+        downloading = [task for task in self._downloading if task.subscription.source is source]
+        deadlines = [task.dequeued_at + QUICK_DOWNLOAD_S for task in downloading]
+        quick = [deadline for deadline in deadlines if deadline > now]
+        if quick:
             self._wake_by(min(quick))
-        return room if len(ends) > self._slots_for(source) else min(room, len(quick))
+        if len(downloading) > self._slots_for(source):
+            return room
+        return min(room, len(quick))
 
     def _recheck(self, sources: list[Source[T]], blockers: list[Source[T]], free: Amount, now: float) -> None:
         """Recheck each queue for which capacity is kept idle because the queue's next task is presumed too large.
@@ -695,9 +771,13 @@ class WorkerState(Generic[T]):
         for source in sources:
             if now < source.expected_until:
                 self._wake_by(source.expected_until)
-            elif source.waiting or source.is_returning or source.settling or free.fits(source.need):
                 continue
-            elif is_blocking_others or budget.deferred or source in blockers or free.fits(source.least):
+            is_busy = source.waiting or source.is_returning or source.settling
+            if is_busy or free.fits(source.need):
+                continue
+
+            delays_others = is_blocking_others or budget.deferred or source in blockers
+            if delays_others or free.fits(source.least):
                 if now >= source.returned_at + recheck_s:
                     self._instructions.append(source.subscribe(1, now))
                 self._wake_by(max(source.returned_at + recheck_s, source.expected_until))
@@ -706,7 +786,7 @@ class WorkerState(Generic[T]):
         """Resume suspended tasks in order. Return `False` if any must wait for running tasks to release capacity."""
         if self.suspect is not None and self.suspect.stage != "isolated":
             return True
-        while (task := self._next_to_resume()) is not None:
+        while task := self._next_to_resume():
             if not self.budget.free.fits(task.amount):
                 return False
             self._stop_resuming(task)
@@ -720,7 +800,10 @@ class WorkerState(Generic[T]):
         if not self._resuming:
             return None
         usable = self.budget.usable
-        return next((task for task in self._resuming if usable.fits(task.amount)), None)
+        for task in self._resuming:
+            if usable.fits(task.amount):
+                return task
+        return None
 
     def _start_suspect(self, suspect: T, now: float) -> None:
         """Start the isolated task once nothing else is running in this process."""
@@ -729,67 +812,92 @@ class WorkerState(Generic[T]):
             return
         if not budget.usable.fits(suspect.amount):
             self._settle(suspect, "stop", NotRun("stuck threads are holding the capacity that it needs"), now)
+            return
+
+        has_capacity = budget.is_turn_of(self) and budget.is_idle and budget.free.fits(suspect.amount)
+        if not has_capacity or not self._is_alone(suspect):
+            return
+        if not budget.isolation.acquire(self):
+            self._wake_by(now + RECHECK_S)
+            return
+
+        self._reserve(suspect)
+        self._move(suspect, "prepare")
+        self._instructions.append(("prepare", suspect))
+
+    def _is_alone(self, suspect: T) -> bool:
         # Do not wait for suspended tasks, because they may be waiting for the isolated task.
-        elif (
-            budget.is_turn_of(self)
-            and budget.is_idle
-            and budget.free.fits(suspect.amount)
-            and all(task is suspect or task.stage in ("suspended", "resuming", "orphaned") for task in self.tasks)
-        ):
-            if not budget.isolation.acquire(self):
-                self._wake_by(now + RECHECK_S)
-                return
-            self._reserve(suspect)
-            self._move(suspect, "prepare")
-            self._instructions.append(("prepare", suspect))
+        return all(task is suspect or task.stage in ("suspended", "resuming", "orphaned") for task in self.tasks)
 
     def _return_if_overdue(self, source: Source[T], now: float) -> None:
         """Return a queue's waiting tasks to the broker if they will not start soon."""
-        allowed = max(self._fixed_lookahead or 0, bool(source.waiting) and source.waiting[0].is_pinned)
+        allowed = self._fixed_lookahead or 0
+        if _is_next_pinned(source):
+            allowed = max(allowed, 1)
         if not source.is_returning and len(source.waiting) > allowed:
-            since = source.waiting[0].queued_at
-            hold_s = self._hold_s(source)
-            # A remote worker prefetches tasks that take up to twice the refill time, so a slot may be busy that long.
-            extra_s = 2 * self._refill_s if source.lookahead else 0.0
-            if now < (due := min(max(since, source.started_at) + hold_s, since + MAX_HOLD_S) + extra_s):
-                return self._wake_by(due)
+            due = self._return_at(source)
+            if now < due:
+                self._wake_by(due)
+                return
             self._start_returning(source)
+
         # Wait until the consumers are cancelled, or the broker would immediately redeliver the tasks to them.
         if source.is_returning and not source.is_cancelling:
             source.is_returning = False
             self._return_tasks(source, now)
             self._wake_by(now)
-        return None
+
+    def _return_at(self, source: Source[T]) -> float:
+        """Return the time at which a queue's waiting tasks become overdue."""
+        since = source.waiting[0].queued_at
+        last_progress = max(since, source.started_at)
+        due = min(last_progress + self._hold_s(source), since + MAX_HOLD_S)
+        if source.lookahead:
+            # A remote worker prefetches tasks that take up to twice the refill time, so a slot may be busy that long.
+            due += 2 * self._refill_s
+        return due
 
     def _hold_s(self, source: Source[T]) -> float:
         if source.lookahead:
             return BUSY_HOLD_S
         if source.priority == "high":
             return HIGH_HOLD_S
-        return BUSY_HOLD_S if self.rate * BUSY_HOLD_S >= 2 or self.budget.is_wanted_elsewhere() else HOLD_S
+        expected_starts = self.rate * BUSY_HOLD_S
+        if expected_starts >= 2 or self.budget.is_wanted_elsewhere():
+            return BUSY_HOLD_S
+        return HOLD_S
 
     def _start_returning(self, source: Source[T]) -> None:
         self._instructions += source.unsubscribe(source.active)
         source.is_returning = True
         source.expected_until = -math.inf
         # Start again with a minimal prefetch. Fetching the same backlog again would change the order of the tasks.
-        source.rate = source.starts = source.lookahead = 0
+        source.rate = 0.0
+        source.starts = 0
+        source.lookahead = 0
 
     def _return_tasks(self, source: Source[T], now: float) -> None:
         reason = self._refusal(source)
         if source.waiting:
             source.returned_at = now
             amounts = [source.least, *(task.amount for task in source.waiting)]
-            source.least = Amount(min(each.cpu for each in amounts), min(each.memory_mb for each in amounts))
-        kept = [source.waiting.popleft()] if source.waiting and source.waiting[0].is_pinned and not reason else []
+            source.least = Amount(min(amount.cpu for amount in amounts), min(amount.memory_mb for amount in amounts))
+
+        kept: list[T] = []
+        if _is_next_pinned(source) and not reason:
+            kept.append(source.waiting.popleft())
         while source.waiting:
             self._settle(source.waiting.popleft(), "stop", Returned(reason or ""), now)
         source.waiting.extend(kept)
-        for task in tuple(self.tasks) if reason else ():
+        if not reason:
+            return
+
+        # The queue is blocked, so also return its tasks that are waiting for something other than capacity.
+        for task in tuple(self.tasks):
             is_unwanted = task.stage in ("downloading", "limited") or (task.stage == "isolated" and reason != ISOLATING)
             if is_unwanted and task.subscription.source is source:
                 self._dequeue(task)
-                self._settle(task, "stop", Returned(reason or ""), now)
+                self._settle(task, "stop", Returned(reason), now)
 
     def _adjust_prefetch(self, now: float) -> None:
         """Measure each queue's throughput, and replace any consumers whose prefetch is too high or too low for it."""
@@ -797,6 +905,7 @@ class WorkerState(Generic[T]):
         self._measured_at = now
         utilization = self._busy_s / elapsed_s
         self._busy_s = 0.0
+
         for source in self.sources:
             source.rate = max(source.starts / elapsed_s, source.rate / 2)
             source.starts = 0
@@ -809,28 +918,29 @@ class WorkerState(Generic[T]):
                 wanted = min(wanted, source.lookahead)  # More prefetched tasks would only wait for their downloads.
             # A remote worker may become idle only in a later measurement than the one in which its credit ran out.
             source.ran_out = self._refill_s > 0 and source.credit <= 0
-            if (
-                wanted != source.lookahead
-                and self._fixed_lookahead is None
-                and source.active
-                and now >= source.retry_at
-            ):
+
+            can_replace = self._fixed_lookahead is None and source.active and now >= source.retry_at
+            if can_replace and wanted != source.lookahead:
                 source.lookahead = wanted
                 self._instructions.append(source.subscribe(slots + wanted, now, replace=True))
         self.rate = sum(source.rate for source in self.sources)
 
     def _review_orphans(self, now: float) -> None:
         for task in tuple(self._orphans):
-            expires_at = max(task.orphaned_at, self._connected_at) + ORPHAN_S if self.is_connected else math.inf
-            if now < min(expires_at, task.retry_at):
-                self._wake_by(min(expires_at, task.retry_at))
-                continue
-            del self._orphans[task]
-            self._move(task, "expire" if now >= expires_at else "retry")
-            if task.stage == "done":
+            expires_at = math.inf
+            if self.is_connected:
+                expires_at = max(task.orphaned_at, self._connected_at) + ORPHAN_S
+
+            if now >= expires_at:
+                del self._orphans[task]
+                self._move(task, "expire")
                 self._forget(task)
-            else:
+            elif now >= task.retry_at:
+                del self._orphans[task]
+                self._move(task, "retry")
                 self._instructions.append(("settle", task))
+            else:
+                self._wake_by(min(expires_at, task.retry_at))
 
     # -- transitions
 
@@ -842,17 +952,21 @@ class WorkerState(Generic[T]):
 
     def _run(self, task: T, now: float) -> None:
         is_copy = task.needs_preparation and task.identity in self.budget.attempts
-        if not is_copy and self._attempts.setdefault(task.key, task) is task:
-            self.budget.attempts.add(task.identity)
-            source = task.subscription.source
-            source.ran_at = now
-            if source.credit <= 0:  # The broker probably has more tasks.
-                source.waited_at = now
-            self._move(task, "start")
-            self._instructions.append(("run", task))
-        else:  # Another copy of the attempt has started, possibly in another process of this worker.
+        if is_copy or self._attempts.get(task.key, task) is not task:
+            # Another copy of the attempt has started, possibly in another process of this worker.
             self._release(task)
-            self._settle(task, "stop" if task.stage == "queued" else "finish", Postponed(DUPLICATE_DELAY_S), now)
+            trigger = "stop" if task.stage == "queued" else "finish"
+            self._settle(task, trigger, Postponed(DUPLICATE_DELAY_S), now)
+            return
+
+        self._attempts[task.key] = task
+        self.budget.attempts.add(task.identity)
+        source = task.subscription.source
+        source.ran_at = now
+        if source.credit <= 0:  # The broker probably has more tasks.
+            source.waited_at = now
+        self._move(task, "start")
+        self._instructions.append(("run", task))
 
     def _settle(self, task: T, trigger: str, outcome: Outcome, now: float) -> None:
         self._move(task, trigger)
@@ -919,7 +1033,14 @@ class WorkerState(Generic[T]):
         """Return why the worker accepts no tasks from a queue, or `None` if it accepts them."""
         if source.is_paused:
             return "its queue is paused"
-        return next((reason for reason in self._blocks + source.blocks if reason != ISOLATING), self.block_reason)
+        for reason in self._blocks + source.blocks:
+            if reason != ISOLATING:
+                return reason
+        return self.block_reason
 
     def _wake_by(self, time: float) -> None:
         self.wake_at = min(self.wake_at, time)
+
+
+def _is_next_pinned(source: Source[T]) -> bool:
+    return bool(source.waiting) and source.waiting[0].is_pinned

@@ -115,10 +115,12 @@ class GuardedStore:
     ) -> list[int]:
         """Store a batch of results with `Store.record_new`. Return the indexes of the results that were not stored."""
         ttl_s = self._result_ttl_s
-        others = await self._write(
+        unstored = await self._write(
             results[0], lambda: self._store.record_new(results, registered=registered, ttl_s=ttl_s, channel=channel)
         )
-        return list(range(len(results))) if others is None else others
+        if unstored is None:
+            return list(range(len(results)))
+        return unstored
 
     async def _write(self, oldest: TaskResult, write: Callable[[], Awaitable[T]]) -> T | None:
         """Record results, waiting while the store applies backpressure.
@@ -127,8 +129,10 @@ class GuardedStore:
         """
         with suppress(Backpressure):
             return await self._breaker.try_call(write)
+
         self._warn_of_delay()
-        with anyio.move_on_after(BACKPRESSURE_S - max(0.0, (self._now() - oldest.finished).total_seconds())):
+        waited_s = max(0.0, (self._now() - oldest.finished).total_seconds())
+        with anyio.move_on_after(BACKPRESSURE_S - waited_s):
             async with self._waiting_line:  # Only the first writer polls.
                 while not self.is_draining:
                     with suppress(Backpressure):
@@ -175,11 +179,16 @@ class GuardedStore:
         cancels one of these callers without cancelling all of them.
         """
         batch = self._batches.setdefault(limit_s, _StartBatch())
+        index = len(batch.starts)
         batch.starts.append(start)
-        if (size := len(batch.starts)) == START_BATCH:
+        if len(batch.starts) == START_BATCH:
             del self._batches[limit_s]
-        await (self._send_starts(batch, limit_s) if size == 1 else batch.done.wait())
-        return batch.counts[size - 1] if batch.counts else 0
+
+        if index == 0:
+            await self._send_starts(batch, limit_s)
+        else:
+            await batch.done.wait()
+        return batch.counts[index] if batch.counts else 0
 
     async def _send_starts(self, batch: _StartBatch, limit_s: float) -> None:
         async def send() -> None:

@@ -10,12 +10,13 @@ for the report unless replacing the process would interrupt a long task.
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import datetime
 
 from fogactors.tasks.events import WorkerStuck
 from fogactors.tasks.executor.config import ExecutorConfig
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.state import WorkerState
-from fogactors.tasks.tiers import Amount
+from fogactors.tasks.tiers import NONE
 
 
 class StuckThreads:
@@ -29,19 +30,20 @@ class StuckThreads:
 
     def check(self) -> None:
         """Check whether hung threads hold most of the capacity."""
-        # A thread that was cancelled, or that has only just exceeded its time limit, may still finish.
-        config = self._config
         now = self._config.now()
-        hung = [
-            held
-            for held in self._state.stuck
-            if held.started and (now - held.started).total_seconds() > held.limit_s + config.timings.stuck_grace_s
-        ]
+        hung = [held for held in self._state.stuck if self._is_hung(held, now)]
         budget = self._state.budget
-        of_others = (amount for task, amount in budget.stuck.items() if task not in self._state.stuck)
-        total = sum((*of_others, *(held.amount for held in hung)), Amount(0, 0))
+        of_other_executors = [amount for task, amount in budget.stuck.items() if task not in self._state.stuck]
+        total = sum(of_other_executors + [held.amount for held in hung], NONE)
+
         is_stuck = bool(hung) and not budget.size.fits(total * 2)
         if is_stuck and not self._is_reported:
             names = ", ".join(sorted({held.task.name for held in hung}))
-            self._emit(WorkerStuck(at=now, worker=config.worker, threads=len(hung), names=names))
+            self._emit(WorkerStuck(at=now, worker=self._config.worker, threads=len(hung), names=names))
         self._is_reported = is_stuck
+
+    def _is_hung(self, held: HeldTask, now: datetime) -> bool:
+        # A thread that was cancelled, or that has only just exceeded its time limit, may still finish.
+        if held.started is None:
+            return False
+        return (now - held.started).total_seconds() > held.limit_s + self._config.timings.stuck_grace_s

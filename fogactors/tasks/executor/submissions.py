@@ -72,10 +72,10 @@ class Submissions(ExecutorHooks):
         return task.submission is not None
 
     async def acquire(self, held: HeldTask) -> Outcome | None:
-        store = self._executor.guarded
         is_once = held.definition.at_most_once
-        if any(map(self._executor.is_cancelled, held.task.revocations)):
+        if any(self._executor.is_cancelled(task_id) for task_id in held.task.revocations):
             return Cancelled()
+
         state = await self._claim(held)
         if state == "started" and is_once:
             if not held.delivery.redelivered and not held.task.may_be_duplicate:  # The message was published twice.
@@ -84,10 +84,12 @@ class Submissions(ExecutorHooks):
                 return Postponed(backoff_for_hops(held.task.hops))
             await anyio.sleep(2 * RECHECK_S)  # A worker that has only lost its connection releases its start.
             state = await self._claim(held)
+
         if state is None:
             return NotRun("the store cannot record its start")
         if state == "finished":
-            return await store.earlier_outcome(held.task) or Duplicate()
+            earlier = await self._executor.guarded.earlier_outcome(held.task)
+            return earlier or Duplicate()
         if state == "claimed" or not is_once:
             return None
         if state == "started":
@@ -114,11 +116,14 @@ class Submissions(ExecutorHooks):
             await self._executor.crashes.revoke(held)
         elif isinstance(outcome, RetryLater) and outcome.is_published:
             await self._executor.crashes.finish(held)
+
         if isinstance(outcome, Cancelled | FailedPermanently) and held not in self._reported:
             self._reported.add(held)
-            error, reason = (None, "cancelled") if isinstance(outcome, Cancelled) else (outcome.error, outcome.reason)
-            if reason != "failed":
-                await self._report(Aborted(held.task, held.started is not None, error))
+            has_started = held.started is not None
+            if isinstance(outcome, Cancelled):
+                await self._report(Aborted(held.task, has_started, None))
+            elif outcome.reason != "failed":
+                await self._report(Aborted(held.task, has_started, outcome.error))
 
     def rejected(self, task: TaskMessage) -> None:
         if task.submission is not None:
@@ -129,9 +134,11 @@ class Submissions(ExecutorHooks):
         self._reported.discard(held)
 
     async def _report(self, aborted: Aborted) -> None:
-        if (report := self._executor.registry.on_abort) is None:
+        report = self._executor.registry.on_abort
+        if report is None:
             return
-        _pins = None
+
+        _pins = None  # This reference keeps the payloads in the cache until the report is complete.
         limiter = anyio.CapacityLimiter(math.inf)
         try:
             with anyio.move_on_after(REPORT_S), suppress(FogError):

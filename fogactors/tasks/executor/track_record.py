@@ -52,11 +52,11 @@ class TrackRecord:
     """
 
     def __init__(self) -> None:
-        self.streak = Counter[str]()
+        self.streak: Counter[str] = Counter()
         self.is_quarantined = False
         self._now = 0
-        self._successes = defaultdict[str, float](float)
-        self._failures = defaultdict[str, float](float)
+        self._successes: defaultdict[str, float] = defaultdict(float)
+        self._failures: defaultdict[str, float] = defaultdict(float)
         self._succeeded_at: dict[str, int] = {}
         self._failed_at = -MEMORY
         self._has_new_failures = False
@@ -108,7 +108,7 @@ class TrackRecord:
     def tick(self) -> None:
         """Advance the time by one tick, and discard old outcomes."""
         self._now += 1
-        self._succeeded_at = {name: at for name, at in self._succeeded_at.items() if self._now - at < MEMORY}
+        self._succeeded_at = {name: tick for name, tick in self._succeeded_at.items() if self._now - tick < MEMORY}
         for weights in (self._successes, self._failures):
             for name in weights:
                 weights[name] *= DECAY
@@ -125,11 +125,12 @@ class TrackRecord:
         if self.streak.total() >= DOUBT:
             return []
         counts = Counter(running)
-        return [
-            name
-            for name in counts.keys() | self._succeeded_at.keys()
-            if self._failures[name] <= MAX_FAILURE_SHARE * (self._failures[name] + self._successes[name] + counts[name])
-        ]
+        vouched: list[str] = []
+        for name in counts.keys() | self._succeeded_at.keys():
+            attempts = self._failures[name] + self._successes[name] + counts[name]
+            if self._failures[name] <= MAX_FAILURE_SHARE * attempts:
+                vouched.append(name)
+        return vouched
 
     def review(self, vouched: Collection[str] | None, *, has_other_consumers: bool) -> None:
         """Decide whether to pause or resume the queue.
@@ -145,12 +146,14 @@ class TrackRecord:
         # After a store outage, the other workers need time to report their successful tasks again.
         if self.is_quarantined and has_other_consumers and self._now - self._outage_at <= FIRST_PAUSE:
             return
+
         if vouched is None:
             self._resume()
         elif sum(self.streak[name] for name in vouched) >= STREAK:
             if not self._pause:
                 self._start_pause(FIRST_PAUSE)
-            self.is_quarantined |= self._pause > FIRST_PAUSE and self._has_new_failures
+            if self._pause > FIRST_PAUSE and self._has_new_failures:  # A probe has failed.
+                self.is_quarantined = True
         elif has_other_consumers and not self._pause and self._now - self._guessed_at >= MEMORY:
             self._guessed_at = self._now
             self._start_pause(FIRST_PAUSE)

@@ -105,7 +105,8 @@ class Downloads(ExecutorHooks):
             await self._wait_for_permit(held)
             self._pins[held] = await self._payloads.fetch(held.task.args, may_borrow=True)
         except PayloadLost as error:
-            self._executor.stop(held, await self._without_payload(held.task, error))
+            outcome = await self._without_payload(held.task, error)
+            self._executor.stop(held, outcome)
         except MessageTooLarge as error:
             if held.task.hops < OVERSIZED_HOPS:
                 self._executor.stop(held, NotRun(str(error)))
@@ -138,24 +139,23 @@ class Downloads(ExecutorHooks):
             return
         if isinstance(outcome, Cancelled | Duplicate):
             await self._payloads.finish(held.task.id)
-        else:
-            delay_s = (
-                outcome.delay_s
-                if isinstance(outcome, RetryLater)
-                else outcome.rest_s
-                if isinstance(outcome, Early)
-                else 0
-            )
-            references = self._pins.get(held) or self._payloads.known(held.task.args)
-            await self._payloads.renew(
-                references, Holder(held.task.id, generation=held.task.generation, delay_s=delay_s)
-            )
+            return
+
+        delay_s = 0
+        if isinstance(outcome, RetryLater):
+            delay_s = outcome.delay_s
+        elif isinstance(outcome, Early):
+            delay_s = outcome.rest_s
+        references = self._pins.get(held) or self._payloads.known(held.task.args)
+        await self._payloads.renew(references, Holder(held.task.id, generation=held.task.generation, delay_s=delay_s))
 
     def forget(self, held: HeldTask) -> None:
         self._pins.pop(held, None)
-        if (job := self._jobs.pop(held, None)) is not None:
+        job = self._jobs.pop(held, None)
+        if job is not None:
             job.cancel()
-        if (permit := self._permits.pop(held, None)) is not None:
+        permit = self._permits.pop(held, None)
+        if permit is not None:
             permit.close()
 
     async def run(self) -> None:
@@ -188,8 +188,9 @@ class ResultUploader:
     async def upload(self, task: TaskMessage, slot: TaskSlot, value: Raw) -> Raw:
         """Store a value's payloads, and return the JSON for the task's result. See `Payloads.put` for the errors."""
         keys = [result_key(task.id)]
-        if (flow_id := flow_of(task)) is not None:
-            keys += flow_key(flow_id), result_key(flow_id)
+        flow_id = flow_of(task)
+        if flow_id is not None:
+            keys += [flow_key(flow_id), result_key(flow_id)]
         holder = Holder(f"result {task.id}", "result", keys, task.generation)
         async with self.releasing_capacity(slot):
             return await self.payloads.put(value, self._inline_bytes, holder)

@@ -85,18 +85,22 @@ class Watchdog:
     async def _check(self, source: Source[Any]) -> None:
         received = source.received
         config = self._config
-        has_capacity = source.credit > 0 and all(each.is_confirmed for each in source.active)
-        seen, ask = check_silence(loop_time(), received, has_capacity, self._seen.get(source), config.watchdog_s)
+        has_capacity = source.credit > 0 and all(subscription.is_confirmed for subscription in source.active)
+        previous = self._seen.get(source)
+        seen, should_ask = check_silence(loop_time(), received, has_capacity, previous, config.watchdog_s)
         self._seen[source] = seen
-        if not ask:
+        if not should_ask:
             return
+
         try:
-            ready = (await self._bus.inspect(source.queue)).ready
+            queue = await self._bus.inspect(source.queue)
         except BusError:
             return  # An unavailable queue or connection does not indicate a stalled consumer.
         if source.received != received or source.credit <= 0:
             return
+
         now = loop_time()
+        ready = queue.ready
         self._seen[source], is_stalled = check_depth(now, ready, seen)
         if is_stalled:
             del self._seen[source]
