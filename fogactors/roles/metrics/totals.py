@@ -26,6 +26,7 @@ from fogactors.tasks.events import (
     DuplicateResult,
     MessageDeadLettered,
     MessageRetried,
+    TaskEvent,
     TaskFinished,
     TaskRejected,
     TaskRequeued,
@@ -79,7 +80,18 @@ class Totals:
 
     def count(self, event: object) -> None:
         """Update the totals for an event. Unrelated events are ignored."""
-        counts = self._counts
+        match event:
+            case TaskEvent():
+                self._count_task(event)
+            case MessageRetried(kind="task", queue_tier=str(tier), priority=str(priority)):
+                self._totals_for(tier, priority).retried += 1
+            case ActorExited():
+                self._forget_state_of(event.path)
+            case _:
+                self._update_counters(event)
+                self._update_gauges(event)
+
+    def _count_task(self, event: TaskEvent) -> None:
         match event:
             case TaskStarted():
                 queue = self._totals_for(event.queue_tier, event.priority)
@@ -92,67 +104,82 @@ class Totals:
             case TaskRejected():
                 queue = self._totals_for(event.queue_tier, event.priority)
                 queue.finished["failed"] = queue.finished.get("failed", 0) + 1
-            case MessageRetried(kind="task", queue_tier=str(tier), priority=str(priority)):
-                self._totals_for(tier, priority).retried += 1
             case TaskRequeued():
                 self._totals_for(event.queue_tier, event.priority).requeued += 1
             case WorkerCrashed():
                 self._totals_for(event.queue_tier, event.priority).crashed += 1
+            case DuplicateResult():
+                self._counts.duplicates += 1
+            case _:
+                pass
+
+    def _update_counters(self, event: object) -> None:
+        counts = self._counts
+        match event:
             case TurnsCommitted():
                 counts.turns += sum(event.turns.values())
             case MessageRetried(kind="actor"):
                 counts.turns_retried += 1
             case MessageDeadLettered(kind="actor"):
                 counts.turns_dead_lettered += 1
-            case ActorsMeasured():
-                counts.actors = event.types
             case DeadLetterStored():
                 # Dead letters are counted by the reaper, because event subscribers and task queues do not send reports.
                 counts.dead_letters[event.reason] = counts.dead_letters.get(event.reason, 0) + 1
-            case DuplicateResult():
-                counts.duplicates += 1
-            case StoreOutageStarted(component="results" | "heartbeat"):  # An idle process has only its heartbeat.
-                self.store_unavailable.add(_source_of(event))
-            case StoreOutageEnded(component="results" | "heartbeat"):
-                self.store_unavailable.discard(_source_of(event))
-            case StoreMemoryMeasured():
-                counts.store_memory = event.memory
-            case LimitsMeasured():
-                counts.limits = event.backlogs
-            case NodesMeasured():
-                counts.nodes = event.nodes
             case LoopBlocked():
                 counts.loop_blocks += 1
             case RunsMissed():
                 counts.runs_missed += event.dropped
             case RunsSkipped():
                 counts.runs_skipped += event.dropped
-            case ClusterChanged():
-                condition = (event.condition, event.member, event.detail)
-                (self._cluster.add if event.active else self._cluster.discard)(condition)
             case BrokerExited():
                 counts.broker_exits += 1
             case ActorStarted(incarnation=number) if number > 1:
                 counts.restarts += 1
-            case ActorExited(path=path) if path.endswith(_EXECUTOR):
-                # The restarted executor does not know about the outage, so it would never report the recovery.
-                tier = path.removesuffix(_EXECUTOR).rpartition("tier-executor-")[2]
-                self.store_unavailable = {each for each in self.store_unavailable if each.rpartition("/")[2] != tier}
-            case ActorExited(path=path) if path.endswith(_HEARTBEAT):
-                # A restarted heartbeat actor does not know about the outage, so it would never report the recovery.
-                self.store_unavailable.discard(_HEARTBEAT)
-            case ActorExited(path=path) if path.endswith(_WATCHER):
-                self._cluster.clear()  # The restarted watcher reports the active conditions again.
             case _:
                 pass
 
+    def _update_gauges(self, event: object) -> None:
+        match event:
+            case ActorsMeasured():
+                self._counts.actors = event.types
+            case StoreMemoryMeasured():
+                self._counts.store_memory = event.memory
+            case LimitsMeasured():
+                self._counts.limits = event.backlogs
+            case NodesMeasured():
+                self._counts.nodes = event.nodes
+            case StoreOutageStarted(component="results" | "heartbeat"):  # An idle process has only its heartbeat.
+                self.store_unavailable.add(_source_of(event))
+            case StoreOutageEnded(component="results" | "heartbeat"):
+                self.store_unavailable.discard(_source_of(event))
+            case ClusterChanged(active=True):
+                self._cluster.add((event.condition, event.member, event.detail))
+            case ClusterChanged():
+                self._cluster.discard((event.condition, event.member, event.detail))
+            case _:
+                pass
+
+    def _forget_state_of(self, path: str) -> None:
+        """Clear the problems that an actor reported before it exited, because its successor cannot clear them."""
+        if path.endswith(_EXECUTOR):
+            tier = path.removesuffix(_EXECUTOR).rpartition("tier-executor-")[2]
+            self.store_unavailable = {worker for worker in self.store_unavailable if worker.rpartition("/")[2] != tier}
+        elif path.endswith(_HEARTBEAT):
+            self.store_unavailable.discard(_HEARTBEAT)
+        elif path.endswith(_WATCHER):
+            self._cluster.clear()  # The restarted watcher reports the active conditions again.
+
     def _totals_for(self, tier: str, priority: Priority) -> QueueTotals:
         key = tier, priority
-        return self.queue_totals.get(key) or self.queue_totals.setdefault(key, _no_tasks(*key))
+        if key not in self.queue_totals:
+            self.queue_totals[key] = _no_tasks(tier, priority)
+        return self.queue_totals[key]
 
 
 def _source_of(event: StoreOutageStarted | StoreOutageEnded) -> str:
-    return _HEARTBEAT if event.component == "heartbeat" else event.worker or ""
+    if event.component == "heartbeat":
+        return _HEARTBEAT
+    return event.worker or ""
 
 
 def _no_tasks(tier: str, priority: Priority) -> QueueTotals:
@@ -164,6 +191,6 @@ def _histogram() -> Histogram:
 
 
 def _add(histogram: Histogram, seconds: float) -> None:
-    inside = seconds if seconds > 0 else 0.0  # Clock skew between machines can make a duration negative.
-    histogram.counts[bisect_left(BOUNDS_S, inside)] += 1
-    histogram.sum_s += inside
+    duration_s = seconds if seconds > 0 else 0.0  # Clock skew between machines can make a duration negative.
+    histogram.counts[bisect_left(BOUNDS_S, duration_s)] += 1
+    histogram.sum_s += duration_s
