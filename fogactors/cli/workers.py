@@ -273,7 +273,7 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
     # An executor with no registered tasks would only delay tasks that are meant for other executors.
     has_bare = bool(default_registry.names()) if command.name == "up" else not services
     parts = {"resources": "resources", "background jobs": "background_jobs"}
-    exclusive = [text for text, name in parts.items() if any(getattr(each, name) for each in services)]
+    exclusive = [text for text, name in parts.items() if any(getattr(each.internals, name) for each in services)]
     manifest = Manifest(
         services=tuple(each.name for each in services),
         urls=urls,
