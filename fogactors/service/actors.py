@@ -229,7 +229,7 @@ async def serve_actors(
         yield
         return
     for each in types:
-        each.ready()
+        each.validate()
     fallback = FallbackQueue(service.name, session.bus)
     config = HostConfig(
         service=service.name,

@@ -49,7 +49,7 @@ class ServiceSubscription(Struct, frozen=True):
     group: str
     options: dict[str, Any]
 
-    def ready(self) -> None:
+    def validate(self) -> None:
         """Check the handler's options and annotations without opening its resources. Raises `ConfigError`."""
         from fogactors.features.messaging.event import Event
         from fogactors.features.messaging.events import checked_prefetch
@@ -58,7 +58,7 @@ class ServiceSubscription(Struct, frozen=True):
         function = Function(self.handler)
         function.subject = f"handler {function.name} of {self.pattern}"
         function.pop_injected(Use)
-        function.data_decoder(Event).ready()
+        function.data_decoder(Event).validate()
 
 
 class ServiceInternals:

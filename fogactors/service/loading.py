@@ -100,7 +100,7 @@ def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = (
             *service.internals.functions.values(),
             *service.internals.actor_types.values(),
         ):
-            yield from _failure(key, handler.ready)
+            yield from _failure(key, handler.validate)
         yield from _failure(key, partial(service.schedules.declared, settings.schedules))
 
 
@@ -116,7 +116,7 @@ def services_in(modules: Iterable[str]) -> Iterator[Service]:
 
 def _unrunnable_tasks(key: str, registry: Registry, tiers: Tiers) -> Iterator[Finding]:
     for definition in registry.definitions():
-        yield from _failure(key, definition.ready)
+        yield from _failure(key, definition.validate)
         needs = definition.settings.placement, definition.settings.cpu, definition.settings.memory_mb
         select = partial(place, tiers, *needs, is_service=bool(definition.service.name))
         yield from _failure(key, select, f"task {definition.name}: ")

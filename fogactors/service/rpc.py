@@ -117,7 +117,7 @@ class RemoteFunction(Generic[P, R, C]):
             request = self._arguments.encode(args, kwargs)
         except ValueError as error:
             raise WireError(f"call to {self.name}: {error}") from error
-        returns = self._result.ready()
+        returns = self._result.validate()
         started = loop_time()
         waited_s = 0.0
         while True:
@@ -136,7 +136,7 @@ class RemoteFunction(Generic[P, R, C]):
         """Decode a JSON result according to the function's return annotation. Raises `ValueError` on a mismatch."""
         return self._result.decode(raw)
 
-    def ready(self) -> None:
+    def validate(self) -> None:
         """Resolve the function's type annotations. Raises `ConfigError` if they are invalid."""
-        self._arguments.ready()
-        self._result.ready()
+        self._arguments.validate()
+        self._result.validate()

@@ -629,19 +629,19 @@ class TaskDef(Generic[P, R]):
         derived.settings = _with_options(self.name, self.settings, **options)
         return derived
 
-    def ready(self) -> None:
+    def validate(self) -> None:
         """Resolve the function's type annotations. Raises `TaskDefinitionError` if they are invalid.
 
         Resolution is deferred until the module has been imported or the task is first used, because an annotation may
         refer to a type that is defined later in the module.
         """
-        self._arguments.ready()
-        self._result.ready()
+        self._arguments.validate()
+        self._result.validate()
 
     @property
     def parameters(self) -> Mapping[str, Parameter]:
         """The parameters that callers supply, by name. Injected contexts and resources are excluded."""
-        self._arguments.ready()
+        self._arguments.validate()
         return self._arguments.parameters
 
     @property
@@ -652,7 +652,7 @@ class TaskDef(Generic[P, R]):
     @property
     def returns(self) -> Any:
         """The type of the task's result. If the function returns a `Flow[R]` or a `TaskCall[R]`, this is `R`."""
-        return self._result.ready()
+        return self._result.validate()
 
     @cached_property
     def binary(self) -> tuple[str, ...]:
@@ -662,7 +662,7 @@ class TaskDef(Generic[P, R]):
     @property
     def returns_flow(self) -> bool:
         """Whether the return annotation allows a flow or a call."""
-        self._result.ready()
+        self._result.validate()
         return self._returns_flow()
 
     def encode_args(self, *args: P.args, **kwargs: P.kwargs) -> Raw:
@@ -959,7 +959,7 @@ class Registry:
                     cause += f": {error}"
                 raise ConfigError(f"cannot import the task module {name!r}: {cause}") from error
         for definition in self.definitions():
-            definition.ready()
+            definition.validate()
 
     def _hint_for(self, unknown: str) -> str:
         """Return advice for a caller who has requested an unknown task."""

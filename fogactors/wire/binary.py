@@ -41,7 +41,7 @@ def binary_paths(arguments: Arguments | Decoder, result: Decoder) -> tuple[str, 
     leaves: list[tuple[_Path, bool]] = []
     for start, codec in (((), arguments), ((RESULT,), result)):
         with suppress(ConfigError, TypeError):  # An invalid annotation is reported when a value is encoded or decoded.
-            leaves += _leaves(types.type_info(codec.ready()), start)
+            leaves += _leaves(types.type_info(codec.validate()), start)
     # A union of structs may have binary data in one variant where another has text.
     paths = {path for path, is_binary in leaves if is_binary} - {path for path, is_binary in leaves if not is_binary}
     return tuple(".".join(path) for path in sorted(paths, key=lambda path: (len(path), path))[:MAX_PATHS])

@@ -401,7 +401,7 @@ class Function:
 class Decoder:
     """A JSON decoder whose target type comes from a function's annotations.
 
-    If the type contains a forward reference, the decoder is built on first use or when `ready` is called.
+    If the type contains a forward reference, the decoder is built on first use or when `validate` is called.
 
     Attributes:
         decode: Decodes JSON bytes. Raises `BAD_VALUE` for invalid input, and `ConfigError` for an invalid type.
@@ -417,8 +417,8 @@ class Decoder:
         with suppress(NameError):
             self._build()
 
-    def ready(self) -> Any:
-        """Build the decoder if necessary, and return its type.
+    def validate(self) -> Any:
+        """Check the annotations by building the decoder if necessary, and return the type that it decodes.
 
         Raises:
             ConfigError: The annotations cannot be resolved, or the type is not JSON serializable.
@@ -463,7 +463,7 @@ class Decoder:
         self._type = built
 
     def _decode_first(self, raw: Raw | bytes) -> Any:
-        self.ready()
+        self.validate()
         return self.decode(raw)
 
 
@@ -482,7 +482,7 @@ class Arguments:
     own defaults.
 
     Attributes:
-        parameters: The parameters by name. Available after `ready` is called.
+        parameters: The parameters by name. Available after `validate` is called.
 
     Raises:
         ConfigError: The function takes `*args` or `**kwargs`, or a parameter's type is not JSON serializable.
@@ -505,13 +505,13 @@ class Arguments:
         self.parameters: Mapping[str, Parameter] = {}
         self._decoder = Decoder(function, self._build)
 
-    def ready(self) -> type[Struct]:
-        """Resolve the parameter types immediately. Raises `ConfigError` in the same cases as `Decoder.ready`."""
-        return self._decoder.ready()
+    def validate(self) -> type[Struct]:
+        """Resolve the parameter types immediately. Raises `ConfigError` in the same cases as `Decoder.validate`."""
+        return self._decoder.validate()
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
         """Encode the arguments of one call. Raises `ValueError` with a one-line message if they are invalid."""
-        struct = self._struct or self.ready()
+        struct = self._struct or self.validate()
         try:
             sent = struct(*args, **kwargs)
             raw = to_json(sent)
@@ -526,7 +526,7 @@ class Arguments:
 
     def encode_partial(self, kwargs: dict[str, Any]) -> Raw:
         """Encode a subset of a call's arguments. Raises `ValueError` if they are invalid."""
-        self.ready()
+        self.validate()
         for name, value in kwargs.items():
             if name not in self.parameters:
                 raise ValueError(f"unknown argument {name!r}")

@@ -350,4 +350,4 @@ async def test_excessive_handler_time_limit_is_found_before_startup():
     shop = Service("shop")
     shop.on("shop.paid", time_limit=1_501)(lambda event: None)
     with raises(ConfigError, 1_501, 1_500):
-        shop.internals.event_handlers[0].ready()
+        shop.internals.event_handlers[0].validate()

@@ -512,7 +512,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         if not self._handlers.names():
             raise UsageError(f"{self.name} has no handler; register one with @queue.handler('type')")
         for handler in self._handlers.definitions():
-            handler.ready()
+            handler.validate()
         session = self.session
         if self._is_running:
             raise SpecError(f"the worker for {self.name} is already running; call stop() first", code="duplicate")
@@ -635,8 +635,8 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
         self._args_shape = Any
         self._result = Decoder(function, lambda: Any)  # The submitter specifies the result type.
 
-    def ready(self) -> None:
-        self._data.ready()
+    def validate(self) -> None:
+        self._data.validate()
 
     @cached_property
     def binary(self) -> tuple[str, ...]:
@@ -644,7 +644,7 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
 
     def decode_args(self, raw: Raw | bytes) -> Decoded:
         try:
-            return (decode_value(raw, self._data.ready(), self._data.decode),), {}
+            return (decode_value(raw, self._data.validate(), self._data.decode),), {}
         except BAD_VALUE as error:
             text = f"task {self.name}: the data does not match handler {self.qualname}: {reason(error)}"
             raise TaskArgumentError(text) from error

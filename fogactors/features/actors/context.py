@@ -158,7 +158,7 @@ class TurnContext:
 
 def _outcome_args(method: Method, args: tuple[Any, ...]) -> Raw:
     """Encode the arguments of a method that receives an outcome. The first argument is a placeholder for it."""
-    method.arguments.ready()
+    method.arguments.validate()
     names = list(method.arguments.parameters)
     subject = method.function.subject
     required = [name for name in names[1 + len(args) :] if method.arguments.parameters[name].is_required]

@@ -251,7 +251,7 @@ class ActorType:
     Attributes:
         client: Returns the service's client, which is imported on first use.
         run_blocking: Runs a coroutine function in the service's event loop, from a thread.
-        fields: The name and annotation of each field, and whether a part of it is untyped. Available after `ready`.
+        fields: The name and annotation of each field, and whether a part of it is untyped. Available after `validate`.
     """
 
     cls: type[Durable]
@@ -288,7 +288,7 @@ class ActorType:
             self.initial = to_json(cls())
         except BAD_VALUE as error:
             raise subject.definition_error(f"each field needs a JSON-serializable default: {reason(error)}") from error
-        with suppress(NameError):  # `ready` checks a class whose annotations refer to later definitions.
+        with suppress(NameError):  # `validate` checks a class whose annotations refer to later definitions.
             msgspec.inspect.type_info(cls)
             self._check_fields()
         _types[cls] = self
@@ -346,12 +346,12 @@ class ActorType:
         if self.on is not None:
             check_label(self.on)
 
-    def ready(self) -> None:
+    def validate(self) -> None:
         """Resolve all annotations. Raises `ConfigError` if they are invalid."""
         self._check_fields()
         for method in self.methods.values():
-            method.arguments.ready()
-            method.result.ready()
+            method.arguments.validate()
+            method.result.validate()
 
     def method(self, function: Callable[..., Any]) -> Method:
         """Return the message that a bound or unbound method defines. Raises `ConfigError` for any other value."""

@@ -238,7 +238,7 @@ class RPCServer(Connected, RPCServerOptions):
         session = self.session
         if handler is None:
             raise UsageError(f"{self.service} has no handler; register one with @server.handler")
-        handler.ready()
+        handler.validate()
         await session.start(
             ChildSpec(
                 id=self._id,
@@ -319,15 +319,15 @@ class RequestHandler:
         else:
             self.result_codec = Decoder(function, lambda: Any)
 
-    def ready(self) -> None:
+    def validate(self) -> None:
         """Resolve the handler's parameter annotations. Raises `ConfigError` if they are invalid."""
-        self._decoder.ready()
+        self._decoder.validate()
 
     def decode(self, args: Raw) -> Callable[[], Any]:
         """Bind the handler to a request's arguments. Raises `WireError` if they do not match its signature."""
         try:
             if isinstance(self._decoder, Decoder):
-                return partial(self._fn, decode_value(args, self._decoder.ready(), self._decoder.decode))
+                return partial(self._fn, decode_value(args, self._decoder.validate(), self._decoder.decode))
             positional, named = decode_arguments(self._decoder, args)
             return partial(self._fn, *positional, **named)
         except BAD_VALUE as error:

@@ -263,7 +263,7 @@ class Subscription:
         self.uses = self.function.pop_injected(Use)
         self.threads = ThreadLimiter(self.concurrency)
         self._data = self.function.data_decoder(Event, self.data_type)
-        self._data.ready()
+        self._data.validate()
         self._redelivered: OrderedDict[int, int] = OrderedDict()
 
     def __repr__(self) -> str:
@@ -299,7 +299,7 @@ class Subscription:
             WireError: The data does not match that type.
         """
         try:
-            data = decode_value(wire.data, self._data.ready(), self._data.decode)
+            data = decode_value(wire.data, self._data.validate(), self._data.decode)
         except BAD_VALUE as error:
             text = f"event {wire.event_type}: the data does not match handler {self.function.name}: {reason(error)}"
             raise WireError(text) from error

@@ -191,9 +191,9 @@ def _codec_for(function: Function, call: partial[Any]) -> tuple[Callable[[Any], 
         return encode, decode
 
     decoder = Decoder(function, lambda: function.typed("the result", function.hint(function.returns)))
-    if contains_handle(decoder.ready()):
+    if contains_handle(decoder.validate()):
         raise function.definition_error(
             "the return annotation cannot contain Handle, because only the task ID is stored; "
             "replace Handle with str, or pass the submit method directly: ctx.step(name, task.submit)"
         )
-    return partial(encode_result, decoder), partial(decode_value, kind=decoder.ready(), decode=decoder.decode)
+    return partial(encode_result, decoder), partial(decode_value, kind=decoder.validate(), decode=decoder.decode)

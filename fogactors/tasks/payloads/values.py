@@ -104,7 +104,7 @@ def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, 
     """Encode a call's arguments, as `Arguments.encode` does."""
     detached: dict[str | int, bytes] = {}
     if any(type(each).__name__ in _BINARY_TYPES and _has_many_bytes(each) for each in (*args, *kwargs.values())):
-        codec.ready()
+        codec.validate()
 
         def detach(name: str, value: Any) -> Any:
             if name not in codec.parameters or not _is_large(value, codec.parameters[name].type):
@@ -133,7 +133,7 @@ def decode_arguments(codec: Arguments, raw: Raw | bytes) -> tuple[tuple[Any, ...
     """Decode a call's arguments, as `Arguments.decode` does. Their payloads must have been fetched."""
     if not has_references(raw):
         return codec.decode(raw)
-    codec.ready()
+    codec.validate()
     members = split_json(bytes(raw))
     attached = dict[str, Any]()
     for name, parameter in codec.parameters.items():
@@ -149,7 +149,7 @@ def decode_arguments(codec: Arguments, raw: Raw | bytes) -> tuple[tuple[Any, ...
 
 def encode_result(codec: Decoder, value: Any) -> bytes:
     """Encode a return value, as `Decoder.encode_result` does."""
-    if type(value).__name__ in _BINARY_TYPES and _is_large(value, codec.ready()):
+    if type(value).__name__ in _BINARY_TYPES and _is_large(value, codec.validate()):
         return _detach_binary(value)
     raw = codec.encode_result(value)
     return raw if len(raw) <= LARGE_BYTES else shrink(raw, LARGE_BYTES)
