@@ -39,12 +39,7 @@ DJANGO_STATE: Final = ".django"
 DONE: Final = "fog:done:"
 """The prefix of the channels on which results are announced. See `notification_of`."""
 SMALL_BYTES: Final = 2048
-"""The maximum size in bytes of a small batch of results. A larger batch is never included in a notification."""
-UNMEASURED_REQUESTS: Final = 15
-"""The number of small `record_new` requests that skip the budget check after a check finds most of the memory free.
-
-Measuring the budget takes longer than storing a result. The store's memory limit still applies to every request.
-"""
+"""The maximum size in bytes of a result that is included in its notification."""
 CANCELLED: Final = "fog:cancelled"
 CANCELLED_BATCH: Final = 2000
 """The number of cancellations to read per request, so that no request blocks the store for long."""
@@ -82,8 +77,6 @@ class ResultsReady(Struct, frozen=True, gc=False, omit_defaults=True):
 
 class ResultOperations(Operations):
     """The `Store` methods for results and cancellations. Recording the result of a flow step also advances its flow."""
-
-    _unmeasured = UNMEASURED_REQUESTS
 
     async def record(
         self, result: TaskResult, *, ttl_s: float = RESULT_TTL_S, can_wait: bool = False, is_provisional: bool = False
@@ -155,7 +148,6 @@ class ResultOperations(Operations):
         if bodies.count(0) != len(results):  # A task has returned a `Raw` value that is not valid JSON.
             return list(range(len(results)))
         is_small = len(bodies) <= SMALL_BYTES
-        self._unmeasured = self._unmeasured + 1 if is_small else UNMEASURED_REQUESTS + 1
         if channel and is_small and len(results) == 1 and self.transport.publishes_after_commit:
             ready = ResultsReady([notification_of(results[0].task_id)[1]], results[0])
             notifications = [DONE + channel, json.encode(ready)]
@@ -171,7 +163,6 @@ class ResultOperations(Operations):
                 claim_keys=[attempt_key(each.generation, each.task_id) for each in claimed],
                 marks=[each.submission or "" for each in claimed],
                 ttl_ms=ttl_ms((results[0].result_ttl if results else None) or ttl_s),
-                must_measure=self._unmeasured > UNMEASURED_REQUESTS,
                 bodies=bodies,
                 notifications=notifications,
                 chunks=chunks_of([(each.task_id, each.generation) for each in results]),
@@ -180,10 +171,7 @@ class ResultOperations(Operations):
             return list(range(len(results)))
         if reply == MUST_WAIT:
             raise Backpressure
-        others, is_mostly_free = reply
-        if is_mostly_free:
-            self._unmeasured = 0
-        return [at - 1 for at in others]
+        return [position - 1 for position in reply]
 
     async def result(self, task_id: str) -> TaskResult | None:
         """Return a task's result, or `None` if there is none."""

@@ -738,7 +738,6 @@ async def test_statuses_of_waiting_tasks_have_a_share(store, keyspace):
 
 
 async def test_small_result_cannot_exceed_the_memory_limit(store, keyspace):
-    """The limit applies even though most requests skip the budget check while memory is plentiful."""
     await store.record_new([replace(result("a-1"), value=None)])
     keyspace.full = True
     with pytest.raises(StoreFull):

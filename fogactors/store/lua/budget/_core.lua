@@ -41,16 +41,12 @@ end
 
 local budget
 
--- If this returns false, the rest of the script may write, because the probe counts as its first write.
-local function is_out_of_memory()
-  local probe = redis.pcall('SET', 'fog:budget:probe', '', 'XX')
-  return probe and probe.err and string.find(probe.err, 'OOM', 1, true) ~= nil
-end
-
 -- Sets `budget` on the first call, and returns it. From then on, the script must check `is_full` before it adds data.
 local function measure()
   if budget then return budget end
-  budget = {is_full = is_out_of_memory()}
+  -- If the probe succeeds, the rest of the script may write, because the probe counts as its first write.
+  local probe = redis.pcall('SET', 'fog:budget:probe', '', 'XX')
+  budget = {is_full = probe and probe.err and string.find(probe.err, 'OOM', 1, true) ~= nil}
   if budget.is_full then ignore_memory_limit() end
   for _, bucket in ipairs(redis.call('ZRANGE', BUCKETS, '-inf', now_ms(), 'BYSCORE', 'LIMIT', 0, 1000)) do
     charge(string.match(bucket, '^%S*'), 0 - (integer(redis.call('HGET', USAGE, bucket)) or 0))

@@ -1,22 +1,19 @@
--- Stores each result whose task has none. Returns the positions of the other results, which need `record`, and whether
--- this call measured the budget and found most of the memory free.
+-- Stores each result whose task has none. Returns the positions of the other results, which need `record`.
 --
 -- `attempt_keys` has the keys of an attempt and of its starts for each registered attempt. `notifications` has a
 -- channel and then its payload for each channel. The bodies share one argument, because redis-py is slow per argument.
 -- Each ends with a NUL byte, which JSON escapes. If any result has a submission, `claim_keys` has each result's attempt
 -- key, and `marks` has each result's submission.
 
---- @include results/_storing
+--- @include results/_recording
 --- @include results/_submissions
 --- @import fogactors.store.results: RESULT_PREFIX
 --- @keys result_keys:list, attempt_keys:list, claim_keys:list
---- @args ttl_ms, must_measure:boolean, bodies, notifications:list, chunks:list, marks:list
+--- @args ttl_ms, bodies, notifications:list, chunks:list, marks:list
 
-if must_measure or is_out_of_memory() then
-  --- @include results/_recording
-  local refused = refusal(true)
-  if refused then return refused end
-end
+local refused = refusal(true)
+if refused then return refused end
+
 local count, others, holds, keys, bytes = #result_keys, {}, {}, {}, 0
 local function id_of(i) return string.sub(result_keys[i], #RESULT_PREFIX + 1) end
 for i = 1, count do holds[i] = hold_key(id_of(i)) end
@@ -50,4 +47,4 @@ add_finished(chunks)
 if #others < count then
   for i = 1, #notifications, 2 do redis.call('PUBLISH', notifications[i], notifications[i + 1]) end
 end
-return {others, must_measure and budget.free > budget.limit / 2 and 1 or 0}
+return others
