@@ -65,7 +65,8 @@ _calling_thread: Final[ContextVar[_CallingThread | None]] = ContextVar("fogactor
 
 async def run_in_calling_thread(function: Callable[[], T]) -> T:
     """Call a function in the thread that is waiting for the current `LoopCall`, or directly if there is none."""
-    if (thread := _calling_thread.get()) is None:
+    thread = _calling_thread.get()
+    if thread is None:
         return function()
     outcome: Future[T] = Future()
 
@@ -118,39 +119,38 @@ class LoopCall(Generic[T]):
         *args: Any,
         lends_thread: bool = False,
     ) -> None:
-        self._thread = thread = _CallingThread() if lends_thread else None
+        self._loop = loop
+        self._thread = _CallingThread() if lends_thread else None
         self._claim = threading.Lock()
         """Acquired once, either by the loop to start the call or by the caller to withdraw it."""
         self._scope: anyio.CancelScope | None = None
-        self._loop = loop
         self._task: asyncio.Task[None] | None = None
         self.future: Future[T] = Future()
 
-        # Unlike `run_coroutine_threadsafe`, this wakes the caller without another iteration of the event loop.
-        async def run() -> None:
-            if self._claim.acquire(blocking=False) and not self.future.done():  # The caller is still waiting.
-                if thread is not None:
-                    _calling_thread.set(thread)
-                with anyio.CancelScope() as self._scope:
-                    value = await function(*args)
-                    with suppress(InvalidStateError):  # The loop is stopping and has cancelled the future.
-                        self.future.set_result(value)
-                        if self._task is not None:  # Another iteration of the loop would compete for the GIL.
-                            self._task.remove_done_callback(self._finish)
-                            self._task = None
-
-        def begin() -> None:
-            self._task = loop.create_task(run())  # The event loop keeps only a weak reference.
-            self._task.add_done_callback(self._finish)
-
         try:
-            loop.call_soon_threadsafe(begin)
+            loop.call_soon_threadsafe(self._start, function, args)
         except RuntimeError as error:
             raise BusUnavailable(LOOP_STOPPED) from error
 
+    def _start(self, function: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> None:
+        self._task = self._loop.create_task(self._run(function, args))  # The event loop keeps only a weak reference.
+        self._task.add_done_callback(self._finish)
+
+    async def _run(self, function: Callable[..., Awaitable[T]], args: tuple[Any, ...]) -> None:
+        if not self._claim.acquire(blocking=False) or self.future.done():  # The caller has stopped waiting.
+            return
+        if self._thread is not None:
+            _calling_thread.set(self._thread)
+        with anyio.CancelScope() as self._scope:
+            value = await function(*args)
+            # Unlike `run_coroutine_threadsafe`, this wakes the caller without another iteration of the event loop.
+            with suppress(InvalidStateError):  # The loop is stopping and has cancelled the future.
+                self.future.set_result(value)
+
     def _finish(self, task: asyncio.Task[None]) -> None:
         self._task = None
-        if not task.cancelled() and (error := task.exception()) is not None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
             with suppress(InvalidStateError):
                 self.future.set_exception(error)
         elif self.future.cancel():  # This fails if the call has returned a value.
@@ -201,7 +201,11 @@ class LoopCall(Generic[T]):
         """Cancel the call from any thread, without interrupting its shielded blocks."""
         if not self.future.done() and not self._claim.acquire(blocking=False):
             with suppress(RuntimeError):  # The loop is closed.
-                self._loop.call_soon_threadsafe(lambda: self._scope and self._scope.cancel())
+                self._loop.call_soon_threadsafe(self._cancel_scope)
+
+    def _cancel_scope(self) -> None:
+        if self._scope is not None:
+            self._scope.cancel()
 
     def _require_started(self) -> None:
         if not self.future.done() and self._claim.acquire(blocking=False):
@@ -242,7 +246,7 @@ def in_event_loop() -> bool:
 async def with_calling_thread(function: Callable[[], Awaitable[T]]) -> T:
     """Run a function that has no calling thread, and start a thread to serve its calls to `run_in_calling_thread`."""
     thread = _CallingThread()
-    done = Future[None]()
+    done: Future[None] = Future()
     threading.Thread(target=thread.serve_until, args=(done,), name="fogactors hooks", daemon=True).start()
     token = _calling_thread.set(thread)
     try:
