@@ -6,9 +6,9 @@ redis-py resolves host names with the event loop's resolver, which causes two pr
   lookups at a time and cannot cancel them, so later lookups, including those for the brokers, could wait for minutes.
 - All addresses of a name share one connect timeout. If the first address is outdated, the others are never tried.
 
-The connection classes in this module resolve the name in a dedicated thread. A non-TLS connection then tries each
-address separately. A TLS connection still passes the name to the event loop after the lookup succeeds, because redis-py
-verifies the certificate against `host`.
+This module resolves the name in a dedicated thread. A non-TLS connection then tries each address separately. A TLS
+connection still passes the name to the event loop after the lookup succeeds, because redis-py verifies the certificate
+against `host`.
 """
 
 from __future__ import annotations
@@ -19,50 +19,35 @@ import socket
 from functools import partial
 from ipaddress import ip_address
 from time import monotonic
-from typing import Any, Final
+from typing import Any
 
 import redis
-from redis.asyncio import Connection, ConnectionPool, SSLConnection
+from redis.asyncio import SSLConnection
 
+from fogactors.store.internals import Connect
 from fogactors.util.bridge import in_new_thread
 
-CONNECT: Final = "connect_check_health" if hasattr(Connection, "connect_check_health") else "connect"
-"""The method through which redis-py opens every connection. It was renamed in version 6."""
 
+class Resolver:
+    """The resolver for the connections of one pool."""
 
-def isolate_lookups(pool: ConnectionPool) -> None:
-    """Configure a pool to use this module's connection classes, unless it connects to an IP address or Unix socket."""
-    options: dict[str, Any] = pool.connection_kwargs  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]
-    if "host" not in options or _is_address(options["host"]):
-        return
-    if issubclass(pool.connection_class, SSLConnection):
-        pool.connection_class = _TlsConnection
-    else:
-        pool.connection_class, options["failed_at"] = _Connection, {}
+    def __init__(self) -> None:
+        self._failed_at: dict[str, float] = {}
+        """The monotonic time of the last failure for each address."""
 
-
-class _Connection(Connection):
-    """A connection that tries each address of its host, with previously failed addresses last.
-
-    Args:
-        failed_at: The monotonic time of the last failure for each address, shared by all connections in the pool.
-    """
-
-    host: str
-
-    def __init__(self, *, failed_at: dict[str, float], **options: Any) -> None:
-        super().__init__(**options)  # pyright: ignore[reportUnknownMemberType]
-        self._failed_at = failed_at
-
-    async def resolve_and_connect(self, *args: Any, **options: Any) -> None:
-        if self.is_connected:
+    async def connect(self, connection: Any, connect: Connect) -> None:
+        """Resolve a connection's host and try each address, with previously failed addresses last."""
+        name: str = connection.host
+        addresses = await _resolve(name)
+        if isinstance(connection, SSLConnection):
+            await connect()
             return
-        name = self.host
-        addresses = sorted(await _resolve(name), key=lambda each: self._failed_at.get(each, -math.inf))
+
+        addresses.sort(key=lambda address: self._failed_at.get(address, -math.inf))
         for address in addresses:
-            self.host = address
+            connection.host = address
             try:
-                await getattr(super(), CONNECT)(*args, **options)
+                await connect()
             except (redis.ConnectionError, redis.TimeoutError, asyncio.CancelledError) as error:
                 # The caller's timeout may cancel the attempt before the connect timeout.
                 self._failed_at[address] = monotonic()
@@ -75,35 +60,25 @@ class _Connection(Connection):
                 self._failed_at.pop(address, None)
                 return
             finally:
-                self.host = name
+                connection.host = name
 
 
-class _TlsConnection(SSLConnection):
-    host: str
-
-    async def resolve_and_connect(self, *args: Any, **options: Any) -> None:
-        if not self.is_connected:
-            await _resolve(self.host)
-        await getattr(super(), CONNECT)(*args, **options)
-
-
-setattr(_Connection, CONNECT, _Connection.resolve_and_connect)
-setattr(_TlsConnection, CONNECT, _TlsConnection.resolve_and_connect)
+def is_host_name(host: str | None) -> bool:
+    """Return whether a host needs a lookup. An IP address does not, and a Unix socket has no host."""
+    if host is None:
+        return False
+    try:
+        ip_address(host)
+    except ValueError:
+        return True
+    return False
 
 
 async def _resolve(host: str) -> list[str]:
     try:
-        found = await in_new_thread(partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM))
+        entries = await in_new_thread(partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM))
     except (OSError, UnicodeError) as error:
         raise redis.ConnectionError(f"cannot resolve {host}: {error}") from error
     # `getnameinfo` includes the zone ID of a link-local IPv6 address. With these flags, it does not block.
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
-    return list(dict.fromkeys(socket.getnameinfo(each[4], flags)[0] for each in found))
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
+    return list(dict.fromkeys(socket.getnameinfo(address, flags)[0] for *_, address in entries))

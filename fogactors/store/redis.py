@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 import anyio
 import anyio.to_thread
 import redis
 import redis.asyncio
 from anyio.lowlevel import checkpoint
-from redis.asyncio.client import PubSub
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import ExponentialBackoff
 from redis.exceptions import (
@@ -41,10 +40,10 @@ from fogactors.store.capabilities import (
     unsupported_reason,
 )
 from fogactors.store.clock import clock_of
-from fogactors.store.dns import isolate_lookups
-from fogactors.store.login import NO_CLIENT_INFO, RETRY_AFTER, NamedPool, blocking_login, keepalive_options
+from fogactors.store.internals import NO_CLIENT_INFO
 from fogactors.store.mismatch import is_open_sentinel, tls_mismatch
 from fogactors.store.outage import monitor_of
+from fogactors.store.pool import RETRY_AFTER, NamedPool, PooledClient, blocking_login, keepalive_options
 from fogactors.store.replication import Replication
 from fogactors.store.scripts import LuaScript
 from fogactors.store.sentinel import Discovery
@@ -148,7 +147,7 @@ class RedisTransport(Transport):
     def _execute(self, operation: str, command: Sequence[Argument], durable: bool) -> Awaitable[Any]:
         if durable and self.min_replicas:
             return self._replicated(operation, command)
-        return self._client.connection_pool.execute(self._client, command)
+        return self._client.execute_command(*command)
 
     @asynccontextmanager
     async def listen(self, *channels: str) -> AsyncGenerator[Notifications]:
@@ -162,7 +161,7 @@ class RedisTransport(Transport):
             yield notifications
         finally:
             self._subscriptions.discard(notifications)
-            notifications.closed = True
+            notifications.close()
             with suppress(StoreUnavailable), _translated("listen"), anyio.move_on_after(REPLY_TIMEOUT_S, shield=True):
                 await pubsub.aclose()
 
@@ -198,7 +197,7 @@ class RedisTransport(Transport):
 
     async def disconnect(self) -> None:
         for notifications in self._subscriptions:
-            notifications.closed = True
+            notifications.close()
         if self._discovery:
             self._discovery.close()
         with anyio.move_on_after(REPLY_TIMEOUT_S), _translated("disconnect from Redis"):
@@ -286,8 +285,7 @@ class RedisTransport(Transport):
             options = _options(AsyncRetry, self._timings) | {"socket_timeout": None}  # See `_request_timeout`.
             url = self._url.of_server(address)
             pool = NamedPool.from_url(url, name=self._name, round_trip=self.round_trip, **options)  # pyright: ignore[reportUnknownMemberType]
-            isolate_lookups(pool)
-            self._clients[address] = redis.asyncio.Redis.from_pool(pool)
+            self._clients[address] = PooledClient.from_pool(pool)
         return self._clients[address]
 
     async def _follow_primary(self, discovery: Discovery) -> None:
@@ -341,54 +339,58 @@ class _Notifications:
     sends pings to detect that case.
     """
 
-    def __init__(self, pubsub: PubSub, check_primary: Callable[[], Awaitable[None]] | None, timings: Timings) -> None:
-        self.closed = False
+    def __init__(self, pubsub: Any, check_primary: Callable[[], Awaitable[None]] | None, timings: Timings) -> None:
+        self._pubsub = pubsub
+        self._check_primary = check_primary
         self._quiet_s = timings.idle_s(0.0)
         """How long the subscription may be silent before it starts sending pings."""
-        self._check_primary = check_primary
-        self._pubsub = pubsub
         self._received_at = loop_time()
+        self._is_closed = False
+        self._receiving: anyio.CancelScope | None = None
+
+    def close(self) -> None:
+        """Stop the iteration. This interrupts a read, which would otherwise reopen the closed connection."""
+        self._is_closed = True
+        if self._receiving is not None:
+            self._receiving.cancel()
 
     def __aiter__(self) -> _Notifications:
         return self
 
     async def __anext__(self) -> str:
         self._received_at = loop_time()  # Only time spent waiting here counts toward the timeout.
-        while not self.closed:
+        while not self._is_closed:
             with _translated("listen"):
                 if self._check_primary is not None:
                     with _request_timeout("listen"):
                         await self._check_primary()
-                reply = await self._read()
-                if reply is None:
+                message = await self._receive()
+                if message is None:
                     with _request_timeout("listen"):
                         await self._ping()
-                elif reply[0] == b"message":
-                    return reply[2].decode(errors="replace")
+                elif message["type"] == "message":
+                    return message["data"].decode(errors="replace")
                 else:
                     self._received_at = loop_time()
         raise StopAsyncIteration
 
-    async def _read(self) -> list[bytes] | None:
-        """Return the next reply, or `None` after `POLL_S`. This is several times cheaper than `PubSub.get_message`."""
-        connection: Any = self._pubsub.connection
-        if connection.is_connected:
-            try:
-                return await connection.read_response(timeout=POLL_S, disconnect_on_error=False)
-            except RETRY_AFTER:
-                await connection.disconnect(nowait=True)
-        if self.closed:
+    async def _receive(self) -> dict[str, Any] | None:
+        """Return the next message, or `None` after `POLL_S`. If necessary, this reconnects and resubscribes."""
+        if self._is_closed:
             return None
-        with _request_timeout("listen"):  # This reconnects and resubscribes.
-            return cast("list[bytes] | None", await self._pubsub.parse_response(block=False, timeout=POLL_S))
+        with RequestTimeout(CALL_TIMEOUT_S) as self._receiving:
+            return await self._pubsub.get_message(timeout=POLL_S)
+        if self._is_closed:
+            return None
+        raise _timed_out("listen", CALL_TIMEOUT_S)
 
     async def _ping(self) -> None:
         silent_s = loop_time() - self._received_at - self._quiet_s
-        if silent_s < 0 or self.closed:
+        if silent_s < 0 or self._is_closed:
             return
         if silent_s > SILENCE_S:
             raise StoreUnavailable(f"listen: no reply from Redis for {silent_s:.1f} s")
-        await self._pubsub.ping()  # pyright: ignore[reportUnknownMemberType]
+        await self._pubsub.ping()
 
 
 async def _subscribe(pubsub: Any, channels: Sequence[str]) -> None:
@@ -452,4 +454,8 @@ def _request_timeout(operation: str, timeout_s: float = CALL_TIMEOUT_S) -> Gener
     with RequestTimeout(timeout_s) as scope:
         yield
     if scope.cancelled_caught:
-        raise StoreUnreachable(f"{operation}: Redis did not reply within {timeout_s:g} s")
+        raise _timed_out(operation, timeout_s)
+
+
+def _timed_out(operation: str, timeout_s: float) -> StoreUnreachable:
+    return StoreUnreachable(f"{operation}: Redis did not reply within {timeout_s:g} s")

@@ -28,8 +28,9 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.retry import Retry
 
 from fogactors.errors import StoreError, StoreRejected, StoreUnreachable, StoreUnsupported
-from fogactors.store.login import NO_CLIENT_INFO, blocking_login, keepalive_options
+from fogactors.store.internals import NO_CLIENT_INFO
 from fogactors.store.mismatch import tls_mismatch
+from fogactors.store.pool import blocking_login, keepalive_options
 from fogactors.store.replication import Member, Replication
 from fogactors.util.timings import Timings
 from fogactors.wire.url import RedisUrl, join_address

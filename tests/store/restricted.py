@@ -9,7 +9,7 @@ from typing import TypeVar
 import redis.asyncio
 from redis.exceptions import RedisError, ResponseError
 
-from fogactors.store.login import NO_CLIENT_INFO
+from fogactors.store.internals import NO_CLIENT_INFO
 from tests.services import RedisServer, ServiceUnavailable, skip_or_fail
 from tests.services.routes import HOME
 from tests.services.server import Server

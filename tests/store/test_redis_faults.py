@@ -19,7 +19,7 @@ from fogactors.features.flows.reports import report, unfinished
 from fogactors.features.flows.store import FlowStore
 from fogactors.store import Store, done_channel
 from fogactors.store.breaker import within
-from fogactors.store.login import NamedPool
+from fogactors.store.pool import NamedPool
 from fogactors.store.redis import CONNECTIONS
 from fogactors.util.latency import SAMPLES, RoundTrip
 from fogactors.wire.messages import DeadLetterUpdate, Heartbeat, TaskResult

@@ -16,12 +16,13 @@ from tests.store.restricted import RestrictedRedis, started
 
 
 def test_metered_subscription_detects_dead_connection_with_few_pings():
-    async def read_response(timeout, **_):
-        await anyio.sleep(timeout)
+    replies = [{"type": "subscribe"}]
+
+    async def get_message(timeout):
+        return replies.pop() if replies else await anyio.sleep(timeout)
 
     async def scenario():
-        pubsub = AsyncMock(connection=Mock(read_response=read_response))
-        pubsub.get_message.return_value = {"type": "subscribe"}
+        pubsub = AsyncMock(get_message=get_message)
         transport = RedisTransport("redis://silent", "test", Timings(is_metered=True))
         transport._client = Mock(pubsub=lambda: pubsub)
         async with transport.listen("news") as notifications:

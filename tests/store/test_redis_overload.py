@@ -18,9 +18,8 @@ class SlowRedis:
 
     def __init__(self):
         self.requests = self.replies = 0
-        self.connection_pool = self
 
-    async def execute(self, *_):
+    async def execute_command(self, *_):
         self.requests += 1
         await anyio.sleep(REPLY_S)
         self.replies += 1
