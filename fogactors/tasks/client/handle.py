@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 
 class TaskClient(Protocol):
-    """The interface that a handle requires from its service, submitter or task queue."""
+    """The interface that a handle requires from its service, result reader or task queue."""
 
     async def wait(self, task_id: str, timeout: float) -> TaskResult: ...
     async def cancel(self, task_id: str, *, name: str = "") -> Cancellation: ...
@@ -70,7 +70,7 @@ class Handle(str, Generic[R]):
 
     name: str
     _task: TaskDef[..., R] | None
-    _submitter: TaskClient
+    _client: TaskClient
     _is_read: bool = False
     prefetched: TaskResult | None = None
     """The result, if it was read together with others and has not been used yet.
@@ -92,8 +92,9 @@ class Handle(str, Generic[R]):
         self = super().__new__(cls, id)
         self.name = name
         self._task = task
-        self._submitter = submitter
-        if (task_slot := slot.current.get()) is not None:
+        self._client = submitter
+        task_slot = slot.current.get()
+        if task_slot is not None:
             task_slot.track(self)
         return self
 
@@ -113,7 +114,7 @@ class Handle(str, Generic[R]):
         """Create a handle for the same task that uses a different client.
 
         Args:
-            submitter: The service, submitter or task queue that the new handle uses.
+            submitter: The service or task queue that the new handle uses.
 
         Returns:
             The new handle.
@@ -139,7 +140,9 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
-        result = self.prefetched or await self._submitter.wait(self.id, to_seconds(timeout))
+        result = self.prefetched
+        if result is None:
+            result = await self._client.wait(self.id, to_seconds(timeout))
         self._is_read = True
         self.prefetched = None
         return result
@@ -178,22 +181,32 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store, and therefore keeps no results.
         """
-        began = loop_time()
-        if (outcome := await self.outcome(timeout)).skipped:
+        started = loop_time()
+        outcome = await self.outcome(timeout)
+        if outcome.skipped:
             return None
-        if outcome.code == "returned_flow" and (flow := getattr(self._submitter, "flow", None)):
-            rest_s = max(0, began + to_seconds(timeout) - loop_time())
-            returns = returns or (self._task.returns if self._task else self._returns)
-            return await flow(outcome.see).result(rest_s, returns=returns)
+
+        if outcome.code == "returned_flow":  # The task's value is that of the flow that it returned.
+            get_flow = getattr(self._client, "flow", None)
+            if get_flow is not None:
+                remaining_s = max(0, started + to_seconds(timeout) - loop_time())
+                return await get_flow(outcome.see).result(remaining_s, returns=returns or self._default_type())
+
         value = await self._value_of(outcome)
-        _pins = has_references(value) and await self._submitter.fetch(value)
+        if has_references(value):
+            _pins = await self._client.fetch(value)  # The payloads stay in the cache while this reference exists.
         return self._decode(value, returns)
+
+    def _default_type(self) -> Any:
+        return self._task.returns if self._task else self._returns
 
     def _decode(self, value: Raw, returns: Any) -> Any:
         if self._task is not None and returns is None:
             return self._task.decode_result(value)
+        if returns is None:
+            returns = self._returns
         try:
-            return decode_value(value, self._returns if returns is None else returns)
+            return decode_value(value, returns)
         except BAD_VALUE as error:
             raise WireError(
                 f"task {self.name} {self}: the result does not match the requested type: {reason(error)}"
@@ -216,7 +229,7 @@ class Handle(str, Generic[R]):
             BusUnavailable: Neither the store nor the workers can be reached.
             StoreUnavailable: No worker holds the task, and the store is unavailable.
         """
-        return await self._submitter.where(self.id)
+        return await self._client.where(self.id)
 
     async def progress(self) -> AsyncGenerator[TaskStatus]:
         """Follow the status of the task until it finishes.
@@ -235,12 +248,12 @@ class Handle(str, Generic[R]):
             SubmitterClosed: The connection was closed during the wait.
             ConfigError: The task belongs to a task queue that has no store.
         """
-        known: object = None
+        previous: object = None
         while True:
             status = await self.status()
-            news = (status.state, status.attempts, status.worker, status.progress, status.note)
-            if news != known:
-                known = news
+            current = (status.state, status.attempts, status.worker, status.progress, status.note)
+            if current != previous:
+                previous = current
                 yield status
             if status.is_finished:
                 return
@@ -262,12 +275,13 @@ class Handle(str, Generic[R]):
             StoreUnavailable: The cancellation could not be stored. Call `cancel` again.
             TaskResultError: The handle refers to a flow, and the store has no record of that flow.
         """
-        return await self._submitter.cancel(self.id, name=self.name)
+        return await self._client.cancel(self.id, name=self.name)
 
 
 def use_prefetched(handle: Handle[Any], result: TaskResult, returns: Any) -> Any:
     """Return the value of a handle's prefetched result. Unlike `Handle.result`, this needs no event loop."""
-    handle._is_read, handle.prefetched = True, None  # pyright: ignore[reportPrivateUsage]
+    handle._is_read = True  # pyright: ignore[reportPrivateUsage]
+    handle.prefetched = None
     return handle._decode(_value(result), returns)  # pyright: ignore[reportPrivateUsage]
 
 
@@ -278,8 +292,12 @@ async def encoded_value(handle: Handle[Any], result: TaskResult) -> Raw:
 
 def unread_ttl_s(handle: Handle[Any], default_s: float) -> float | None:
     """Return the time to live of a handle's result in seconds, or `None` if the result has been read."""
-    task, is_read = handle._task, handle._is_read  # pyright: ignore[reportPrivateUsage]
-    return None if is_read else (task and task.settings.result_ttl) or default_s
+    if handle._is_read:  # pyright: ignore[reportPrivateUsage]
+        return None
+    task = handle._task  # pyright: ignore[reportPrivateUsage]
+    if task and task.settings.result_ttl:
+        return task.settings.result_ttl
+    return default_s
 
 
 def _value(result: TaskResult) -> Raw:
@@ -291,7 +309,7 @@ def _value(result: TaskResult) -> Raw:
         case "succeeded" if result.note is not None:
             raise TaskResultError(f"{task} succeeded, but its value could not be stored: {result.note}")
         case "succeeded":
-            return result.value if result.value is not None else Raw(b"null")
+            return Raw(b"null") if result.value is None else result.value
         case "worker_lost":
             raise WorkerLost(f"{task} failed permanently: {text}")
         case "expired":
@@ -299,5 +317,6 @@ def _value(result: TaskResult) -> Raw:
         case "cancelled":
             raise TaskCancelled(f"{task} was cancelled")
         case "failed":
-            kind, trace = (error.type, error.traceback) if error else ("unknown", None)
-            raise TaskFailed(kind, text, task_id=result.task_id, traceback=trace)
+            if error is None:
+                raise TaskFailed("unknown", text, task_id=result.task_id, traceback=None)
+            raise TaskFailed(error.type, text, task_id=result.task_id, traceback=error.traceback)

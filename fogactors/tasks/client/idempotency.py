@@ -29,6 +29,7 @@ IDEMPOTENCY_TTL_S: Final = 86_400.0
 KEY_LIMIT: Final = 200
 """The maximum length of a key, in characters."""
 POLL_S: Final = 0.05
+"""How often to check whether another submitter has confirmed its claim, in seconds."""
 
 
 class IdempotencyKeys:
@@ -63,14 +64,17 @@ class IdempotencyKeys:
         [claim] = await self.claim_many([task])
         if claim.confirmed:
             return claim.task_id
+
         if claim.task_id == task.id:
             await publish(task)
         elif not await self._is_finished(claim.task_id):
+            # An earlier submitter may have crashed before it published the task, so publish it under the claimed ID.
             if task.correlation_id == task.id:
                 task.correlation_id = claim.task_id
             task.id = claim.task_id
             task.mark_possible_duplicate()
             await publish(task)
+
         confirm = partial(self.confirm_many, [replace(task, id=claim.task_id)])
         try:
             await confirm()
@@ -88,15 +92,17 @@ class IdempotencyKeys:
         If another submitter has just claimed one of the keys, it is given some time to confirm its claim.
         """
         keys = [scoped_key(self._scope, task) for task in tasks]
-        own = {task.id for task in tasks}
+        own_ids = {task.id for task in tasks}
         pending = dict(zip(reversed(keys), reversed(tasks), strict=True))  # The first task with each key claims it.
-        claims = dict[str, Claim]()
+        claims: dict[str, Claim] = {}
+
+        def is_settled(claim: Claim) -> bool:
+            return claim.confirmed or claim.task_id in own_ids
+
         deadline = loop_time() + self._timings.claim_wait_s
         while True:
             claims |= await self._claim(pending.values())
-            pending = {
-                key: it for key, it in pending.items() if not (claims[key].confirmed or claims[key].task_id in own)
-            }
+            pending = {key: task for key, task in pending.items() if not is_settled(claims[key])}
             if not pending or loop_time() >= deadline:
                 return [claims[key] for key in keys]
             await anyio.sleep(POLL_S)
@@ -109,7 +115,9 @@ class IdempotencyKeys:
     async def _claim(self, tasks: Collection[TaskMessage]) -> dict[str, Claim]:
         """Try once to claim each task's key, and return the claims by key."""
         requests = self._requests(tasks)
-        claims = await self._store.claim_many(requests) if requests else []
+        if not requests:
+            return {}
+        claims = await self._store.claim_many(requests)
         return {key: claim for (key, _, _), claim in zip(requests, claims, strict=True)}
 
     def _requests(self, tasks: Iterable[TaskMessage]) -> list[KeyRequest]:
@@ -118,7 +126,9 @@ class IdempotencyKeys:
     async def _is_finished(self, task_id: str) -> bool:
         """Return whether a task has finished, which proves that it was published even if its submitter crashed."""
         try:
-            return await self._store.result(task_id) is not None or bool(await self._store.expired([task_id]))
+            if await self._store.result(task_id) is not None:
+                return True
+            return bool(await self._store.expired([task_id]))
         except WireError:  # The result exists, but was written by a newer version and cannot be decoded.
             return True
 
@@ -149,4 +159,5 @@ def check_key(task: TaskMessage) -> None:
 def scoped_key(scope: str, task: TaskMessage) -> str:
     """Return a task's idempotency key as it is stored, prefixed with the scope and the task name."""
     # Task names and scopes cannot contain spaces, so joining them with spaces is unambiguous.
-    return f"{scope} {task.name} {task.idempotency_key}" if scope else f"{task.name} {task.idempotency_key}"
+    key = f"{task.name} {task.idempotency_key}"
+    return f"{scope} {key}" if scope else key

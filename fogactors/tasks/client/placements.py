@@ -37,7 +37,7 @@ class PlacementClient:
         self._timings = timings
         self._commands = CommandClient(bus)
         self._valid_until: dict[str, float] = {}
-        self._locks = defaultdict[str, anyio.Lock](anyio.Lock)
+        self._locks: defaultdict[str, anyio.Lock] = defaultdict(anyio.Lock)
 
     async def prepare(self, placement: str) -> None:
         """Ensure that tasks with this placement can be published. The queues of a plain tier always exist.
@@ -71,6 +71,7 @@ class PlacementClient:
             if (await self._bus.inspect(queue)).consumers:
                 return  # A worker is consuming, so it has declared all the queues and keeps the placement in the store.
             is_recorded = True  # A placement is always recorded before its queues are created.
+
         try:
             await self._store.join(placements_key(self._routes.service), placement)
         except StoreError as error:
@@ -78,6 +79,7 @@ class PlacementClient:
                 raise type(error)(
                     f"the first task for {placement} cannot be submitted until the store accepts writes: {error}"
                 ) from error
+
         try:
             await self._bus.declare(self._routes.topology_of(placement))
         except AccessRefused:
@@ -87,7 +89,9 @@ class PlacementClient:
             await _announce(broadcast(self._bus, "place", queue=queue))
 
     async def _ask_workers(self, placement: str, queue: str) -> None:
-        if not await self._bus.check(Topology(queues=tuple(map(Queue, self._routes.queues_of(placement))))):
+        queues = tuple(Queue(name) for name in self._routes.queues_of(placement))
+        differences = await self._bus.check(Topology(queues=queues))
+        if not differences:
             # Although the queues exist, wait briefly for a worker's reply, which proves that they are bound.
             await _announce(self._commands.ask("place", queue=queue, enough=_is_declared))
             return

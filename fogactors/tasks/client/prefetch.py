@@ -85,7 +85,8 @@ class Prefetcher:
         if batch_size > 1 and self._handle.prefetched is None:
             finished = prefetch_batch(self._batch())
             batch_size = min(2 * finished, BATCH)
-        if (following := self._next()) is not None:
+        following = self._next()
+        if following is not None:
             following._batch_size = max(2, batch_size)
 
     def _batch(self) -> list[Handle[Any]]:

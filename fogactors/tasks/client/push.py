@@ -19,6 +19,8 @@ from fogactors.wire.messages import TaskMessage, TaskResult
 
 FIRST_READ_S: Final = 0.01
 """The time in seconds to wait for a recent submission's notification before the first lookup."""
+SECRET_BYTES: Final = 9
+"""The number of random bytes in the name of the secret channel."""
 
 
 class Push:
@@ -34,15 +36,17 @@ class Push:
         self._result: TaskResult | None = None
         self._on_wait = on_wait
         self._has_arrived = False
-        self._arrival = threading.Lock()  # This is much cheaper than an event.
+        self._arrival = threading.Lock()
+        """A lock that is held until the notification arrives. It is much cheaper than a `threading.Event`."""
         self._arrival.acquire()
 
     def arrive(self, result: TaskResult | None) -> None:
         """Record a notification. Anyone can publish a token, so a result must also have the task's full ID."""
-        if not self._has_arrived and (result is None or result.task_id == self.task_id):
-            self._result = result
-            self._has_arrived = True
-            self._arrival.release()
+        if self._has_arrived or (result is not None and result.task_id != self.task_id):
+            return
+        self._result = result
+        self._has_arrived = True
+        self._arrival.release()
 
     def wait(self) -> TaskResult | None:
         """Wait up to `FIRST_READ_S` for the notification, and return the pushed result, if any. See `take`."""
@@ -59,7 +63,7 @@ class Push:
 
 
 class Pushes:
-    """The pushes that one submitter expects.
+    """The pushes that one `ResultReader` expects.
 
     Attributes:
         channel: The secret channel.
@@ -67,7 +71,7 @@ class Pushes:
     """
 
     def __init__(self, public_channel: str, on_wait: Callable[[], None]) -> None:
-        self.channel = f"{public_channel}.{random_hex(9)}"
+        self.channel = f"{public_channel}.{random_hex(SECRET_BYTES)}"
         self.is_wanted = False
         self._on_wait = on_wait
         self._expected: WeakValueDictionary[tuple[str, str], Push] = WeakValueDictionary()
@@ -77,15 +81,22 @@ class Pushes:
         """Request a push for a task that is about to be published. The task must have a generated ID."""
         task.result_channel = self.channel
         self.is_wanted = False
-        push = self._expected[notification_of(task.id)] = Push(task.id, self._on_wait)
+        push = Push(task.id, self._on_wait)
+        self._expected[notification_of(task.id)] = push
         return push
 
     def receive(self, public_channel: str, ready: ResultsReady) -> None:
-        for token in ready.tokens if self._expected else ():
-            if (push := self._expected.get((public_channel, token))) is not None:
+        """Pass a notification to the pushes that expect it."""
+        if not self._expected:
+            return
+        for token in ready.tokens:
+            push = self._expected.get((public_channel, token))
+            if push is not None:
                 push.arrive(ready.result)
 
     def take(self, task_id: str) -> TaskResult | None:
         """Return a task's result if it has been pushed and no caller has taken it yet."""
         push = self._expected.get(notification_of(task_id))
-        return push.take() if push is not None and push.task_id == task_id else None
+        if push is None or push.task_id != task_id:
+            return None
+        return push.take()

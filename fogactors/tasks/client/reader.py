@@ -193,11 +193,13 @@ class ResultReader:
                 await self._waiters.sleep(waiter, FIRST_READ_S)  # The result is unlikely to exist yet.
             while True:
                 self._check.require_supported()
-                if (pushed := self._pushes.take(task_id)) is not None:
+                pushed = self._pushes.take(task_id)
+                if pushed is not None:
                     return pushed
                 try:
                     async with self._reads:
-                        if (result := await self._tracker.result(task_id)) is not None:
+                        result = await self._tracker.result(task_id)
+                        if result is not None:
                             return result
                         if was_woken and await self._tracker.has_expired(task_id):
                             raise _expired(task_id)
@@ -343,8 +345,10 @@ class _Diagnosis:
         self._lookup_error = ""
 
     def note_error(self, error: StoreError) -> None:
-        problem = "is unavailable" if isinstance(error, StoreUnavailable) else "rejected the lookup"
-        self._lookup_error = f"the store {problem}: {error}"
+        if isinstance(error, StoreUnavailable):
+            self._lookup_error = f"the store is unavailable: {error}"
+        else:
+            self._lookup_error = f"the store rejected the lookup: {error}"
 
     async def check_memory(self, *, has_waiters: bool) -> None:
         """Forget an outdated measurement of the store's memory, and take a new one if any caller is waiting."""

@@ -64,7 +64,7 @@ R = TypeVar("R")
 MAX_IN_FLIGHT: Final = 200
 """The maximum number of unconfirmed messages that `submit_many` can have in flight at one time."""
 CLOSE_S: Final = 3.0
-"""The timeout in seconds for closing the reply queue."""
+"""The timeout in seconds for closing the reply queues."""
 
 
 class SubmitterComponents(Struct, frozen=True):
@@ -87,6 +87,17 @@ class SubmitterComponents(Struct, frozen=True):
     timings: Timings
     route: Callable[[TaskMessage], TaskMessage]
     prepare: Callable[[str], Awaitable[None]]
+
+
+def _restore_handle(submitter: Submitter, stored: bytes, call: partial[Any]) -> Handle[Any]:
+    """Recreate the handle that `submit` returned in a completed step of an earlier attempt."""
+    task = call.args[0]
+    return task.restore_handle(from_json(stored, str), submitter.results)
+
+
+def _restore_handles(submitter: Submitter, stored: bytes, _call: partial[Any]) -> list[Handle[Any]]:
+    """Recreate the handles that `submit_many` returned in a completed step of an earlier attempt."""
+    return [submitter.results.handle(task_id) for task_id in from_json(stored, list[str])]
 
 
 class Submitter:
@@ -206,7 +217,7 @@ class Submitter:
     async def submit(self, task: TaskCall[R], /) -> Handle[R]: ...
     @overload
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]: ...
-    @step_decoder(lambda self, stored, call: call.args[0].restore_handle(from_json(stored, str), self.results))
+    @step_decoder(_restore_handle)
     async def submit(self, task: TaskDef[P, R] | TaskCall[R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
         """Submit a task and wait for the broker to confirm it.
 
@@ -232,7 +243,7 @@ class Submitter:
         """
         return await self._submit(call_of(task, args, kwargs))
 
-    @step_decoder(lambda self, stored, _: [self.results.handle(id_) for id_ in from_json(stored, list[str])])
+    @step_decoder(_restore_handles)
     async def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[Handle[R]]:
         """Submit many calls concurrently and wait for the broker to confirm all of them.
 
@@ -579,6 +590,7 @@ def _correlate(task: TaskMessage) -> TaskMessage:
 def _until(not_before: datetime, now: datetime) -> float:
     """Return the number of seconds until a task may start. Raises `TaskDefinitionError` if the delay exceeds a year."""
     delay_s = (not_before - now).total_seconds()
-    if (problem := delay_error(delay_s)) is not None:
+    problem = delay_error(delay_s)
+    if problem is not None:
         raise TaskDefinitionError(f"not_before={not_before.isoformat()}: {problem}")
     return max(0.0, delay_s)

@@ -39,6 +39,11 @@ HISTORY_S: Final = 5.0
 """The timeout for searching the history, in seconds."""
 EXPIRED: Final = "its result has expired"
 THREAD: Final = "it runs in a thread, which cannot be stopped, so it may still run (process=True allows killing it)"
+OVER_UPLINK: Final = "the cancellation is sent over the uplink, so it is delayed by any outage"
+NOT_HELD: Final = (
+    "no executor has it: it is queued or delayed and will not run, "
+    "or it is unknown because it never existed or finished long ago"
+)
 
 
 class Cancellation(Struct, kw_only=True, frozen=True, omit_defaults=True):
@@ -123,7 +128,7 @@ class Tracker:
         self._commands = CommandClient(bus)
         self._result_ttl_s = result_ttl_s
         self._now = now
-        self._hooks = [each(store, now, result_ttl_s) for each in hooks.results]
+        self._hooks = [hooks_class(store, now, result_ttl_s) for hooks_class in hooks.results]
 
     async def close(self) -> None:
         await self._commands.close()
@@ -151,32 +156,22 @@ class Tracker:
             BusError: The cancellation is stored, but the executors could not be notified.
         """
         is_flow = task_id.endswith(FLOW)
-        wait_s = 0.0 if task_id.endswith((FLOW, REVOCATION)) else wait_s  # No executor holds a task with such an ID.
+        if task_id.endswith((FLOW, REVOCATION)):  # No executor holds a task with such an ID.
+            wait_s = 0.0
+
         try:
             record = await self._record(task_id, name)
             if holder := holder_of(record):
                 task_id = holder
                 record = await self._record(holder, name)
-        except StoreError as unavailable:
-            try:
-                notified = _status_of(await self.ask_workers("cancel", task_id, wait_s))
-            except BusError as error:
-                notified = f"the executors could not be notified either ({error})"
+        except StoreError as error:
+            notified = await self._cancel_unrecorded(task_id, wait_s)
             # Keep the exception type, so that callers can distinguish an outage from a rejected request.
-            text = f"{task_id} could not be marked as cancelled: {unavailable}; {notified}; cancel it again"
-            raise type(unavailable)(text) from unavailable
-        if record is None:
-            note = "it had already finished, and its result has expired"
-            return Cancellation(task_id=task_id, state="result_expired", found="not held", note=note)
-        if record.state != "cancelled":
-            outcome = "failed permanently" if record.state == "worker_lost" else record.state
-            return Cancellation(
-                task_id=task_id,
-                state=record.state,
-                found="not held",
-                worker=record.worker,
-                note=f"it had already {outcome}",
-            )
+            text = f"{task_id} could not be marked as cancelled: {error}; {notified}; cancel it again"
+            raise type(error)(text) from error
+        if record is None or record.state != "cancelled":
+            return _already_finished(task_id, record)
+
         try:
             held = await self.ask_workers("cancel", task_id, wait_s, record.generation)
         except BusError as error:
@@ -185,26 +180,34 @@ class Tracker:
                 "the task may keep running until its executor reconnects, so cancel it again",
                 unsent=error.unsent,
             ) from error
+
         if is_flow:
-            note = "its running steps are cancelled, and the others will not run"
-            return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
-        if held is None and (held := await self._remote_status(task_id)) is not None:
-            note = "the cancellation is sent over the uplink, so it is delayed by any outage"
-            return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)
+            return _cancelled(task_id, None, "its running steps are cancelled, and the others will not run")
+        if held is not None:
+            runs_in_thread = held.state == "running" and held.mode == "thread"
+            return _cancelled(task_id, held, THREAD if runs_in_thread else "")
+        remote = await self._remote_status(task_id)
+        if remote is not None:
+            return _cancelled(task_id, remote, OVER_UPLINK)
+        return _cancelled(task_id, None, NOT_HELD)
+
+    async def _cancel_unrecorded(self, task_id: str, wait_s: float) -> str:
+        """Notify the executors of a cancellation that could not be stored, and describe the outcome."""
+        try:
+            held = await self.ask_workers("cancel", task_id, wait_s)
+        except BusError as error:
+            return f"the executors could not be notified either ({error})"
         if held is None:
-            note = (
-                "no executor has it: it is queued or delayed and will not run, "
-                "or it is unknown because it never existed or finished long ago"
-            )
-            return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
-        note = THREAD if (held.state, held.mode) == ("running", "thread") else ""
-        return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)
+            return "the executors were notified, and none has it"
+        return f"it was {held.state} on {held.worker}, which was notified"
 
     async def _remote_status(self, task_id: str) -> HeldTaskStatus | None:
         """Return a task's status if it is at the other end of an uplink, where commands are not forwarded."""
         with suppress(StoreError, WireError, ConfigError):
-            held = decode(await self._store.statuses.get(task_id) or b"", HeldTaskStatus)
-            return held if held.worker.endswith(("/site", CENTER)) else None
+            body = await self._store.statuses.get(task_id)
+            held = decode(body or b"", HeldTaskStatus)
+            if held.worker.endswith(("/site", CENTER)):
+                return held
         return None
 
     async def where(self, task_id: str, *, wait_s: float = COMMAND_WAIT_S) -> TaskStatus:
@@ -221,7 +224,8 @@ class Tracker:
         try:
             return await self._read_status(task_id, wait_s)
         except (StoreError, WireError, ConfigError) as error:
-            if (held := await self.ask_workers("where", task_id, wait_s)) is not None:
+            held = await self.ask_workers("where", task_id, wait_s)
+            if held is not None:
                 return _unfinished(task_id, held)
             # The task queue has no store, so the executors' replies are conclusive.
             if not isinstance(error, StoreError | WireError):
@@ -235,44 +239,61 @@ class Tracker:
         """Poll the store for a task's status, because executors report new tasks only after a delay."""
         deadline = loop_time() + wait_s
         while True:
-            rest_s = deadline - loop_time()
+            remaining_s = deadline - loop_time()
             record = await self.result(task_id)
             if holder := holder_of(record):
                 task_id = holder
                 record = await self.result(holder)
-            # If the task was replayed after its result was recorded, it may be queued or running.
-            if record is not None and await _latest_generation(self._hooks, task_id) <= record.generation:
-                return TaskStatus(
-                    task_id=task_id,
-                    state=record.state,
-                    name=record.name,
-                    worker=record.worker,
-                    attempts=record.attempts,
-                    since=record.finished,
-                    error=_summary(record.error),
-                )
-            for hooks in self._hooks:
-                if (status := await hooks.status(task_id)) is not None:
-                    return status
-            if (body := await self._store.statuses.get(task_id)) is not None:
-                return _unfinished(task_id, decode(body, HeldTaskStatus))
-            if record is None and await self.has_expired(task_id):
-                return await self._status_in_history(task_id)
-            if rest_s <= 0:
-                if (held := await self._unwritten_status(task_id, wait_s)) is not None:
-                    return _unfinished(task_id, held)
-                return TaskStatus(task_id=task_id, state="queued or unknown", name=record.name if record else "")
-            await anyio.sleep(min(rest_s, REREAD_S))
+            status = await self._stored_status(task_id, record)
+            if status is not None:
+                return status
+            if remaining_s <= 0:
+                break
+            await anyio.sleep(min(remaining_s, REREAD_S))
+
+        held = await self._unwritten_status(task_id, wait_s)
+        if held is not None:
+            return _unfinished(task_id, held)
+        name = record.name if record else ""
+        return TaskStatus(task_id=task_id, state="queued or unknown", name=name)
+
+    async def _stored_status(self, task_id: str, record: TaskResult | None) -> TaskStatus | None:
+        """Return the status of a task according to the store, given its result. Return `None` if it is unknown."""
+        # If the task was replayed after its result was recorded, it may be queued or running.
+        if record is not None and await _latest_generation(self._hooks, task_id) <= record.generation:
+            return _finished(task_id, record)
+        for hooks in self._hooks:
+            status = await hooks.status(task_id)
+            if status is not None:
+                return status
+        body = await self._store.statuses.get(task_id)
+        if body is not None:
+            return _unfinished(task_id, decode(body, HeldTaskStatus))
+        if record is None and await self.has_expired(task_id):
+            return await self._status_in_history(task_id)
+        return None
 
     async def _status_in_history(self, task_id: str) -> TaskStatus:
         """Return the status of a task whose result has expired. Only an operator's store user may read the history."""
         with anyio.move_on_after(HISTORY_S), suppress(StoreError):
-            for each in (await records_of_task(self._store, task_id))[::-1]:
-                if each.state in get_args(TaskState):
-                    fields: dict[str, Any] = {"state": each.state, "name": each.name, "worker": each.worker or None}
-                    fields["error"] = _summary(each.error)
-                    attempts = each.attempt - (each.started is None)
-                    return TaskStatus(task_id=task_id, attempts=attempts, since=each.at, note=EXPIRED, **fields)
+            records = await records_of_task(self._store, task_id)
+            for record in reversed(records):
+                state: Any = record.state
+                if state not in get_args(TaskState):
+                    continue
+                attempts = record.attempt
+                if record.started is None:  # The last attempt never started.
+                    attempts -= 1
+                return TaskStatus(
+                    task_id=task_id,
+                    state=state,
+                    name=record.name,
+                    worker=record.worker or None,
+                    attempts=attempts,
+                    since=record.at,
+                    note=EXPIRED,
+                    error=_summary(record.error),
+                )
         return TaskStatus(task_id=task_id, state="result_expired")
 
     async def _unwritten_status(self, task_id: str, wait_s: float) -> HeldTaskStatus | None:
@@ -296,7 +317,9 @@ class Tracker:
         result = TaskResult(task_id=task_id, name=name, state="cancelled", generation=generation, finished=self._now())
         ttl_s = self._result_ttl_s
         record = await self._store.cancel(result, ttl_s=ttl_s, keep_s=max(CANCEL_KEEP_S, ttl_s))
-        return record and await self._with_hooks(task_id, record)
+        if record is None:
+            return None
+        return await self._with_hooks(task_id, record)
 
     async def has_expired(self, task_id: str) -> bool:
         return await has_expired(self._store, self._hooks, task_id)
@@ -314,7 +337,11 @@ class Tracker:
         replies = await self._commands.ask(
             command, task_id=task_id, generation=generation, wait_s=wait_s, enough=enough
         )
-        return next((held for held in map(_held, replies) if held is not None), None)
+        for reply in replies:
+            held = _held(reply)
+            if held is not None:
+                return held
+        return None
 
 
 async def has_expired(store: Store, hooks: Sequence[ResultHooks], task_id: str) -> bool:
@@ -326,11 +353,41 @@ async def has_expired(store: Store, hooks: Sequence[ResultHooks], task_id: str) 
 
 
 async def _latest_generation(hooks: Sequence[ResultHooks], task_id: str) -> int:
-    return max([await each.generation(task_id) for each in hooks], default=0)
+    return max([await feature.generation(task_id) for feature in hooks], default=0)
 
 
 def _summary(error: ErrorInfo | None) -> str:
-    return f"{error.type}: {error.message}".removesuffix(": ") if error else ""
+    if error is None:
+        return ""
+    return f"{error.type}: {error.message}".removesuffix(": ")
+
+
+def _cancelled(task_id: str, held: HeldTaskStatus | None, note: str) -> Cancellation:
+    if held is None:
+        return Cancellation(task_id=task_id, state="cancelled", found="not held", note=note)
+    return Cancellation(task_id=task_id, state="cancelled", found=held.state, worker=held.worker, note=note)
+
+
+def _already_finished(task_id: str, record: TaskResult | None) -> Cancellation:
+    """Return the outcome of cancelling a finished task. `record` is `None` if its result has expired."""
+    if record is None:
+        note = "it had already finished, and its result has expired"
+        return Cancellation(task_id=task_id, state="result_expired", found="not held", note=note)
+    outcome = "failed permanently" if record.state == "worker_lost" else record.state
+    note = f"it had already {outcome}"
+    return Cancellation(task_id=task_id, state=record.state, found="not held", worker=record.worker, note=note)
+
+
+def _finished(task_id: str, record: TaskResult) -> TaskStatus:
+    return TaskStatus(
+        task_id=task_id,
+        state=record.state,
+        name=record.name,
+        worker=record.worker,
+        attempts=record.attempts,
+        since=record.finished,
+        error=_summary(record.error),
+    )
 
 
 def _unfinished(task_id: str, held: HeldTaskStatus) -> TaskStatus:
@@ -349,13 +406,7 @@ def _unfinished(task_id: str, held: HeldTaskStatus) -> TaskStatus:
 def _held(reply: ControlReply) -> HeldTaskStatus | None:
     """Return the task status in an executor's reply, or `None` if the status is missing or cannot be decoded."""
     try:
-        found: Any = msgspec.json.decode(bytes(reply.data or b"null"), type=HeldTaskStatus | None)
+        held: Any = msgspec.json.decode(bytes(reply.data or b"null"), type=HeldTaskStatus | None)
     except (msgspec.DecodeError, ValueError, RecursionError):
         return None
-    return found
-
-
-def _status_of(held: HeldTaskStatus | None) -> str:
-    if held is None:
-        return "the executors were notified, and none has it"
-    return f"it was {held.state} on {held.worker}, which was notified"
+    return held

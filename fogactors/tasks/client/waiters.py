@@ -35,6 +35,7 @@ class Waiters:
 
     def __init__(self) -> None:
         self._by_token: dict[str, dict[Waiter, None]] = {}
+        """The waiters for each notification token. The inner dictionaries are used as ordered sets."""
         self._asleep: OrderedDict[Waiter, None] = OrderedDict()
         """The waiters that are not reading their results, starting with the least recently polled."""
 
@@ -47,7 +48,8 @@ class Waiters:
     @contextmanager
     def add(self, task_id: str, scope: anyio.CancelScope) -> Generator[Waiter]:
         """Register a waiter for the duration of the `with` block."""
-        waiter, (_, token) = Waiter(task_id, scope), notification_of(task_id)
+        waiter = Waiter(task_id, scope)
+        _, token = notification_of(task_id)
         waiters = self._by_token.setdefault(token, {})
         waiters[waiter] = None
         try:
@@ -62,7 +64,9 @@ class Waiters:
         """Wait until a waiter should read its result again."""
         if not waiter.woken.is_set():
             self._asleep[waiter] = None
-            timer = asyncio.get_running_loop().call_later(at_most_s, self.wake, [waiter]) if at_most_s else None
+            timer = None
+            if at_most_s:
+                timer = asyncio.get_running_loop().call_later(at_most_s, self.wake, [waiter])
             try:
                 await waiter.woken.wait()
             finally:
@@ -71,6 +75,7 @@ class Waiters:
         waiter.woken.clear()
 
     def wake(self, waiters: Iterable[Waiter]) -> None:
+        """Make waiters read their results. A waiter that is already reading will read again."""
         for waiter in waiters:
             self._asleep.pop(waiter, None)
             waiter.woken.set()
@@ -80,9 +85,9 @@ class Waiters:
         for token in tokens:
             self.wake(self._by_token.get(token, ()))
 
-    def next_to_poll(self, most: int) -> list[Waiter]:
-        """Return up to `most` sleeping waiters. Successive calls cycle through all sleeping waiters."""
-        waiters = list(islice(self._asleep, most))
+    def next_to_poll(self, limit: int) -> list[Waiter]:
+        """Return up to `limit` sleeping waiters. Successive calls cycle through all sleeping waiters."""
+        waiters = list(islice(self._asleep, limit))
         for waiter in waiters:
             self._asleep.move_to_end(waiter)
         return waiters
