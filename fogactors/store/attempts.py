@@ -89,7 +89,8 @@ class AttemptOperations(Operations):
             Otherwise, the number of times this copy has been started without finishing, including the current start.
             Each earlier start was recorded by a process that either crashed or has not yet called `release_start`.
         """
-        return (await self.start_attempts([start], ttl_s=ttl_s))[0]
+        counts = await self.start_attempts([start], ttl_s=ttl_s)
+        return counts[0]
 
     async def start_attempts(
         self, starts: Sequence[AttemptStart], *, ttl_s: float, unless_finished: bool = False
@@ -101,7 +102,7 @@ class AttemptOperations(Operations):
         return await _START.run(
             self.transport,
             "start an attempt",
-            keys=[key for each in starts for key in _keys_of(each).values()],
+            keys=[key for start in starts for key in _keys_of(start).values()],
             starts=starts,
             ttl_ms=ttl_ms(ttl_s),
             unless_finished=unless_finished,
@@ -142,7 +143,7 @@ class AttemptOperations(Operations):
             copy=f"{start.attempt} {start.hops} {start.mark}",
             durable=False,
         )
-        return Starts(count >= 0, max(count, 0))
+        return Starts(has_started=count >= 0, unreleased=max(count, 0))
 
     async def release_start(self, start: AttemptStart) -> None:
         """Remove the record of a started attempt, so that the attempt is not counted as a crash.

@@ -80,6 +80,7 @@ class CircuitBreaker:
             if not can_close or now < self._retry_at:
                 raise StoreUnavailable("request not sent: the store has not recovered from an earlier failure")
             self._retry_at = now + timeout_s + self.retry_s  # Allow one trial call at a time.
+
         try:
             reply = await within(timeout_s, function(*args))
         except (StoreError, WireError, Backpressure) as error:

@@ -94,10 +94,13 @@ class BudgetStore(Operations):
         reply = await _USAGE.run(self.transport, "read the memory usage", durable=False)
         used, limit, available, age_ms, has_waited, has_unheld, flow_waited, *sizes = reply
         names: tuple[MemoryKind, ...] = ("history", "results", *LIVE_KINDS)
+        pressure = 1.0
+        if available:
+            pressure = round(min(1.0, 1 - (limit - used) / available), 3)
         return StoreMemory(
             used=used,
             limit=limit,
-            pressure=round(min(1.0, 1 - (limit - used) / available), 3) if available else 1.0,
+            pressure=pressure,
             kinds=dict(zip(names, sizes[: len(names)], strict=True)),
             limits=dict(zip(LIVE_KINDS, sizes[len(names) :], strict=True)),
             retention_s=age_ms / 1000 if age_ms else None,

@@ -65,20 +65,29 @@ def passed_checks(url: str) -> set[bool]:
 
 def fields_of(hello: Any, *others: Any) -> dict[str, Any]:
     """Merge the replies to `DESCRIBE`, ignoring errors. Fields have the names that Redis uses in `INFO`."""
-    fields: dict[str, Any] = {}
-    if isinstance(hello, list | dict):
-        words = cast("list[Any]", hello)
-        pairs = cast("dict[Any, Any]", hello).items() if isinstance(hello, dict) else zip(words[::2], words[1::2])  # noqa: B905
-        found = {key.decode(): value.decode() for key, value in pairs if isinstance(value, bytes)}
-        fields = {
-            f"{found.get('server')}_version": found.get("version"),
-            "redis_mode": found.get("mode"),
-            "role": "slave" if found.get("role") == "replica" else found.get("role"),
-        }
+    fields = _hello_fields(hello)
     for reply in others:
         if isinstance(reply, dict):
             fields |= cast("dict[str, Any]", reply)
     return fields
+
+
+def _hello_fields(hello: Any) -> dict[str, Any]:
+    """Convert the reply to `HELLO`, which is a flat list of names and values in RESP2, to the fields of `INFO`."""
+    if isinstance(hello, dict):
+        pairs = cast("dict[Any, Any]", hello).items()
+    elif isinstance(hello, list):
+        words = cast("list[Any]", hello)
+        pairs = zip(words[::2], words[1::2], strict=False)
+    else:
+        return {}
+    properties = {key.decode(): value.decode() for key, value in pairs if isinstance(value, bytes)}
+    role = properties.get("role")
+    return {
+        f"{properties.get('server')}_version": properties.get("version"),
+        "redis_mode": properties.get("mode"),
+        "role": "slave" if role == "replica" else role,
+    }
 
 
 def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: bool) -> None:
@@ -97,18 +106,43 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
     time, load, call, publish, stored_format, *described = replies
     fields = fields_of(*described)
     version = str(fields.get("valkey_version") or fields.get("redis_version") or "")
-    server = f"{'Valkey' if 'valkey_version' in fields else 'Redis'} {version}".strip() + " at [store] url"
-    mode = fields.get("server_mode") or fields.get("redis_mode")
-    major = version.partition(".")[0]
+    product = "Valkey" if "valkey_version" in fields else "Redis"
+    server = f"{product} {version}".strip() + " at [store] url"
 
+    mode = fields.get("server_mode") or fields.get("redis_mode")
     if mode == "sentinel":
         raise StoreUnsupported(IS_SENTINEL)
     if mode == "cluster" or _is_cluster_error(call):
         raise StoreUnsupported(f"{server} {_NO_CLUSTER}")
-    if int(major) < OLDEST if major.isdecimal() else call is None:
+    if _is_too_old(version, call):
         raise StoreUnsupported(f"{server} is too old; upgrade to Redis {OLDEST}.0 or later, or to Valkey")
-    required = {"TIME": time, "SCRIPT|LOAD": load, "EVALSHA": call} | ({"PUBLISH": publish} if runs_scripts else {})
-    for command, reply in required.items():
+
+    required = {"TIME": time, "SCRIPT|LOAD": load, "EVALSHA": call}
+    if runs_scripts:
+        required["PUBLISH"] = publish
+    _check_commands(server, required, runs_scripts=runs_scripts)
+
+    if is_discovered and fields.get("role") == "slave":
+        raise StoreUnavailable("the primary that Redis Sentinel reports is a replica; a failover may be in progress")
+    if isinstance(stored_format, bytes) and stored_format != b"%d" % FORMAT:
+        raise StoreUnsupported(
+            f"{server} has data format {stored_format.decode(errors='replace')!r:.20}, but this version of fogactors "
+            f"requires format {FORMAT}; upgrade fogactors to the version that wrote the data, or use another database"
+        )
+    _check_safety(server, fields)
+
+
+def _is_too_old(version: str, script_reply: Any) -> bool:
+    """Return whether a server is too old. If it hides its version, the reply to `_SCRIPT` decides."""
+    major = version.partition(".")[0]
+    if major.isdecimal():
+        return int(major) < OLDEST
+    return script_reply is None
+
+
+def _check_commands(server: str, replies: Mapping[str, Any], *, runs_scripts: bool) -> None:
+    """Reject a server that denies or lacks a required command, given the reply to each command."""
+    for command, reply in replies.items():
         if isinstance(reply, NoPermissionError):
             if command != "TIME" and not runs_scripts:
                 break
@@ -124,14 +158,6 @@ def check_replies(replies: Sequence[Any], *, runs_scripts: bool, is_discovered: 
             )
         if isinstance(reply, ResponseError):
             raise reply
-    if is_discovered and fields.get("role") == "slave":
-        raise StoreUnavailable("the primary that Redis Sentinel reports is a replica; a failover may be in progress")
-    if isinstance(stored_format, bytes) and stored_format != b"%d" % FORMAT:
-        raise StoreUnsupported(
-            f"{server} has data format {stored_format.decode(errors='replace')!r:.20}, but this version of fogactors "
-            f"requires format {FORMAT}; upgrade fogactors to the version that wrote the data, or use another database"
-        )
-    _check_safety(server, fields)
 
 
 def check_replication(replies: Sequence[Any]) -> None:
@@ -146,11 +172,10 @@ def check_replication(replies: Sequence[Any]) -> None:
             continue
         if str(reply).startswith(("BUSY", "WAIT cannot be used with replica")):
             raise reply
-        fix = (
-            f"add &{REPLICATION_CHANNEL} +publish +wait to the user's ACL"
-            if isinstance(reply, NoPermissionError)
-            else "enable the command"
-        )
+        if isinstance(reply, NoPermissionError):
+            fix = f"add &{REPLICATION_CHANNEL} +publish +wait to the user's ACL"
+        else:
+            fix = "enable the command"
         raise StoreUnsupported(
             f"the server at [store] url rejects {command}, which is required to wait for a replica "
             f"({str(reply).partition(', with args')[0]}); {fix}, or set min_replicas=0 in the URL and accept that "
@@ -163,7 +188,8 @@ def _check_safety(server: str, fields: Mapping[str, Any]) -> None:
     if fields.get("role") == "slave":
         raise StoreUnsupported(f"{server} is a replica; use the address of the primary", code="replica")
     # Without a memory limit, the policy has no effect. `volatile-*` is unsafe too, because most keys have a TTL.
-    if fields.get("maxmemory") and (policy := fields.get("maxmemory_policy", "noeviction")) != "noeviction":
+    policy = fields.get("maxmemory_policy", "noeviction")
+    if fields.get("maxmemory") and policy != "noeviction":
         raise StoreUnsupported(
             f"{server} has maxmemory-policy {policy}, so it would silently delete flows, permits and idempotency keys "
             "when it is full; set maxmemory-policy to noeviction",
@@ -198,5 +224,7 @@ def _is_cluster_error(reply: object) -> bool:
 
 def _is_unknown_command(reply: object) -> bool:
     """Return whether a command, or a command in a script, has been renamed or disabled."""
-    text = str(reply).lower() if isinstance(reply, ResponseError) else ""
+    if not isinstance(reply, ResponseError):
+        return False
+    text = str(reply).lower()
     return any(words in text for words in ("unknown command", "unknown redis command", "unknown subcommand"))

@@ -99,7 +99,8 @@ class Store(
 
     async def _read_clock(self, operation: str) -> None:
         asked = Clock.steady()
-        self.transport.adjust_clock(await self.transport.command(operation, "TIME", durable=False), asked)
+        time = await self.transport.command(operation, "TIME", durable=False)
+        self.transport.adjust_clock(time, asked)
 
     async def notify(self, channel: str, payload: str) -> None:
         """Publish a notification. Notifications can be lost, so subscribers must also poll."""

@@ -55,7 +55,8 @@ class Clock:
         epochs = self._epochs
         if ahead_s is None:
             return utc_now()
-        return datetime.fromtimestamp(boot_time() + ahead_s + (epochs.offset if epochs else 0.0), UTC)
+        offset = epochs.offset if epochs else 0.0
+        return datetime.fromtimestamp(boot_time() + ahead_s + offset, UTC)
 
     def steady_now(self) -> float | None:
         """Return the store's steady time in seconds, or `None` if it has not been measured."""
@@ -70,7 +71,8 @@ class Clock:
     @property
     def offset(self) -> float | None:
         """The current offset of the store's clock from its steady time, or `None` if the store has no steady time."""
-        return None if (epochs := self.epochs) is None else epochs.offset
+        epochs = self.epochs
+        return None if epochs is None else epochs.offset
 
     def now_for(self, offset: float | None, now: datetime, since: datetime | None = None) -> datetime:
         """Return the time that the store's clock would show if it had not been stepped since it had the given offset.
@@ -80,23 +82,31 @@ class Clock:
             now: The result if the offset is unknown, or if the store has no steady time.
             since: A time with that offset. If given, the result includes any later downtime that became known late.
         """
-        if offset is None or (epochs := self.epochs) is None:
+        if offset is None:
             return now
-        downtime_s = 0.0 if since is None else epochs.downtime_since(since.timestamp() - offset, offset)
-        return self.now_at(offset + downtime_s)
+        epochs = self.epochs
+        if epochs is None:
+            return now
+        if since is not None:
+            offset += epochs.downtime_since(since.timestamp() - offset, offset)
+        return self.now_at(offset)
 
     def now_at(self, offset: float) -> datetime:
         """Return the store's steady time plus an offset. Use this only if the store has a steady time."""
         timeline = self._timeline()
-        steady = boot_time() + (self._ahead_s or 0.0) if timeline is None else timeline.now()
-        return datetime.fromtimestamp(steady + offset, UTC)
+        if timeline is not None:
+            return datetime.fromtimestamp(timeline.now() + offset, UTC)
+        return datetime.fromtimestamp(boot_time() + (self._ahead_s or 0.0) + offset, UTC)
 
     def knows(self, offset: float | None) -> bool:
         """Return false if the given offset shows that the store's clock has changed since it was last read.
 
         If the change was a reboot with an unknown downtime, this clock is ahead of the store's clock by that downtime.
         """
-        return offset is None or (epochs := self.epochs) is None or any(offset == each.offset for each in epochs.items)
+        if offset is None:
+            return True
+        epochs = self.epochs
+        return epochs is None or any(epoch.offset == offset for epoch in epochs.items)
 
     @property
     def is_shared(self) -> bool:
@@ -119,7 +129,9 @@ class Clock:
 
         The value is positive if this machine is ahead, negative if it is behind, and 0 if the offset is unknown.
         """
-        return 0.0 if self._ahead_s is None else unix_time() - boot_time() - self._ahead_s - (self.offset or 0.0)
+        if self._ahead_s is None:
+            return 0.0
+        return unix_time() - boot_time() - self._ahead_s - (self.offset or 0.0)
 
     @staticmethod
     def steady() -> float:
@@ -137,9 +149,11 @@ class Clock:
             epochs: The history of the store's clock, if it keeps one.
         """
         now = boot_time()
-        ahead_s = store_s - (epochs.offset if epochs else 0.0) - (asked + now) / 2
+        offset = epochs.offset if epochs else 0.0
+        ahead_s = store_s - offset - (asked + now) / 2
         error_s = (now - asked) / 2
         is_contradicted = self._ahead_s is None or abs(ahead_s - self._ahead_s) > error_s + self._error_s + PRECISE_S
+
         self._samples = 1 if is_contradicted else self._samples + 1
         self._epochs = epochs
         if is_contradicted or error_s <= max(self._error_s, PRECISE_S):
@@ -155,4 +169,5 @@ def clock_of(url: str) -> Clock:
 
 def skew_text(skew_s: float) -> str:
     """Describe this machine's clock skew for use in a message."""
-    return f"this machine's clock is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the store's"
+    direction = "ahead of" if skew_s > 0 else "behind"
+    return f"this machine's clock is {abs(skew_s):.0f} s {direction} the store's"

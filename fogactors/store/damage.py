@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations
+from fogactors.util.text import printable
 
 REPORTS: Final = "fog:damage:reports"
 CLASSES: Final = "fog:damage:classes"
@@ -27,6 +28,8 @@ MAX_REPORTS: Final = 100
 """The number of reports at which scripts stop adding reports."""
 MAX_DETAIL: Final = 1000
 """The maximum number of bytes of a corrupt entry that its report includes."""
+_MAX_TIME_DIGITS: Final = 10
+"""The length of a plausible Unix time in seconds."""
 
 SHARED_KEYS: Final = {
     "hash": ("fog:budget:usage", "fog:history:index:state", "fog:history:limits", "fog:nodes", REPORTS),
@@ -100,11 +103,12 @@ class DamageStore(Operations):
 
 def _decode(subject: bytes, body: bytes) -> DamageReport:
     seconds, _, detail = body.partition(b" ")
-    at = datetime.fromtimestamp(int(seconds), UTC) if seconds.isdigit() and len(seconds) <= 10 else None
-    return DamageReport(_text(subject), at, _text(detail))
+    found_at = None
+    if seconds.isdigit() and len(seconds) <= _MAX_TIME_DIGITS:
+        found_at = datetime.fromtimestamp(int(seconds), UTC)
+    return DamageReport(_text(subject), found_at, _text(detail))
 
 
 def _text(stored: bytes) -> str:
     """Decode untrusted bytes, and escape the characters that could control a terminal."""
-    text = stored.decode(errors="backslashreplace")
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+    return printable(stored.decode(errors="backslashreplace"))

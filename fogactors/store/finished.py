@@ -32,7 +32,11 @@ KEEP_MS: Final = 400 * 24 * 3600 * 1000
 _DIGITS: Final = "0123456789abcdef"
 _ENDINGS: Final = [first + last for first in f"{_DIGITS}-." for last in _DIGITS]
 _BITS: Final = {ending: 2 << position for position, ending in enumerate(_ENDINGS)}
-"""The bit for each two-character ID suffix. The lowest bit is reserved for an ID that needs a whole chunk."""
+"""The bit for each two-character ID suffix. The lowest bit is reserved for `_WHOLE_CHUNK`."""
+_WHOLE_CHUNK: Final = 1
+"""The bit for an ID that needs a whole chunk."""
+_COUNTER_END: Final = 17
+"""The length of the part of a generated ID that ends with its counter."""
 _BITMAP_BYTES: Final = len(_ENDINGS) // 8 + 1
 
 
@@ -40,20 +44,26 @@ def chunks_of(tasks: Iterable[tuple[str, int]]) -> list[str | bytes]:
     """Convert pairs of a task ID and a generation to script arguments: the name and the bitmap of each chunk."""
     chunks: dict[tuple[str, int], int] = {}
     for task_id, generation in tasks:
-        # Ignore the random part of a generated ID, because the rest is already unique.
-        is_uuid = len(task_id) == UUID_LENGTH and "@" not in task_id  # An edge site can choose any prefix.
-        counted = task_id[:17] if is_uuid and is_generated(task_id) else _counted(task_id)
+        counted = _counted(task_id)
         bit = _BITS.get(counted[-2:])
-        chunk = counted[:-2] if bit else counted, generation
-        chunks[chunk] = chunks.get(chunk, 0) | (bit or 1)
-    return [
-        argument
-        for (start, generation), bits in chunks.items()
-        for argument in (f"{generation}:{start}", bits.to_bytes(_BITMAP_BYTES))
-    ]
+        if bit is None:
+            prefix = counted
+            bit = _WHOLE_CHUNK
+        else:
+            prefix = counted[:-2]
+        chunks[prefix, generation] = chunks.get((prefix, generation), 0) | bit
+
+    arguments: list[str | bytes] = []
+    for (prefix, generation), bits in chunks.items():
+        arguments += [f"{generation}:{prefix}", bits.to_bytes(_BITMAP_BYTES)]
+    return arguments
 
 
 def _counted(task_id: str) -> str:
-    """Return the part of an ID that is recorded, so that the tasks of an edge site also share chunks."""
+    """Return the part of an ID that is recorded. It omits the random part of a generated ID, as the rest is unique."""
+    if len(task_id) == UUID_LENGTH and "@" not in task_id:  # An edge site can choose any prefix.
+        return task_id[:_COUNTER_END] if is_generated(task_id) else task_id
     site = task_id[UUID_LENGTH:]
-    return site + task_id[:17] if site.startswith("@") and "." not in site and is_generated(task_id) else task_id
+    if site.startswith("@") and "." not in site and is_generated(task_id):
+        return site + task_id[:_COUNTER_END]  # The counter comes last, so that the site's tasks also share chunks.
+    return task_id

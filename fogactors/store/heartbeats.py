@@ -47,15 +47,20 @@ class HeartbeatOperations(Operations):
         command = partial(self.transport.command, durable=False)
         operation = "read the heartbeats"
         keys: list[bytes] = sorted(await command(operation, "SMEMBERS", _INDEX))
-        bodies: list[bytes | None] = await command(operation, "MGET", *keys) if keys else []
-        if prune and (expired := [key for key, body in zip(keys, bodies, strict=True) if body is None]):
+        if not keys:
+            return []
+        bodies: list[bytes | None] = await command(operation, "MGET", *keys)
+        expired = [key for key, body in zip(keys, bodies, strict=True) if body is None]
+        if prune and expired:
             await command(operation, "SREM", _INDEX, *expired)
-        found: list[Heartbeat] = []
+
+        beats: list[Heartbeat] = []
         for body in filter(None, bodies):
             with suppress(WireError):  # Skip values that were written by another program.
-                found.append(decode(body, Heartbeat))
-        found.sort(key=(worker := attrgetter("node", "role", "instance")))
-        return [merge_heartbeats(list(beats)) for _, beats in groupby(found, worker)]
+                beats.append(decode(body, Heartbeat))
+        worker_of = attrgetter("node", "role", "instance")
+        beats.sort(key=worker_of)
+        return [merge_heartbeats(list(processes)) for _, processes in groupby(beats, worker_of)]
 
     async def write_heartbeat(self, heartbeat: Heartbeat, ttl_s: float) -> None:
         """Write the heartbeat and the node record of an edge site. If `ttl_s` is 0, delete them."""
@@ -99,7 +104,8 @@ class HeartbeatWriter:
     def read_clock(self) -> None:
         """Read the store's time and adjust `Store.clock`."""
         asked = Clock.steady()
-        self._transport.adjust_clock(self._transact("read the store's clock", ["TIME"]), asked)
+        time = self._transact("read the store's clock", ["TIME"])
+        self._transport.adjust_clock(time, asked)
 
     def write(self, heartbeat: Heartbeat, ttl_s: float) -> None:
         """Write a process heartbeat that expires after `ttl_s` seconds."""
@@ -151,7 +157,9 @@ def _writer_id(heartbeat: Heartbeat) -> str:
 
 def _key(heartbeat: Heartbeat) -> str:
     key = f"{_PREFIX}{heartbeat.node}:{heartbeat.role}"
-    return f"{key}:{heartbeat.instance}:{heartbeat.process}" if heartbeat.instance else key
+    if heartbeat.instance:
+        return f"{key}:{heartbeat.instance}:{heartbeat.process}"
+    return key
 
 
 def merge_heartbeats(beats: list[Heartbeat]) -> Heartbeat:
@@ -160,9 +168,11 @@ def merge_heartbeats(beats: list[Heartbeat]) -> Heartbeat:
     for name in ("cpu_used", "memory_used_mb", "running", "waiting", "limited", "unrecorded"):
         setattr(whole, name, round(sum(getattr(beat, name) for beat in beats), 3))
     for name in ("unknown", "quarantined", "isolated", "services", "failing_jobs", "process_problems"):
-        setattr(whole, name, tuple({each: None for beat in beats for each in getattr(beat, name)}))
+        items = [item for beat in beats for item in getattr(beat, name)]
+        setattr(whole, name, tuple(dict.fromkeys(items)))
     whole.stuck = dict(sum((Counter(beat.stuck) for beat in beats), Counter[str]()))
     whole.too_large = {name: need for beat in beats for name, need in beat.too_large.items()}
-    whole.lag_s, whole.process = max(beat.lag_s for beat in beats), sum(beat.process > 0 for beat in beats)
+    whole.lag_s = max(beat.lag_s for beat in beats)
+    whole.process = sum(beat.process > 0 for beat in beats)
     whole.uplink = next((beat.uplink for beat in beats if beat.uplink), None)
     return whole

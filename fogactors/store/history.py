@@ -62,18 +62,19 @@ class HistoryStore(Operations):
 
     async def read(self, after: int) -> Page:
         """Return the page of chunks that follows a position. Pass 0 to read from the start of the log."""
-        first, found = await _READ.run(self.transport, "read the history", position=after, durable=False)
-        return Page(int(first) if first else None, [(int(position), chunk) for position, chunk in found])
+        first, rows = await _READ.run(self.transport, "read the history", position=after, durable=False)
+        chunks = [(int(position), chunk) for position, chunk in rows]
+        return Page(int(first) if first else None, chunks)
 
     async def search(self, text: str) -> list[bytes]:
         """Return the chunks that contain a text. The store searches in steps, so that it stays responsive."""
         position = 0
-        chunks = list[bytes]()
+        chunks: list[bytes] = []
         while True:
-            last, found = await _SEARCH.run(
+            last, matches = await _SEARCH.run(
                 self.transport, "search the history", position=position, text=text, durable=False
             )
             if int(last) == position:
                 return chunks
             position = int(last)
-            chunks = chunks + found
+            chunks += matches

@@ -47,11 +47,13 @@ class IdempotencyOperations(Operations):
         Raises:
             StoreFull: The key is new, and idempotency keys have reached their share of the memory.
         """
-        return (await self.claim_many([(key, task_id, ttl_s)]))[0]
+        claims = await self.claim_many([(key, task_id, ttl_s)])
+        return claims[0]
 
     async def claim_many(self, requests: Sequence[KeyRequest]) -> list[Claim]:
         """Claim several keys in order, in one request. If `StoreFull` is raised, none of them was claimed."""
-        return list(map(Claim.parse, await self._run_for_keys("claim an idempotency key", _CLAIM, requests)))
+        replies = await self._run_for_keys("claim an idempotency key", _CLAIM, requests)
+        return [Claim.parse(reply) for reply in replies]
 
     async def confirm(self, key: str, task_id: str, *, ttl_s: float) -> None:
         """Mark the claim's task as published. Do nothing if another task now holds the key."""

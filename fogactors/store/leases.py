@@ -46,7 +46,9 @@ class LeaseOperations(Operations):
         token = await _ACQUIRE.run(
             self.transport, "acquire a lease", lease=name, fence=fence_key(name), owner=owner, ttl_ms=ttl_ms(ttl_s)
         )
-        return Lease(name, owner, int(token), ttl_s) if token else None
+        if not token:
+            return None
+        return Lease(name, owner, int(token), ttl_s)
 
     async def renew(self, lease: Lease) -> None:
         """Extend a lease by its `ttl_s`. Raises `LeaseLost` if it is no longer held."""

@@ -71,19 +71,26 @@ class DataLoss(Struct, frozen=True):
 
     @property
     def summary(self) -> str:
-        what = "was erased" if self.since is None else f"was rolled back to {self.since:%Y-%m-%d %H:%M:%S} UTC"
-        return f"the store lost data: it {what} (detected at {self.detected:%Y-%m-%d %H:%M:%S} UTC)"
+        cause = "was erased"
+        if self.since is not None:
+            cause = f"was rolled back to {self.since:%Y-%m-%d %H:%M:%S} UTC"
+        return f"the store lost data: it {cause} (detected at {self.detected:%Y-%m-%d %H:%M:%S} UTC)"
 
 
 def marked_flow_id(unique: str, mark: int | None) -> str:
     """Return the ID of a new flow."""
-    return f"{unique}{FLOW}" if mark is None else f"{unique}_{mark:013x}{FLOW}"
+    if mark is None:
+        return f"{unique}{FLOW}"
+    return f"{unique}_{mark:013x}{FLOW}"
 
 
 def mark_of(task_id: str) -> int | None:
     """Return the mark in a flow's ID. Return `None` for a task, or for a flow whose ID has no mark."""
-    found = _MARKED.fullmatch(task_id) if task_id.endswith(FLOW) else None
-    return None if found is None else int(found[1], 16)
+    if not task_id.endswith(FLOW):
+        return None
+    if match := _MARKED.fullmatch(task_id):
+        return int(match[1], 16)
+    return None
 
 
 def time_of(mark: int) -> datetime:
@@ -93,6 +100,8 @@ def time_of(mark: int) -> datetime:
 _CHECK: Final = LuaScript("loss/check", wall_clock=True)
 _MARK: Final = LuaScript("loss/mark", wall_clock=True)
 _FIND_FLOW: Final = LuaScript("loss/find_flow", wall_clock=True)
+_FLOW_LOST: Final = 1
+"""The reply of `_FIND_FLOW` for a lost flow that had not been cancelled."""
 
 
 class LossDetector(Operations):
@@ -108,7 +117,7 @@ class LossDetector(Operations):
         super().__init__(transport)
         self.latest: DataLoss | None = None
         self._client = random_hex(8)
-        self._last = 0
+        self._last_mark = 0
         self._has_warned = False
 
     async def check(self) -> DataLoss | None:
@@ -119,13 +128,15 @@ class LossDetector(Operations):
     async def recorded(self) -> list[DataLoss]:
         """Return every recorded loss, in the order of detection."""
         events = await self.transport.command("read the data losses", "ZRANGE", EVENTS, 0, -1, durable=False)
-        return [loss for event in events if (loss := _decode_loss(event))]
+        return [loss for loss in map(_decode_loss, events) if loss is not None]
 
     async def mark(self) -> int | None:
         """Write a mark and return it. From now on, this client detects the loss of any earlier write."""
-        if mark := await self._run("write a mark", _MARK, durable=True):
-            self._last = max(self._last, mark)
-        return mark or None
+        mark = await self._run("write a mark", _MARK, durable=True)
+        if not mark:
+            return None
+        self._last_mark = max(self._last_mark, mark)
+        return mark
 
     async def erased(self, flow_id: str, *, has_step: bool = False) -> Literal["lost", "cancelled"] | None:
         """Return the outcome of a flow that the store has lost, or `None` if it exists or has merely expired.
@@ -133,12 +144,15 @@ class LossDetector(Operations):
         Pass `has_step=True` if the ID comes from a step's message. A loss that the ID reveals is then recorded, so that
         other clients see it.
         """
-        if (mark := mark_of(flow_id)) is None:
+        mark = mark_of(flow_id)
+        if mark is None:
             return None
-        found = await self._run(
+        outcome = await self._run(
             "look for a lost flow", _FIND_FLOW, flow_id=flow_id, flow_mark=mark, has_step=has_step, durable=False
         )
-        return None if not found else "lost" if found == 1 else "cancelled"
+        if not outcome:
+            return None
+        return "lost" if outcome == _FLOW_LOST else "cancelled"
 
     async def keep_survivor(self, flow_id: str) -> None:
         """Record that a flow has survived a loss, so that it is not reported as lost after it expires."""
@@ -153,7 +167,7 @@ class LossDetector(Operations):
     async def _run(self, operation: str, script: LuaScript, **arguments: Any) -> int:
         try:
             value, event = await script.run(
-                self.transport, operation, client=self._client, last=self._last, **arguments
+                self.transport, operation, client=self._client, last=self._last_mark, **arguments
             )
         except StoreRejected as error:
             if not _DENIED.search(str(error)):
@@ -169,7 +183,9 @@ class LossDetector(Operations):
 
 
 def _decode_loss(event: bytes) -> DataLoss | None:
-    if not (found := re.fullmatch(rb"(\d{1,16}) (\d{1,16}) (\d{1,16})", event)):
+    match = re.fullmatch(rb"(\d{1,16}) (\d{1,16}) (\d{1,16})", event)
+    if match is None:
         return None
-    since, until, detected = map(int, found.groups())
-    return DataLoss(time_of(detected), time_of(since) if since else None, time_of(until))
+    since, until, detected = map(int, match.groups())
+    rolled_back_to = time_of(since) if since else None
+    return DataLoss(detected=time_of(detected), since=rolled_back_to, until=time_of(until))

@@ -16,6 +16,7 @@ from fogactors.wire.url import join_address
 
 TIMEOUT_S: Final = 0.5
 """The timeout in seconds for each operation on a diagnostic connection."""
+REPLY_BYTES: Final = 1024
 
 
 def tls_mismatch(host: str, port: int, *, uses_tls: bool, is_sentinel: bool) -> str:
@@ -56,7 +57,8 @@ def _hello(host: str, port: int, *, uses_tls: bool) -> bytes | None:
             connection.connect(address)
             reply = b""  # The handshake is sufficient, because the server may require a client certificate.
         connection.sendall(b"*1\r\n$5\r\nHELLO\r\n")
-        if (received := connection.recv(1024)).startswith((b"*", b"-")):
+        received = connection.recv(REPLY_BYTES)
+        if received.startswith((b"*", b"-")):  # Redis replies with an array or an error.
             reply = received
     return reply
 

@@ -66,7 +66,7 @@ class NodeStore(Operations):
         if not sites:
             return {}
         keys = map(_report_key, sites)
-        reports = dict[str, SiteReport]()
+        reports: dict[str, SiteReport] = {}
         bodies = await self.transport.command("read the sites' reports", "MGET", *keys, durable=False)
         for site, body in zip(sites, bodies, strict=True):
             with suppress(WireError):
@@ -94,7 +94,11 @@ def state_of(beat: Heartbeat) -> NodeState:
 def merged(records: Iterable[NodeState], heartbeats: Iterable[Heartbeat], now: datetime) -> list[NodeState]:
     """Combine records and unexpired heartbeats into one state per node, with lost nodes first and then by name."""
     # A missing heartbeat does not prove a loss, because the embedded store discards all heartbeats when it restarts.
-    recorded = {each.name: replace(each, is_lost=(now - each.at).total_seconds() > each.ttl_s) for each in records}
+    recorded: dict[str, NodeState] = {}
+    for record in records:
+        age_s = (now - record.at).total_seconds()
+        recorded[record.name] = replace(record, is_lost=age_s > record.ttl_s)
+
     running: dict[str, NodeState] = {}
     for beat in sorted(heartbeats, key=lambda beat: beat.at):
         state = state_of(beat)

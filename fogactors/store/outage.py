@@ -66,13 +66,16 @@ class ComponentOutage(Struct):
 
     def update(self, error: str) -> None:
         """Record the error of a request, or an empty string if the request succeeded."""
-        if self.is_active != bool(error):
-            now = monotonic()
-            source = (self.component, self.worker)
-            downtime_s = round(now - self._since, 1)
-            self.is_active = bool(error)
-            self._since = now
-            self.emit(StoreOutageStarted(error, *source) if error else StoreOutageEnded(downtime_s, *source))
+        if self.is_active == bool(error):
+            return
+        now = monotonic()
+        downtime_s = round(now - self._since, 1)
+        self.is_active = bool(error)
+        self._since = now
+        if error:
+            self.emit(StoreOutageStarted(error, self.component, self.worker))
+        else:
+            self.emit(StoreOutageEnded(downtime_s, self.component, self.worker))
 
 
 class StoreRequestFailed(Struct, frozen=True):
@@ -103,6 +106,7 @@ class OutageMonitor:
         """The error that started the current outage, if any."""
         self._changed_at = -math.inf
         self._reports_error = False
+        """Whether the next error reply is the first since the state changed."""
 
     @staticmethod
     def explains_failure() -> bool:
@@ -123,23 +127,29 @@ class OutageMonitor:
                 self._record(started, error)
             raise
         except asyncio.CancelledError:
-            if (waited_s := monotonic() - started) >= SILENCE_S:
+            waited_s = monotonic() - started
+            if waited_s >= SILENCE_S:
                 self._record(started, StoreUnreachable(f"{operation}: the store did not reply within {waited_s:.1f} s"))
             raise
         if can_end:
             self._record(started, None)
 
     def _record(self, started: float, error: StoreError | None) -> None:
-        if (report := OutageMonitor.report) is None:
+        report = OutageMonitor.report
+        if report is None:
             return
         with self._lock:
             now = monotonic()
             is_down = isinstance(error, StoreUnreachable)
+            was_down = self.error is not None
             # Ignore requests that started before the last state change, because their outcomes are out of date.
-            if is_down != (self.error is not None) and started >= self._changed_at:
-                downtime_s = round(now - self._changed_at, 1)
-                report(StoreOutageStarted(str(error)) if is_down else StoreOutageEnded(downtime_s))
-                self.error = error if is_down else None
+            if is_down != was_down and started >= self._changed_at:
+                if is_down:
+                    report(StoreOutageStarted(str(error)))
+                    self.error = error
+                else:
+                    report(StoreOutageEnded(round(now - self._changed_at, 1)))
+                    self.error = None
                 self._changed_at = now
                 self._reports_error = True
             if is_down:

@@ -40,7 +40,7 @@ class QuarantineStore(Operations):
         others: list[int] = await _WITHDRAW_AND_READ.run(
             self.transport, "compare workers", tasks=keys, worker=worker, durable=False
         )
-        return [names[at - 1] for at in others]
+        return [names[position - 1] for position in others]
 
 
 def _key(queue: str, name: str) -> str:

@@ -105,7 +105,7 @@ class RedisTransport(Transport):
         if self._url.options:
             _check_options(self._url)
         self._monitor = monitor_of(url)
-        self._passed = passed_checks(url)
+        self._passed_checks = passed_checks(url)
         self._name = name
         self._timings = timings
         self._discovery = Discovery(self._url, timings) if self._url.primary_name else None
@@ -120,7 +120,9 @@ class RedisTransport(Transport):
     def min_replicas(self) -> int:
         if self._url.min_replicas is not None:
             return self._url.min_replicas
-        return 1 if self._discovery and self._discovery.may_fail_over else 0
+        if self._discovery and self._discovery.may_fail_over:
+            return 1
+        return 0
 
     @property
     def publishes_after_commit(self) -> bool:
@@ -139,7 +141,8 @@ class RedisTransport(Transport):
             try:
                 return await self._execute(operation, command, durable)
             except NoScriptError:
-                await self._execute(operation, ("SCRIPT", "LOAD", script.source), durable)  # On the same connection.
+                # The pool reuses the latest connection, so the script is loaded on the server that lacks it.
+                await self._execute(operation, ("SCRIPT", "LOAD", script.source), durable)
                 return await self._execute(operation, command, durable)
 
         return await self._request(operation, "EVALSHA", send)
@@ -153,7 +156,9 @@ class RedisTransport(Transport):
     async def listen(self, *channels: str) -> AsyncGenerator[Notifications]:
         await self._request("listen", "SUBSCRIBE", checkpoint)  # This selects the client for the current primary.
         pubsub = self._client.pubsub()
-        check_primary = self._discovery and partial(self._check_primary, self._discovery, self._client)
+        check_primary = None
+        if self._discovery is not None:
+            check_primary = partial(self._check_primary, self._discovery, self._client)
         notifications = _Notifications(pubsub, check_primary, self._timings)
         self._subscriptions.add(notifications)
         try:
@@ -169,25 +174,28 @@ class RedisTransport(Transport):
         discovery = Discovery(self._url, self._timings) if self._discovery else None
         clients: dict[str, Any] = {}
 
-        def client() -> Any:
-            address = discovery.primary_blocking(CALL_TIMEOUT_S) if discovery else self._url.addresses[0]
+        def current_client() -> Any:
+            address = self._url.addresses[0]
+            if discovery:
+                address = discovery.primary_blocking(CALL_TIMEOUT_S)
             if address not in clients:
                 options = _options(Retry, self._timings) | {"redis_connect_func": blocking_login(f"{self._name}-beat")}
                 clients[address] = redis.Redis.from_url(self._url.of_server(address), **options)  # pyright: ignore[reportUnknownMemberType]
             return clients[address]
 
         def close() -> None:
-            for each in list(clients.values()):
-                each.close()
+            for client in list(clients.values()):
+                client.close()
             if discovery:
                 discovery.close()
 
         def transact(operation: str, commands: Sequence[Sequence[Argument]]) -> list[Any]:
+            can_end = any(command[0] not in SERVED_WHILE_LOADING for command in commands)
             with (
-                self._monitor.watch(operation, can_end=any(each[0] not in SERVED_WHILE_LOADING for each in commands)),
+                self._monitor.watch(operation, can_end=can_end),
                 _translated(operation),
                 discovery.watch() if discovery else nullcontext(),
-                client().pipeline(transaction=len(commands) > 1) as pipeline,
+                current_client().pipeline(transaction=len(commands) > 1) as pipeline,
             ):
                 for command in commands:
                     pipeline.execute_command(*command)
@@ -205,7 +213,7 @@ class RedisTransport(Transport):
                 await client.aclose()
 
     async def check(self, operation: str, *, runs_scripts: bool) -> Any:
-        if runs_scripts in self._passed:
+        if runs_scripts in self._passed_checks:
             return await self.command(operation, "TIME", durable=False)
         is_discovered = self._discovery is not None
         required = self._url.min_replicas
@@ -223,7 +231,7 @@ class RedisTransport(Transport):
             return replies[0]
 
         time = await self._request(operation, "TIME", probe)
-        self._passed.update({runs_scripts, False})
+        self._passed_checks.update({runs_scripts, False})
         return time
 
     async def _check_port(self, error: Exception) -> None:
@@ -237,14 +245,17 @@ class RedisTransport(Transport):
 
         def explain() -> str:
             if isinstance(error, AuthenticationError | ResponseError):  # Sentinels have separate users and no SELECT.
-                return IS_SENTINEL if is_open_sentinel(host, port, uses_tls=uses_tls) else ""
+                is_sentinel = is_open_sentinel(host, port, uses_tls=uses_tls)
+                return IS_SENTINEL if is_sentinel else ""
             return tls_mismatch(host, port, uses_tls=uses_tls, is_sentinel=self._discovery is not None)
 
-        if reason := await anyio.to_thread.run_sync(explain, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1)):
+        reason = await anyio.to_thread.run_sync(explain, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
+        if reason:
             raise StoreUnsupported(reason) from None
 
     async def describe(self) -> dict[str, Any]:
-        return fields_of(*await self._request("describe Redis", "INFO", partial(self._probe, DESCRIBE)))
+        replies = await self._request("describe Redis", "INFO", partial(self._probe, DESCRIBE))
+        return fields_of(*replies)
 
     async def _probe(self, commands: Sequence[Sequence[Argument]]) -> list[Any]:
         """Send commands in one round trip. The reply to a failed command is its exception."""
@@ -254,7 +265,9 @@ class RedisTransport(Transport):
             return await pipeline.execute(raise_on_error=False)
 
     async def replication(self) -> Replication | None:
-        return await self._discovery.survey() if self._discovery else None
+        if self._discovery is None:
+            return None
+        return await self._discovery.survey()
 
     async def _request(self, operation: str, command: Argument, send: Callable[[], Awaitable[T]]) -> T:
         """Wait for a free connection and call `send`, applying the request timeout and translating errors."""
@@ -264,9 +277,11 @@ class RedisTransport(Transport):
         timeout_s = self.round_trip.extend(CALL_TIMEOUT_S)
         is_bounded = anyio.current_effective_deadline() < queued_at + timeout_s  # The caller's timeout is shorter.
         timeout = nullcontext() if is_bounded else _request_timeout(operation, timeout_s)
+
         with self._monitor.watch(operation, can_end=can_end), timeout, _translated(operation):
             async with self._slots:
-                if (sent_at := loop_time()) - queued_at > QUEUE_TIMEOUT_S:
+                sent_at = loop_time()
+                if sent_at - queued_at > QUEUE_TIMEOUT_S:
                     text = f"Redis did not reply to earlier requests within {QUEUE_TIMEOUT_S:g} s"
                     raise StoreUnreachable(f"{operation}: {text}")
                 if self._discovery is None:
@@ -275,6 +290,7 @@ class RedisTransport(Transport):
                     await self._follow_primary(self._discovery)
                     with self._discovery.watch():
                         reply = await send()
+
         if command != "SUBSCRIBE":  # `listen` also uses this method without sending anything.
             self.round_trip.record(sent_at, loop_time())
         return reply
@@ -315,11 +331,12 @@ class RedisTransport(Transport):
         pipeline.wait(required, round(REPLICA_TIMEOUT_S * 1000))
         # If redis-py raised the error, it would add the command's arguments to the message.
         reply, published, confirmed = await pipeline.execute(raise_on_error=False)
+
         if "WAIT cannot be used with replica" in str(confirmed):  # See `RETRY_AFTER`, which pipelines do not apply.
             await client.connection_pool.disconnect(inuse_connections=False)
-        for each in (reply, published, confirmed):
-            if isinstance(each, ResponseError):
-                raise each
+        for response in (reply, published, confirmed):
+            if isinstance(response, ResponseError):
+                raise response
         if confirmed < required:
             raise StoreUnavailable(
                 f"{operation}: {confirmed} of {required} required replicas confirmed the request within "
@@ -430,8 +447,9 @@ def _translated(operation: str) -> Generator[None]:
     except (AuthenticationError, NoPermissionError) as error:
         raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
     except OutOfMemoryError as error:
-        text = "the store is full (it has reached maxmemory)" if "'maxmemory'" in str(error) else error
-        raise StoreFull(f"{operation}: {text}") from error
+        if "'maxmemory'" in str(error):
+            raise StoreFull(f"{operation}: the store is full (it has reached maxmemory)") from error
+        raise StoreFull(f"{operation}: {error}") from error
     except (RedisError, OSError) as error:
         if reason := unsupported_reason(error):
             raise StoreUnsupported(reason) from None
@@ -439,10 +457,10 @@ def _translated(operation: str) -> Generator[None]:
             raise StoreRejected(f"{operation}: the Redis server's certificate is not trusted: {error}") from error
         if is_denied(error):
             raise StoreRejected(f"{operation}: Redis refused access: {error}") from error
-        kind = (
-            StoreUnreachable if isinstance(error, ConnectionError | redis.TimeoutError | OSError) else StoreUnavailable
-        )
-        raise kind(f"{operation}: {type(error).__name__}: {error}") from error
+        text = f"{operation}: {type(error).__name__}: {error}"
+        if isinstance(error, ConnectionError | redis.TimeoutError | OSError):
+            raise StoreUnreachable(text) from error
+        raise StoreUnavailable(text) from error
     except RuntimeError as error:
         if "the handler is closed" not in str(error):  # redis-py does not translate this error from uvloop.
             raise

@@ -102,6 +102,7 @@ class ResultOperations(Operations):
         """
         task_id = result.task_id
         is_outcome = not (is_provisional or task_id.endswith(DJANGO_STATE))
+        finished = [(task_id, result.generation)] if is_outcome else []
         reply = await _RECORD.run(
             self.transport,
             "record a result",
@@ -109,7 +110,7 @@ class ResultOperations(Operations):
             can_wait=can_wait,
             is_provisional=is_provisional,
             mark=result.submission or "",
-            chunks=chunks_of([(task_id, result.generation)] if is_outcome else []),
+            chunks=chunks_of(finished),
             **_storing(result, result.result_ttl or ttl_s),
         )
         if reply == MUST_WAIT:
@@ -144,28 +145,32 @@ class ResultOperations(Operations):
         Raises:
             Backpressure: The store is low on memory. Nothing was stored.
         """
-        bodies = b"\0".join([*map(encode, results), b""])
+        bodies = b"\0".join([*map(encode, results), b""])  # Each body ends with a NUL byte, which JSON escapes.
         if bodies.count(0) != len(results):  # A task has returned a `Raw` value that is not valid JSON.
             return list(range(len(results)))
-        is_small = len(bodies) <= SMALL_BYTES
-        if channel and is_small and len(results) == 1 and self.transport.publishes_after_commit:
-            ready = ResultsReady([notification_of(results[0].task_id)[1]], results[0])
-            notifications = [DONE + channel, json.encode(ready)]
+
+        can_push = len(results) == 1 and len(bodies) <= SMALL_BYTES and self.transport.publishes_after_commit
+        if channel and can_push:
+            _, token = notification_of(results[0].task_id)
+            notifications = [DONE + channel, json.encode(ResultsReady([token], results[0]))]
         else:
             notifications = _notifications(results)
-        claimed = results if any(each.submission for each in results) else ()
+        claimed = results if any(result.submission for result in results) else ()
+        if results and results[0].result_ttl:
+            ttl_s = results[0].result_ttl
+
         try:
             reply = await _RECORD_NEW.run(
                 self.transport,
                 "record results",
-                result_keys=[RESULT_PREFIX + each.task_id for each in results],
-                attempt_keys=[key for each in registered for key in _attempt_keys(each)],
-                claim_keys=[attempt_key(each.generation, each.task_id) for each in claimed],
-                marks=[each.submission or "" for each in claimed],
-                ttl_ms=ttl_ms((results[0].result_ttl if results else None) or ttl_s),
+                result_keys=[result_key(result.task_id) for result in results],
+                attempt_keys=[key for result in registered for key in _attempt_keys(result)],
+                claim_keys=[attempt_key(result.generation, result.task_id) for result in claimed],
+                marks=[result.submission or "" for result in claimed],
+                ttl_ms=ttl_ms(ttl_s),
                 bodies=bodies,
                 notifications=notifications,
-                chunks=chunks_of([(each.task_id, each.generation) for each in results]),
+                chunks=chunks_of([(result.task_id, result.generation) for result in results]),
             )
         except MessageTooLarge:
             return list(range(len(results)))
@@ -189,24 +194,24 @@ class ResultOperations(Operations):
 
     async def finished(self, task_ids: Sequence[str]) -> list[str]:
         """Return the IDs in `task_ids` that have a stored result."""
-        found: list[str] = []
+        finished: list[str] = []
         for start in range(0, len(task_ids), FINISHED_BATCH):
             batch = task_ids[start : start + FINISHED_BATCH]
             bodies = await self.transport.command("look for results", "MGET", *map(result_key, batch))
-            found += (id_ for id_, body in zip(batch, bodies, strict=True) if body is not None)
-        return found
+            finished += (id_ for id_, body in zip(batch, bodies, strict=True) if body is not None)
+        return finished
 
     async def expired(self, task_ids: Sequence[str], generation: int = 0) -> list[str]:
         """Return the IDs of the tasks that are known to have finished in `generation`, but no longer have a result."""
-        found: list[str] = []
+        expired: list[str] = []
         for start in range(0, len(task_ids), FINISHED_BATCH):
             batch = task_ids[start : start + FINISHED_BATCH]
-            chunks = [argument for each in batch for argument in chunks_of([(each, generation)])]
-            found_at = await _EXPIRED.run(
+            chunks = [argument for task_id in batch for argument in chunks_of([(task_id, generation)])]
+            positions = await _EXPIRED.run(
                 self.transport, "look for expired results", result_keys=map(result_key, batch), chunks=chunks
             )
-            found += (batch[int(at) - 1] for at in found_at)
-        return found
+            expired += (batch[int(position) - 1] for position in positions)
+        return expired
 
     async def reuse_id(self, task_id: str) -> None:
         """Forget an earlier task with this ID if its result has expired, so that a new one counts as unfinished."""
@@ -233,7 +238,7 @@ class ResultOperations(Operations):
 
     async def cancelled(self) -> dict[str, int]:
         """Map the ID of each cancelled task to its most recently cancelled generation."""
-        found: dict[str, int] = {}
+        generations: dict[str, int] = {}
         cursor = "0"
         while True:
             cursor, members = await _CANCELLED.run(
@@ -242,9 +247,9 @@ class ResultOperations(Operations):
             for member in members:
                 generation, _, task_id = member.decode(errors="replace").partition(":")
                 if generation.isdecimal() and task_id:
-                    found[task_id] = max(int(generation), found.get(task_id, 0))
+                    generations[task_id] = max(int(generation), generations.get(task_id, 0))
             if int(cursor) == 0:
-                return found
+                return generations
 
     async def has_cancelled(self, tasks: Sequence[tuple[str, int]]) -> bool:
         """Return whether any of these pairs of a task ID and a generation has been cancelled."""
@@ -256,7 +261,11 @@ class ResultOperations(Operations):
     async def restore_cancelled(self, cancelled: Mapping[str, int]) -> None:
         """Add the cancellations that the store has lost. The argument has the format that `cancelled` returns."""
         # A cancellation applies to all generations of a flow, and the generation of an erased flow is not known.
-        members = [f"{0 if id_.endswith(FLOW) else generation}:{id_}" for id_, generation in cancelled.items()]
+        members: list[str] = []
+        for task_id, generation in cancelled.items():
+            stored_generation = 0 if task_id.endswith(FLOW) else generation
+            members.append(f"{stored_generation}:{task_id}")
+
         for start in range(0, len(members), FINISHED_BATCH):
             await _RESTORE_CANCELLED.run(
                 self.transport,
@@ -275,10 +284,14 @@ def done_channel(task_id: str) -> str:
 def _notifications(results: Sequence[TaskResult]) -> list[str | bytes]:
     """Return each channel on which the results are announced, followed by its payload."""
     finished: defaultdict[str, list[str]] = defaultdict(list)
-    for each in results:
-        channel, token = notification_of(each.task_id)
+    for result in results:
+        channel, token = notification_of(result.task_id)
         finished[channel].append(token)
-    return [it for channel, tokens in finished.items() for it in (DONE + channel, json.encode(ResultsReady(tokens)))]
+
+    arguments: list[str | bytes] = []
+    for channel, tokens in finished.items():
+        arguments += [DONE + channel, json.encode(ResultsReady(tokens))]
+    return arguments
 
 
 def _storing(result: TaskResult, ttl_s: float) -> dict[str, Any]:
@@ -322,4 +335,6 @@ def duplicate_result(task: TaskMessage, holder: str, now: datetime) -> TaskResul
 
 def holder_of(result: TaskResult | None) -> str | None:
     """Return the ID of the task that holds the idempotency key, if the result belongs to a duplicate."""
-    return result.see if result is not None and result.code == "duplicate" else None
+    if result is None or result.code != "duplicate":
+        return None
+    return result.see

@@ -66,6 +66,11 @@ class _Parameter(NamedTuple):
     kind: str
     is_key: bool
 
+    @property
+    def table(self) -> str:
+        """The Lua table that has the parameter's slot. The slot of a list holds the index range of its items."""
+        return "KEYS" if self.is_key and self.kind != "list" else "ARGV"
+
 
 class _Assembly(Struct):
     source: str = ""
@@ -116,27 +121,22 @@ class LuaScript:
         assembly = self._assembly or self._assembled()
         parameters = assembly.parameters
         if values.keys() != assembly.names:
-            raise TypeError(f"script {self.name} takes {[each.name for each in parameters]}, not {list(values)}")
+            names = [parameter.name for parameter in parameters]
+            raise TypeError(f"script {self.name} takes {names}, not {list(values)}")
+
         keys: list[str] = []
         args: list[Argument] = []
         lists: list[tuple[int, list[Any], Any]] = []
         for name, kind, is_key in parameters:
             if kind == "list":
-                lists.append((len(args), keys if is_key else args, values[name]))
+                table = keys if is_key else args
+                lists.append((len(args), table, values[name]))
                 args.append("")
             elif is_key:
                 keys.append(values[name])
             else:
-                value = values[name]
-                args.append(
-                    json.encode(value)
-                    if kind == "json"
-                    else int(value)
-                    if kind == "boolean"
-                    else ""
-                    if value is None
-                    else value
-                )
+                args.append(_to_argument(kind, values[name]))
+
         for slot, table, items in lists:  # List items come last, and each list's slot holds their index range.
             first = len(table) + 1
             table += items
@@ -146,11 +146,22 @@ class LuaScript:
     def _assembled(self) -> _Assembly:
         if self._assembly is None:
             assembly = _Assembly()
-            assembly.source = "\n".join(filter(str.strip, _expand(self.read(), assembly.parameters, set())))
+            lines = _expand(self.read(), assembly.parameters, set())
+            assembly.source = "\n".join(line for line in lines if line.strip())
             assembly.sha = hashlib.sha1(assembly.source.encode(), usedforsecurity=False).hexdigest()
-            assembly.names = frozenset(each.name for each in assembly.parameters)
-            _by_sha[assembly.sha], self._assembly = self, assembly
+            assembly.names = frozenset(parameter.name for parameter in assembly.parameters)
+            _by_sha[assembly.sha] = self
+            self._assembly = assembly
         return self._assembly
+
+
+def _to_argument(kind: str, value: Any) -> Argument:
+    """Encode the value of an argument that is not a list."""
+    if kind == "json":
+        return json.encode(value)
+    if kind == "boolean":
+        return int(value)
+    return "" if value is None else value
 
 
 def all_scripts() -> list[LuaScript]:
@@ -160,7 +171,12 @@ def all_scripts() -> list[LuaScript]:
 
 def find_script(sha: str) -> LuaScript | None:
     """Return the script that has this SHA-1 digest, if this process has defined it."""
-    return _by_sha.get(sha) or next((each for each in _defined if each.sha == sha), None)
+    if sha in _by_sha:
+        return _by_sha[sha]
+    for script in _defined:  # Reading `sha` assembles the script.
+        if script.sha == sha:
+            return script
+    return None
 
 
 @cache
@@ -179,11 +195,11 @@ def _find(package: Traversable) -> Iterator[tuple[str, str]]:
 
 
 def _read(path: Traversable, name: str) -> Iterator[tuple[str, str]]:
-    for each in path.iterdir():
-        if each.is_dir():
-            yield from _read(each, f"{name}/{each.name}")
-        elif each.name.endswith(".lua"):
-            yield f"{name}/{each.name.removesuffix('.lua')}", each.read_text("utf-8")
+    for child in path.iterdir():
+        if child.is_dir():
+            yield from _read(child, f"{name}/{child.name}")
+        elif child.name.endswith(".lua"):
+            yield f"{name}/{child.name.removesuffix('.lua')}", child.read_text("utf-8")
 
 
 @cache
@@ -194,20 +210,30 @@ def _with_constants(text: str) -> list[str]:
         if directive == "import":
             module, _, names = rest.partition(": ")
             literals |= {name: _literal(getattr(import_module(module), name)) for name in names.split(", ")}
-    return _TOKEN.sub(lambda token: "" if token["comment"] else literals.get(token[0], token[0]), text).splitlines()
+
+    def substitute(token: re.Match[str]) -> str:
+        if token["comment"]:
+            return ""
+        return literals.get(token[0], token[0])
+
+    return _TOKEN.sub(substitute, text).splitlines()
 
 
 def _expand(text: str, parameters: list[_Parameter], included: set[str]) -> Iterator[str]:
     """Yield the lines of a file with its directives expanded, and append its keys and arguments to `parameters`."""
     for line in _with_constants(text):
-        if not (found := _DIRECTIVE.match(line)):
+        match = _DIRECTIVE.match(line)
+        if match is None:
             yield line
             continue
-        indent, directive, rest = found.groups()
+        indent, directive, rest = match.groups()
         if directive == "include":
-            yield from _include(rest, parameters, set(included) if indent else included)
+            # A file that is included in a block is not visible outside that block.
+            visible = set(included) if indent else included
+            yield from _include(rest, parameters, visible)
         elif directive in ("keys", "args"):
-            for name, _, kind in (each.partition(":") for each in rest.split(", ")):
+            for declaration in rest.split(", "):
+                name, _, kind = declaration.partition(":")
                 if kind == "list":
                     yield from _include("_slice", parameters, included)
                 yield _declare(_Parameter(name, kind, directive == "keys"), parameters)
@@ -223,19 +249,17 @@ def _include(name: str, parameters: list[_Parameter], included: set[str]) -> Ite
 
 def _declare(parameter: _Parameter, parameters: list[_Parameter]) -> str:
     """Append a parameter, and return the Lua code that reads its value."""
-
-    def table_of(each: _Parameter) -> str:
-        return "KEYS" if each.is_key and each.kind != "list" else "ARGV"
-
     parameters.append(parameter)
-    slot = f"{table_of(parameter)}[{sum(table_of(each) == table_of(parameter) for each in parameters)}]"
-    value = _READERS[parameter.kind].format(slot=slot, table="KEYS" if parameter.is_key else "ARGV")
+    index = sum(declared.table == parameter.table for declared in parameters)
+    items_table = "KEYS" if parameter.is_key else "ARGV"
+    value = _READERS[parameter.kind].format(slot=f"{parameter.table}[{index}]", table=items_table)
     return f"local {parameter.name} = {value}"
 
 
 def _literal(value: object) -> str:
     if isinstance(value, tuple):
-        return f"{{{', '.join(map(_literal, cast('tuple[object, ...]', value)))}}}"
+        items = cast("tuple[object, ...]", value)
+        return "{" + ", ".join(map(_literal, items)) + "}"
     if isinstance(value, str) and value.isascii() and value.isprintable():
         return repr(value)
     if type(value) in (int, float):

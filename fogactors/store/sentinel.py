@@ -83,7 +83,8 @@ class Discovery:
         self._primary = ""
         self._has_seen_replica = False
         self._is_in_doubt = False
-        self._asked_at = self._wait_until = -math.inf
+        self._asked_at = -math.inf
+        self._wait_until = -math.inf
 
     @property
     def may_fail_over(self) -> bool:
@@ -103,18 +104,20 @@ class Discovery:
             StoreRejected: Most Sentinels rejected the login, or do not monitor a primary with this name.
             StoreUnsupported: Most addresses are not Sentinels, or do not match the URL's TLS setting.
         """
-        while not (primary := self._poll()):  # noqa: ASYNC110 (the replies arrive in other threads)
-            await anyio.sleep(_POLL_S)
-        return primary
+        while True:
+            if primary := self._poll():
+                return primary
+            await anyio.sleep(_POLL_S)  # The replies arrive in other threads.
 
     def primary_blocking(self, timeout_s: float) -> str:
         """Return the primary's `host:port` like `primary`, in a thread without an event loop."""
         deadline = time.monotonic() + timeout_s
-        while not (primary := self._poll()):
+        while True:
+            if primary := self._poll():
+                return primary
             if time.monotonic() > deadline:
                 raise StoreUnreachable(f"no Redis Sentinel replied within {timeout_s:g} s")
             time.sleep(_POLL_S)
-        return primary
 
     async def is_still_primary(self, address: str, round_trip_s: float) -> bool:
         """Return whether a server that has just confirmed a write is the primary, with no failover in progress.
@@ -128,7 +131,7 @@ class Discovery:
         timeout_s = MAJORITY_WAIT_S + 2 * round_trip_s
         for sentinel in self._sentinels:
             sentinel.retry_if_failed()
-        while outdated := [each for each in self._sentinels if each.is_outdated(now, timeout_s)]:
+        while outdated := [sentinel for sentinel in self._sentinels if sentinel.is_outdated(now, timeout_s)]:
             for sentinel in outdated:
                 sentinel.refresh()
             await anyio.sleep(_POLL_S)
@@ -171,7 +174,8 @@ class Discovery:
         """Start the queries that are due. Return the primary, or an empty string if the caller should wait."""
         now = time.monotonic()
         age_s = now - self._asked_at
-        if age_s >= (RETRY_S if self._is_in_doubt else self._refresh_s):
+        interval_s = RETRY_S if self._is_in_doubt else self._refresh_s
+        if age_s >= interval_s:
             if self._is_in_doubt or age_s >= 2 * REFRESH_S:
                 self._wait_until = now + MAJORITY_WAIT_S
             self._asked_at = now
@@ -181,7 +185,8 @@ class Discovery:
         if now < self._wait_until and self._awaits_majority():
             return ""
 
-        self._select_primary(reports := self._reports())
+        reports = self._reports()
+        self._select_primary(reports)
         if sum(report.is_down and report.primary == self._primary for report in reports) >= self._majority:
             self._is_in_doubt = True
             raise StoreUnreachable(f"the primary at {self._primary} is down, and Redis Sentinel has not replaced it")
@@ -196,7 +201,8 @@ class Discovery:
         return self._primary
 
     def _reports(self) -> list[PrimaryReport]:
-        return [reply for sentinel in self._sentinels if isinstance(reply := sentinel.reply, PrimaryReport)]
+        replies = [sentinel.reply for sentinel in self._sentinels]
+        return [reply for reply in replies if isinstance(reply, PrimaryReport)]
 
     def _awaits_majority(self) -> bool:
         finished = [sentinel.reply for sentinel in self._sentinels if not sentinel.is_busy]
@@ -204,13 +210,19 @@ class Discovery:
         return replied < self._majority and len(finished) < len(self._sentinels)
 
     def _raise_if_failed(self) -> None:
-        errors = [reply for sentinel in self._sentinels if isinstance(reply := sentinel.reply, StoreError)]
+        replies = [sentinel.reply for sentinel in self._sentinels]
+        errors = [reply for reply in replies if isinstance(reply, StoreError)]
         is_rejected = sum(isinstance(error, StoreRejected) for error in errors) >= self._majority
-        if is_rejected or len(errors) == len(self._sentinels):
-            self._is_in_doubt = True
-            is_unsupported = sum(isinstance(error, StoreUnsupported) for error in errors) >= self._majority
-            kind = StoreUnsupported if is_unsupported else StoreRejected if is_rejected else StoreUnreachable
-            raise kind(f"cannot find the primary {self._name!r}: {'; '.join(map(str, errors))}")
+        if not is_rejected and len(errors) < len(self._sentinels):
+            return
+
+        self._is_in_doubt = True
+        text = f"cannot find the primary {self._name!r}: {'; '.join(map(str, errors))}"
+        if sum(isinstance(error, StoreUnsupported) for error in errors) >= self._majority:
+            raise StoreUnsupported(text)
+        if is_rejected:
+            raise StoreRejected(text)
+        raise StoreUnreachable(text)
 
 
 class _Sentinel:
@@ -233,12 +245,12 @@ class _Sentinel:
         logins = dict.fromkeys((url.sentinel_login, ""))
         self._clients = [_client(url.of_sentinel(address, login), timings) for login in logins]
 
-    def is_outdated(self, at: float, timeout_s: float) -> bool:
-        """Return whether the Sentinel is available but has no report that is valid at the monotonic time `at`."""
+    def is_outdated(self, now: float, timeout_s: float) -> bool:
+        """Return whether the Sentinel is available but has no report that is valid at the monotonic time `now`."""
         reply = self.reply
         if isinstance(reply, StoreError) or (self.is_busy and time.monotonic() - self._asked_at > timeout_s):
             return False
-        return reply is None or reply.valid_until < at
+        return reply is None or reply.valid_until < now
 
     def retry_if_failed(self) -> None:
         """Repeat a failed query after `REFRESH_S`. On a metered link, the next periodic query may be minutes away."""
@@ -249,7 +261,8 @@ class _Sentinel:
         """Start a query that updates `reply`, unless one is already running."""
         if self.is_busy:
             return
-        self.is_busy, self._asked_at = True, time.monotonic()
+        self._asked_at = time.monotonic()
+        self.is_busy = True
         try:
             threading.Thread(target=self._refresh, name="fogactors-redis-sentinel", daemon=True).start()
         except RuntimeError as error:  # The interpreter is exiting, or the process has reached its thread limit.
@@ -283,7 +296,9 @@ class _Sentinel:
             fields, (host, port) = self._ask("MASTER", "GET-MASTER-ADDR-BY-NAME")
             state = _mapping(fields)
             primary = join_address(host, port)
-            flags = state["flags"].split(",") if _address(state) == primary else []
+            flags: list[str] = []
+            if _address(state) == primary:
+                flags = state["flags"].split(",")
             valid_ms = int(state["down-after-milliseconds"]) - int(state["last-ok-ping-reply"])
             self.reply = PrimaryReport(
                 primary=primary,
@@ -325,9 +340,10 @@ class _Sentinel:
         """Return an error if a query failed because the port does not match the URL's scheme. This method blocks."""
         reason = ""
         if isinstance(error, ResponseError) and "unknown command 'sentinel'" in str(error).lower():
+            scheme = "rediss" if self._uses_tls else "redis"
             reason = (
                 f"{self.address} is a Redis server, not a Redis Sentinel; use the Sentinel's port (26379 by default), "
-                f"or a {'rediss' if self._uses_tls else 'redis'}:// URL without the primary's name"
+                f"or a {scheme}:// URL without the primary's name"
             )
         elif not self._has_replied and not isinstance(error, AuthenticationError | ResponseError):
             options = self._clients[0].connection_pool.connection_kwargs

@@ -51,11 +51,13 @@ class SiteStore(Operations):
 
     async def read(self) -> dict[str, Enrollment]:
         """Return the enrollments by name."""
-        return decode_sites(await _READ.run(self.transport, "read the sites", nodes=SITES, durable=False))
+        fields = await _READ.run(self.transport, "read the sites", nodes=SITES, durable=False)
+        return decode_sites(fields)
 
     async def write(self, site: Enrollment, *, if_absent: bool = False) -> None:
         """Add or replace an enrollment, and notify the gateways."""
-        await self._change("HSETNX" if if_absent else "HSET", site.name, json.encode(site))
+        command = "HSETNX" if if_absent else "HSET"
+        await self._change(command, site.name, json.encode(site))
 
     async def remove(self, name: str) -> None:
         """Remove an enrollment, and notify the gateways."""
@@ -68,7 +70,7 @@ class SiteStore(Operations):
 
 def decode_sites(fields: list[bytes]) -> dict[str, Enrollment]:
     """Convert a reply to `HGETALL`. Unreadable records are skipped."""
-    sites = dict[str, Enrollment]()
+    sites: dict[str, Enrollment] = {}
     for body in fields[1::2]:
         with suppress(DecodeError):
             site = json.decode(body, type=Enrollment)

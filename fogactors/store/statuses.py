@@ -53,16 +53,22 @@ class StatusStore(Operations):
         """Apply updates. The statuses that are written expire after `ttl_s` seconds."""
         for start in range(0, len(updates), UPDATE_BATCH):
             batch = updates[start : start + UPDATE_BATCH]
+            fields: list[int | bytes] = []
+            for update in batch:
+                fields += [update.version, update.body, int(update.is_waiting)]
             await _UPDATE.run(
                 self.transport,
                 "write task statuses",
-                status_keys=[_PREFIX + each.task_id for each in batch],
+                status_keys=[_PREFIX + update.task_id for update in batch],
                 ttl_ms=ttl_ms(ttl_s),
-                updates=[word for each in batch for word in (each.version, each.body, int(each.is_waiting))],
+                updates=fields,
                 durable=False,
             )
 
     async def get(self, task_id: str) -> bytes | None:
         """Return the encoded status of a task, or `None` if no worker reports one."""
         stored = await self.transport.command("read a task's status", "GET", _PREFIX + task_id, durable=False)
-        return None if stored is None else stored.partition(b" ")[2]
+        if stored is None:
+            return None
+        _version, _, body = stored.partition(b" ")
+        return body

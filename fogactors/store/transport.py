@@ -133,9 +133,13 @@ class Transport(ABC):
 
     def adjust_clock(self, reply: Sequence[bytes | int], asked: float) -> None:
         """Adjust the clock using a reply to `TIME`. `asked` is the value of `Clock.steady` just before the request."""
-        if not self.is_local:
-            epochs = json.decode(cast("bytes", reply[3]), type=Epochs) if len(reply) > 3 else None
-            self.clock.measured(int(reply[0]) + int(reply[1]) / 1e6, asked, epochs)
+        if self.is_local:
+            return
+        epochs = None
+        if len(reply) > 3:  # The embedded store appends the history of its clock.
+            epochs = json.decode(cast("bytes", reply[3]), type=Epochs)
+        seconds, microseconds = reply[:2]
+        self.clock.measured(int(seconds) + int(microseconds) / 1e6, asked, epochs)
 
 
 class Operations:
