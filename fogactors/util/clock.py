@@ -69,7 +69,9 @@ def unix_time() -> float:
 
 def utc_now() -> datetime:
     """Return the wall-clock time in UTC."""
-    return datetime.now(UTC) if _source is None else datetime.fromtimestamp(_source.unix_time(), UTC)
+    if _source is None:
+        return datetime.now(UTC)
+    return datetime.fromtimestamp(_source.unix_time(), UTC)
 
 
 def is_simulated() -> bool:

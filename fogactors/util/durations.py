@@ -16,6 +16,7 @@ def to_seconds(value: T | timedelta) -> T | float:
 
 def convert_durations(options: Any) -> None:
     """Convert each `timedelta` field of a dataclass to seconds, even if the dataclass is frozen."""
-    for each in fields(options):
-        if isinstance(value := getattr(options, each.name, None), timedelta):
-            object.__setattr__(options, each.name, value.total_seconds())
+    for field in fields(options):
+        value = getattr(options, field.name, None)
+        if isinstance(value, timedelta):
+            object.__setattr__(options, field.name, value.total_seconds())

@@ -28,8 +28,9 @@ def lock(file: IO[Any], *, shared: bool = False) -> bool:
     """
     if fcntl is None:
         raise ConfigError("file locking is required but not supported on this platform; use Linux or macOS")
+    mode = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
     try:
-        fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        fcntl.flock(file, mode | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
@@ -58,7 +59,8 @@ def replace_durably(draft: Path, path: Path) -> None:
 
 def sync_file(descriptor: int) -> None:
     """Make a file's content survive a power failure."""
-    if fcntl is not None and (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+    full_sync = getattr(fcntl, "F_FULLFSYNC", None)
+    if fcntl is not None and full_sync is not None:
         with suppress(OSError):  # On macOS, `fsync` leaves the data in the drive's cache.
             fcntl.fcntl(descriptor, full_sync)
             return

@@ -40,7 +40,9 @@ def _is_preloading(pid: int) -> bool:
     if not hasattr(uwsgi, "worker_id") or uwsgi.worker_id():
         return False
     master = uwsgi.masterpid()  # Mules and spoolers have no worker ID either, but they always have a master.
-    return pid == master if master else uwsgi.numproc > 1
+    if master:
+        return pid == master
+    return uwsgi.numproc > 1
 
 
 def at_fork(**hooks: Callable[[], object]) -> None:

@@ -66,8 +66,12 @@ def _pending_limit(wanted: int) -> int:
 
     `wanted` is capped at one eighth of the file descriptor limit, because a process can have up to four listeners.
     """
-    descriptors = os.sysconf("SC_OPEN_MAX") if hasattr(os, "sysconf") else -1
-    return min(wanted, descriptors // 8) if descriptors > 0 else wanted
+    if not hasattr(os, "sysconf"):  # Windows
+        return wanted
+    descriptors = os.sysconf("SC_OPEN_MAX")
+    if descriptors <= 0:  # There is no limit.
+        return wanted
+    return min(wanted, descriptors // 8)
 
 
 class Listener:
@@ -157,8 +161,8 @@ class Listener:
         If necessary, this method evicts the oldest connection from the host that has the most pending connections.
         """
         while len(self.pending) > self._limit:
-            [(host, _)] = Counter(each.host for each in self.pending).most_common(1)
-            oldest = next(each for each in self.pending if each.host == host)
+            [(host, _)] = Counter(connection.host for connection in self.pending).most_common(1)
+            oldest = next(connection for connection in self.pending if connection.host == host)
             now = self.loop.time()
             normal_s = self.timings.login_grace_s
             grace_s = FLOOD_GRACE_S if now - self._evicted_at < normal_s else normal_s
@@ -187,9 +191,11 @@ class _Connection(asyncio.Protocol):
     async def open(self) -> None:
         try:
             self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if (ssl := self._listener.ssl) is not None and self._listener.allows_plain:
+            ssl = self._listener.ssl
+            if ssl is not None and self._listener.allows_plain:
                 await anyio.wait_readable(self._sock)  # `abort` ends this wait.
-                ssl = ssl if self._sock.recv(1, socket.MSG_PEEK) == _TLS_HANDSHAKE else None
+                if self._sock.recv(1, socket.MSG_PEEK) != _TLS_HANDSHAKE:
+                    ssl = None
             await self._listener.loop.connect_accepted_socket(lambda: self, self._sock, ssl=ssl)
         except OSError:
             self.abort()
@@ -221,7 +227,8 @@ class _Connection(asyncio.Protocol):
             self._protocol.data_received(excess)
 
     def _select_protocol(self, first_byte: bytes) -> None:
-        if (factory := self._listener.alternatives.get(first_byte)) and self._transport is not None:
+        factory = self._listener.alternatives.get(first_byte)
+        if factory is not None and self._transport is not None:
             self._protocol.connection_lost(None)
             self._protocol = factory(self._on_login)
             self._protocol.connection_made(self._transport)

@@ -27,14 +27,18 @@ def thread_stack(ident: int | None) -> str:
 
 def format_stack(frame: FrameType | None) -> str:
     """Return the stack that leads to a frame."""
-    frames = traceback.walk_stack(frame) if frame else ()
-    return _format([(each.f_code.co_filename, line or 0, each.f_code.co_name) for each, line in frames][::-1])
+    if frame is None:
+        return ""
+    frames = [
+        (outer.f_code.co_filename, line or 0, outer.f_code.co_name) for outer, line in traceback.walk_stack(frame)
+    ]
+    return _format(reversed(frames))
 
 
 def coroutine_stack(coroutine: Any) -> str:
     """Return the stack of a suspended coroutine. `asyncio.Task.get_stack` would return only its outermost frame."""
     frames: list[Frame] = []
-    while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
+    while frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None):
         frames.append((frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
         coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
     return _format(frames)
@@ -42,8 +46,12 @@ def coroutine_stack(coroutine: Any) -> str:
 
 def dumped_stacks(dump: str) -> list[str]:
     """Return the stacks of the threads that run user code, given the output of `faulthandler`. The oldest is first."""
-    threads = [[(file, int(line), name) for file, line, name in _DUMPED.findall(each)] for each in dump.split("\n\n")]
-    return [stack for frames in reversed(threads) if (stack := _format(reversed(frames)))]
+    stacks: list[str] = []
+    for thread in reversed(dump.split("\n\n")):
+        frames = [(file, int(line), name) for file, line, name in _DUMPED.findall(thread)]
+        if stack := _format(reversed(frames)):
+            stacks.append(stack)
+    return stacks
 
 
 def _format(frames: Iterable[Frame]) -> str:
@@ -53,4 +61,6 @@ def _format(frames: Iterable[Frame]) -> str:
 
 def _is_outer(frame: Frame) -> bool:
     _, is_installed, file = frame[0].rpartition("-packages")
-    return bool(_LIBRARIES.match(file)) if is_installed else file.startswith(_OUTER) or file.endswith("/bin/fogactors")
+    if is_installed:
+        return _LIBRARIES.match(file) is not None
+    return file.startswith(_OUTER) or file.endswith("/bin/fogactors")

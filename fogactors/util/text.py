@@ -7,6 +7,7 @@ unescaped, they could clear the terminal, set its title, reverse the text direct
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 
 
 def printable(text: str, keep: str = "") -> str:
@@ -18,13 +19,21 @@ def printable(text: str, keep: str = "") -> str:
     """
     if text.isprintable():
         return text
-    return "".join(
-        c if c.isprintable() or c in keep else c.encode("unicode_escape", "surrogatepass").decode() for c in text
-    )
+    return _escape(text, keep, lambda character: character.encode("unicode_escape", "surrogatepass").decode())
 
 
 def printable_json(text: str) -> str:
     """Replace non-printable characters in a JSON document with escape sequences. The decoded value is unchanged."""
     if text.replace("\n", "").isprintable():
         return text
-    return "".join(c if c.isprintable() or c == "\n" else json.dumps(c)[1:-1] for c in text)
+    return _escape(text, "\n", lambda character: json.dumps(character).strip('"'))
+
+
+def _escape(text: str, keep: str, escape: Callable[[str], str]) -> str:
+    parts: list[str] = []
+    for character in text:
+        if character.isprintable() or character in keep:
+            parts.append(character)
+        else:
+            parts.append(escape(character))
+    return "".join(parts)

@@ -59,11 +59,15 @@ class Epochs(Struct, frozen=True, array_like=True):
     @property
     def last_correct(self) -> Epoch | None:
         """The most recent epoch whose true offset is known."""
-        return next((each for each in reversed(self.items) if each.true_offset is not None), None)
+        for epoch in reversed(self.items):
+            if epoch.true_offset is not None:
+                return epoch
+        return None
 
     def at(self, steady: float) -> Epoch:
         """Return the epoch that contains a steady time."""
-        return self.items[max(0, bisect_right(self.items, steady, key=lambda each: each.start) - 1)]
+        following = bisect_right(self.items, steady, key=lambda epoch: epoch.start)
+        return self.items[max(0, following - 1)]
 
     def downtime_since(self, steady: float, offset: float | None = None) -> float:
         """Return the seconds of downtime since `steady` that were discovered late, and so are missing from steady time.
@@ -72,14 +76,18 @@ class Epochs(Struct, frozen=True, array_like=True):
         timestamp later, in which case the converted value already includes the downtime before the conversion.
         """
         start = self.at(steady).start
-        written = next((each for each in self.items if each.start >= start and offset in (None, each.offset)), None)
-        then = written and written.true_offset
-        now = self.last_correct
-        return 0.0 if then is None or now is None else max(0.0, (now.true_offset or 0.0) - then)
+        candidates = [epoch for epoch in self.items if epoch.start >= start and offset in (None, epoch.offset)]
+        latest = self.last_correct
+        if not candidates or latest is None:
+            return 0.0
+        offset_then = candidates[0].true_offset
+        if offset_then is None:
+            return 0.0
+        return max(0.0, (latest.true_offset or 0.0) - offset_then)
 
     def skipped_since(self, steady: float) -> float:
         """Return how far the system clock has been set forward since a steady time, in seconds."""
-        steps = (later.offset - each.offset for each, later in pairwise(self.items) if later.start > steady)
+        steps = (later.offset - earlier.offset for earlier, later in pairwise(self.items) if later.start > steady)
         return sum(step for step in steps if step > 0)
 
 
@@ -117,7 +125,7 @@ class Timeline:
     def __init__(self, saved: SavedTimeline | None = None) -> None:
         self._boot = boot_id()
         wall = unix_time()
-        if saved and self._boot and saved.boot == self._boot and saved.base + boot_time() >= saved.now:
+        if saved and _is_same_boot(saved, self._boot):
             self.is_new_boot = False
             self._is_verified = saved.is_verified
             self._base = saved.base
@@ -125,10 +133,15 @@ class Timeline:
             self.epochs = saved.epochs
             self.check()
             return
+
         self.is_new_boot = True
         self._is_verified = False
-        earlier = _merged(saved.epochs.items) if saved else ()
-        epoch = _after_reboot(saved, wall) if saved else Epoch(wall, 0.0, 0.0 if wall >= EARLIEST else None)
+        if saved:
+            earlier = _merged(saved.epochs.items)
+            epoch = _after_reboot(saved, wall)
+        else:
+            earlier = ()
+            epoch = Epoch(start=wall, offset=0.0, true_offset=0.0 if wall >= EARLIEST else None)
         self._base = epoch.start - boot_time()
         self.boot_start = epoch.start
         self.epochs = Epochs((*earlier, epoch))
@@ -146,12 +159,19 @@ class Timeline:
         before = self.now()
         wall = unix_time()
         after = self.now()
-        if wall - after - STEP_S < self.epochs.offset < wall - before + STEP_S or after - before > STEP_S / 10:
-            return self.epochs  # There was no step, or the thread was suspended between the readings.
+        is_unchanged = wall - after - STEP_S < self.epochs.offset < wall - before + STEP_S
+        was_suspended = after - before > STEP_S / 10  # The readings are then too far apart to compare.
+        if is_unchanged or was_suspended:
+            return self.epochs
+
         offset = wall - before
-        current = self.epochs.items[-1]
         # A step is presumed to be a correction, unless another machine has provided the correct time.
-        true_offset = current.true_offset if self._is_verified else offset if wall >= EARLIEST else None
+        if self._is_verified:
+            true_offset = self.epochs.items[-1].true_offset
+        elif wall >= EARLIEST:
+            true_offset = offset
+        else:
+            true_offset = None
         self._change((*self.epochs.items, Epoch(before, offset, true_offset)), true_offset)
         return self.epochs
 
@@ -164,8 +184,19 @@ class Timeline:
             self._change(self.epochs.items, true_offset)
 
     def _change(self, items: tuple[Epoch, ...], true_offset: float | None) -> None:
-        updated = [replace(each, true_offset=true_offset) if each.start >= self.boot_start else each for each in items]
+        """Replace the epochs, and set the true offset of those that belong to this boot."""
+        updated: list[Epoch] = []
+        for epoch in items:
+            if epoch.start >= self.boot_start:
+                updated.append(replace(epoch, true_offset=true_offset))
+            else:
+                updated.append(epoch)
         self.epochs = Epochs(tuple(updated[-MAX_EPOCHS:]))
+
+
+def _is_same_boot(saved: SavedTimeline, boot: str) -> bool:
+    """Return whether the boot clock has kept running since a timeline was saved."""
+    return bool(boot) and saved.boot == boot and saved.base + boot_time() >= saved.now
 
 
 def _after_reboot(saved: SavedTimeline, wall: float) -> Epoch:
@@ -179,8 +210,11 @@ def _after_reboot(saved: SavedTimeline, wall: float) -> Epoch:
         return offset is not None and wall >= EARLIEST and -STEP_S <= wall - offset - saved.now <= MAX_DOWNTIME_S
 
     # The clock may have kept the error of the previous boot, or may have been corrected. Presume the shorter downtime.
-    if last.true_offset is not None and (offsets := list(filter(continuing, (last.offset, last.true_offset)))):
-        return Epoch(max(start, wall - max(offsets)), max(offsets), last.true_offset)
+    if last.true_offset is not None:
+        offsets = [offset for offset in (last.offset, last.true_offset) if continuing(offset)]
+        if offsets:
+            return Epoch(max(start, wall - max(offsets)), max(offsets), last.true_offset)
+
     is_plausible = continuing(correct.true_offset) if correct else wall >= EARLIEST
     if is_plausible:
         return Epoch(start, wall - start, wall - start)  # The previous boot's clock does not reveal the downtime.
@@ -191,5 +225,5 @@ def _after_reboot(saved: SavedTimeline, wall: float) -> Epoch:
 
 def _merged(items: tuple[Epoch, ...]) -> tuple[Epoch, ...]:
     """Return the epochs, omitting those that have the same offsets as their predecessors."""
-    changes = (each for previous, each in pairwise(items) if replace(previous, start=each.start) != each)
+    changes = (epoch for previous, epoch in pairwise(items) if replace(previous, start=epoch.start) != epoch)
     return (items[0], *changes)

@@ -169,7 +169,9 @@ class Timings(Struct, frozen=True, kw_only=True):
 
     def idle_s(self, interval_s: float) -> float:
         """Return the interval for a periodic request from an idle process. It is longer on a metered link."""
-        return max(interval_s, METERED_IDLE_S) if self.is_metered else interval_s
+        if self.is_metered:
+            return max(interval_s, METERED_IDLE_S)
+        return interval_s
 
 
 DEFAULT_TIMINGS: Final = Timings()

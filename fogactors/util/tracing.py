@@ -69,16 +69,23 @@ def traced(parent: str | None) -> Generator[None]:
 
 def parse(text: str | None) -> str | None:
     """Normalize a `traceparent` to version 00, or return `None` if it is invalid."""
-    found = _FORMAT.fullmatch(text.strip(" \t")) if text else None
-    if found is None or (found[1] == "00" and found[3]):
+    if not text:
         return None
-    return f"00-{found[2]}"
+    match = _FORMAT.fullmatch(text.strip(" \t"))
+    if match is None:
+        return None
+    version, ids_and_flags, additional_fields = match.groups()
+    if version == "00" and additional_fields:
+        return None
+    return f"00-{ids_and_flags}"
 
 
 def trace_id(parent: str | None) -> str | None:
     """Return the 32-digit hexadecimal trace ID of a `traceparent`, or `None` if the `traceparent` is invalid."""
     valid = parse(parent)
-    return valid and valid.split("-")[1]
+    if valid is None:
+        return None
+    return valid.split("-")[1]
 
 
 def correlation_id() -> str | None:
