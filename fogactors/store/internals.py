@@ -19,7 +19,8 @@ NO_CLIENT_INFO: Final[dict[str, Any]] = dict.fromkeys(
 )
 """The options that skip `CLIENT SETINFO`. Redis 7.0 lacks this command, and rejects an ACL that lists it."""
 
-_CONNECT: Final = "connect_check_health" if hasattr(Connection, "connect_check_health") else "connect"
+_HAS_CHECK_HEALTH: Final = hasattr(Connection, "connect_check_health")
+_CONNECT: Final = "connect_check_health" if _HAS_CHECK_HEALTH else "connect"
 """The method through which redis-py opens every connection. It was renamed in version 6."""
 
 Connect = Callable[[], Awaitable[None]]

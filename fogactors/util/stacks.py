@@ -29,9 +29,9 @@ def format_stack(frame: FrameType | None) -> str:
     """Return the stack that leads to a frame."""
     if frame is None:
         return ""
-    frames = [
-        (outer.f_code.co_filename, line or 0, outer.f_code.co_name) for outer, line in traceback.walk_stack(frame)
-    ]
+    frames: list[Frame] = []
+    for outer, line in traceback.walk_stack(frame):
+        frames.append((outer.f_code.co_filename, line or 0, outer.f_code.co_name))
     return _format(reversed(frames))
 
 

@@ -90,8 +90,8 @@ class PlacementClient:
 
     async def _ask_workers(self, placement: str, queue: str) -> None:
         queues = tuple(Queue(name) for name in self._routes.queues_of(placement))
-        differences = await self._bus.check(Topology(queues=queues))
-        if not differences:
+        missing = await self._bus.check(Topology(queues=queues))
+        if not missing:
             # Although the queues exist, wait briefly for a worker's reply, which proves that they are bound.
             await _announce(self._commands.ask("place", queue=queue, enough=_is_declared))
             return
