@@ -55,6 +55,8 @@ COPY: Final = re.compile(r"[0-9a-f]{32}-[0-9a-f]{8}")
 DATA: Final = ".data"
 CHECKSUMS: Final = ".crc"
 DRAFT: Final = ".draft"
+_LIST_PAGE: Final = 1000
+_MAX_ERROR_CHARS: Final = 400
 _LOGINS: Final = {"s3": ("access_key_id", "secret_access_key"), "az": ("account_name", "account_key")}
 
 
@@ -172,7 +174,8 @@ class Folder(ExternalBackend):
         await self._run(delete)
 
     async def copies(self, prefix: str) -> list[str]:
-        names = {name.partition(".")[0] for name in await self._run(partial(os.listdir, self._path))}
+        files = await self._run(partial(os.listdir, self._path))
+        names = {file.partition(".")[0] for file in files}
         return sorted(name for name in names if name.startswith(prefix) and COPY.fullmatch(name))
 
     async def identity(self, *, may_create: bool) -> str:
@@ -187,7 +190,8 @@ class Folder(ExternalBackend):
                 self._check_still_mounted()
             return path.read_text(errors="replace").partition("\n")[0]
 
-        return f"folder {await self._run(identify)}"
+        folder_id = await self._run(identify)
+        return f"folder {folder_id}"
 
     async def exists(self, copy: str) -> bool:
         await self._run(self._check_still_mounted)
@@ -204,6 +208,7 @@ class Folder(ExternalBackend):
                 f"a payload of {format_size(size)} exceeds the capacity ({format_size(space.capacity)}) of the disk "
                 f"that holds {self._path}; set [payloads] url to a larger store"
             )
+
         cache = local_cache()
         with suppress(FileNotFoundError):
             if cache.root.stat().st_dev == self._path.stat().st_dev:
@@ -243,8 +248,10 @@ class Folder(ExternalBackend):
                 text = f"the disk of the payload folder {self._path} is full: {reason}"
                 advice = "free disk space, purge dead letters that have files, or set [payloads] url to a larger store"
                 raise PayloadStoreFull(f"{text}; {advice}") from error
-            kind = StoreRejected if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS) else StoreUnavailable
-            raise kind(f"cannot use the payload folder {self._path}: {reason}") from error
+            text = f"cannot use the payload folder {self._path}: {reason}"
+            if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+                raise StoreRejected(text) from error
+            raise StoreUnavailable(text) from error
 
 
 def open_for_update(path: Path) -> BinaryIO:
@@ -294,20 +301,24 @@ class ObjectStore(ExternalBackend):
     async def read(self, copy: str, number: int) -> bytes | None:
         with self._explained():
             try:
-                return await (await self._bucket.get_async(f"{copy}.{number}")).bytes_async()
+                response = await self._bucket.get_async(f"{copy}.{number}")
+                return await response.bytes_async()
             except FileNotFoundError as error:
                 if re.search("NoSuchBucket|ContainerNotFound", str(error)):
                     raise
         return None
 
     async def delete(self, copy: str, size: int = 0) -> None:
-        known = [f"{copy}.{number}" for number in range(math.ceil(size / self.part_bytes))]
-        names = known or await self._objects(copy)
+        names = [f"{copy}.{number}" for number in range(math.ceil(size / self.part_bytes))]
+        if not names:
+            names = await self._objects(copy)
         with self._explained(), suppress(FileNotFoundError):
             await self._bucket.delete_async(names)
 
     async def copies(self, prefix: str) -> list[str]:
-        return list(filter(COPY.fullmatch, {name.partition(".")[0] for name in await self._objects(prefix)}))
+        objects = await self._objects(prefix)
+        names = {name.partition(".")[0] for name in objects}
+        return [name for name in names if COPY.fullmatch(name)]
 
     async def identity(self, *, may_create: bool) -> str:
         """Return the bucket and the prefix. The endpoint is omitted, because it may differ between networks."""
@@ -322,14 +333,15 @@ class ObjectStore(ExternalBackend):
     async def _objects(self, prefix: str) -> list[str]:
         names: list[str] = []
         with self._explained():
-            async for page in self._bucket.list(offset=prefix or None, chunk_size=1000):
-                names += (each["path"] for each in page if each["path"].startswith(prefix))
+            async for page in self._bucket.list(offset=prefix or None, chunk_size=_LIST_PAGE):
+                names += [entry["path"] for entry in page if entry["path"].startswith(prefix)]
                 if not page[-1]["path"].startswith(prefix):  # Objects are listed in alphabetical order.
                     break
         return names
 
     @contextmanager
     def _explained(self, kind: type[StoreError] = StoreUnavailable) -> Generator[None]:
+        """Convert obstore's exceptions to `StoreError`. `kind` is the class for errors that have no known cause."""
         ObjectStore._first_pid = ObjectStore._first_pid or os.getpid()
         if ObjectStore._first_pid != os.getpid():
             text = "this process was forked after its parent had used an object store, which obstore does not support"
@@ -340,17 +352,20 @@ class ObjectStore(ExternalBackend):
             raise
         except Exception as error:
             text = " ".join(str(error).partition("\n\nDebug source")[0].split())
-            code = re.search(r"<Code>(\w+)</Code>", text)
             if re.search(r"\b40[13] (Forbidden|Unauthorized)", text):
-                problem = f"rejected the credentials ({code[1] if code else 'access denied'}); check [payloads] url"
+                match = re.search(r"<Code>(\w+)</Code>", text)
+                code = match[1] if match else "access denied"
+                problem = f"rejected the credentials ({code}); check [payloads] url"
                 raise StoreRejected(f"the payload store {self._name} {problem}") from None
             if isinstance(error, FileNotFoundError) or "NoSuchBucket" in text:
                 raise StoreRejected(f"the bucket of {self._name} does not exist; check [payloads] url") from None
-            raise kind(f"cannot use the payload store {self._name}: {text[:400]}") from None
+            raise kind(f"cannot use the payload store {self._name}: {text[:_MAX_ERROR_CHARS]}") from None
 
 
 def open_url(url: str) -> ExternalBackend:
     """Return the backend for `[payloads] url`."""
     if not url:
         raise StoreUnsupported("a payload is in an external store, but this process has no [payloads] url")
-    return Folder(Path(unquote(urlsplit(url).path))) if url.startswith("file:") else ObjectStore(url)
+    if url.startswith("file:"):
+        return Folder(Path(unquote(urlsplit(url).path)))
+    return ObjectStore(url)

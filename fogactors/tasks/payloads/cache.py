@@ -70,6 +70,8 @@ SEALED_AT: Final = 946_684_800
 REHASHED_BYTES: Final = 16 << 20
 """The size up to which a file is hashed again to detect a change. For a larger file, its `stamp` is sufficient, because
 hashing it has taken longer than a tick of the file system's clock."""
+_ID_CHARS: Final = 32
+_HASH_THREADS: Final = 4
 _CHUNK_BYTES: Final = 1 << 20
 _WRITE_BYTES: Final = 256 << 10
 
@@ -85,11 +87,13 @@ def content_id(content: bytes | memoryview | Path) -> str:
             return hashlib.sha256(stream.read(_CHUNK_BYTES)).digest()
 
     size = content.stat().st_size if isinstance(content, Path) else len(content)
-    with ThreadPoolExecutor(4) as pool:
-        starts = range(0, size, _CHUNK_BYTES)
-        is_parallel = size > REHASHED_BYTES and not is_simulated()
-        digests = pool.map(digest, starts) if is_parallel else map(digest, starts)
-        return hashlib.sha256(b"".join(digests)).hexdigest()[:32]
+    starts = range(0, size, _CHUNK_BYTES)
+    if size > REHASHED_BYTES and not is_simulated():
+        with ThreadPoolExecutor(_HASH_THREADS) as pool:
+            digests = list(pool.map(digest, starts))
+    else:
+        digests = [digest(start) for start in starts]
+    return hashlib.sha256(b"".join(digests)).hexdigest()[:_ID_CHARS]
 
 
 def stamp(path: Path) -> bytes:
@@ -101,15 +105,17 @@ def stamp(path: Path) -> bytes:
 def has_content(path: Path, reference: Reference, hashed_stamp: bytes) -> bool:
     """Return whether a file still has a payload's content, given the stamp that it had when it was hashed."""
     with suppress(OSError):
-        is_unchanged = reference.size > REHASHED_BYTES and stamp(path) == hashed_stamp
-        return is_unchanged or (path.stat().st_size == reference.size and content_id(path) == reference.id)
+        if reference.size > REHASHED_BYTES and stamp(path) == hashed_stamp:
+            return True
+        return path.stat().st_size == reference.size and content_id(path) == reference.id
     return False
 
 
 def seal(path: Path) -> None:
     """Mark a file as a complete copy. A large file is flushed to disk, because it will not be hashed again."""
     if path.stat().st_size > REHASHED_BYTES:
-        with path.open("rb+" if os.name == "nt" else "rb") as stream:
+        mode = "rb+" if os.name == "nt" else "rb"
+        with path.open(mode) as stream:
             os.fsync(stream.fileno())
     os.utime(path, (SEALED_AT, SEALED_AT))
     path.chmod(0o444)
@@ -163,7 +169,7 @@ class Cache:
         root.mkdir(0o700, parents=True, exist_ok=True)
         self._locks = os.open(root / "locks", os.O_RDWR | os.O_CREAT, 0o600)
         self._mutex = threading.RLock()  # The garbage collector may release a pin while the mutex is held.
-        self._pins = Counter[str]()
+        self._pins: Counter[str] = Counter()
         self._claims: set[str] = set()
 
     def entry(self, payload_id: str, lease_s: float = 0.0) -> Path:
@@ -184,7 +190,9 @@ class Cache:
     def find(self, reference: Reference, *, may_borrow: bool = True) -> Path | None:
         """Return the path of a payload's complete copy, if there is one."""
         path = self.root / reference.id / "data"
-        return path if is_sealed(path, reference.size, follow_symlinks=may_borrow) else None
+        if not is_sealed(path, reference.size, follow_symlinks=may_borrow):
+            return None
+        return path
 
     def has_intact(self, reference: Reference) -> bool:
         """Return whether the cache has an undamaged copy of a payload that is not borrowed."""
@@ -193,7 +201,8 @@ class Cache:
 
     def require(self, reference: Reference) -> Path:
         """Return the path of a payload's complete copy. Raises `PayloadLost` if there is none."""
-        if (path := self.find(reference)) is None:
+        path = self.find(reference)
+        if path is None:
             raise PayloadLost(f"the payload ({reference}) has been modified or removed in the cache in {self.root}")
         return path
 
@@ -221,7 +230,8 @@ class Cache:
             with target.open("wb") as clone:
                 if reflink(stream, clone):
                     return
-            self._write(target, iter(partial(stream.read, _WRITE_BYTES), b""), source.stat().st_size)
+            chunks = iter(partial(stream.read, _WRITE_BYTES), b"")
+            self._write(target, chunks, source.stat().st_size)
 
     def _write(self, path: Path, chunks: Iterable[bytes | memoryview], size: int) -> None:
         """Write a file. The space is checked before each chunk, because other threads and processes also write."""
@@ -259,7 +269,8 @@ class Cache:
         """Add 1 or -1 to the number of pins that this process has on an entry."""
         with self._mutex:
             self._pins[payload_id] += change
-            lock_byte(self._locks, _offset(payload_id), "shared" if self._pins[payload_id] else "unlock")
+            mode = "shared" if self._pins[payload_id] else "unlock"
+            lock_byte(self._locks, _offset(payload_id), mode)
             if not self._pins[payload_id]:
                 del self._pins[payload_id]
 
@@ -268,7 +279,8 @@ class Cache:
         """Try to become the only downloader of a payload on this machine, and yield whether that succeeded."""
         offset = _offset(payload_id) + 1
         with self._mutex:
-            if is_claimed := payload_id not in self._claims and lock_byte(self._locks, offset, "exclusive"):
+            is_claimed = payload_id not in self._claims and lock_byte(self._locks, offset, "exclusive")
+            if is_claimed:
                 self._claims.add(payload_id)
         try:
             yield is_claimed
@@ -289,7 +301,8 @@ class Cache:
             return UNLIMITED
         for number in range(max(1, count)):
             with ExitStack() as permit:
-                if permit.enter_context(self.claim(f"{size.bit_length():08x}{number:04x}")):
+                is_claimed = permit.enter_context(self.claim(f"{size.bit_length():08x}{number:04x}"))
+                if is_claimed:
                     return permit.pop_all()
         return None
 
@@ -335,8 +348,10 @@ class Cache:
         for marker in self.transient_markers():
             entry = self.root / marker.name
             with suppress(OSError):
-                if entry.exists() and (used := entry.stat().st_mtime) < time() - TRANSIENT_S:
-                    self._remove(entry, used)
+                if entry.exists():
+                    used = entry.stat().st_mtime
+                    if used < time() - TRANSIENT_S:
+                        self._remove(entry, used)
                 if not entry.exists():
                     marker.unlink()
 
@@ -398,10 +413,13 @@ class Cache:
         """
         now = time()
         entries: list[tuple[float, int, Path]] = []
-        for path in self.root.glob("[0-9a-f]" * 32 + "*"):
+        for path in self.root.glob("[0-9a-f]" * _ID_CHARS + "*"):
             with suppress(OSError):
                 used = path.stat().st_mtime
-                entries.append((used if used <= now + 2 * LEASE_S else 0.0, _size_of(path), path))
+                if used > now + 2 * LEASE_S:  # No lease is this long, so the clock has been set back.
+                    used = 0.0
+                entries.append((used, _size_of(path), path))
+
         total = sum(size for _, size, _ in entries)
         for used, size, path in sorted(entries):
             # Measure the disk each time, because removing a link may not free any space.
@@ -417,7 +435,7 @@ class Cache:
         return total
 
     def _remove(self, path: Path, used: float) -> bool:
-        payload_id = path.name[:32]
+        payload_id = path.name[:_ID_CHARS]
         trash = path.with_name(f"{payload_id}.{os.getpid()}.removed")  # The next trim finds it if this process dies.
         with self._mutex:
             if payload_id in self._pins or not lock_byte(self._locks, _offset(payload_id), "exclusive"):
@@ -463,4 +481,5 @@ def _size_of(entry: Path) -> int:
 
 
 def _offset(payload_id: str) -> int:
+    """Return the byte in the lock file that a payload's pins lock. Its claims lock the next byte."""
     return 2 * int(payload_id[:12], 16)

@@ -34,7 +34,7 @@ from fogactors.tasks.payloads.backends import CHECKSUM_BYTES, Backend, ExternalB
 from fogactors.tasks.payloads.cache import REHASHED_BYTES, Pin, content_id, has_content, local_cache, seal, writing
 from fogactors.tasks.payloads.config import PayloadConfig
 from fogactors.tasks.payloads.file import locate, reuse_snapshot
-from fogactors.tasks.payloads.index import Holder, Location, PayloadIndex, Shortage, StoredCopy
+from fogactors.tasks.payloads.index import Holder, Location, PayloadIndex, StoredCopy
 from fogactors.tasks.payloads.local import MAX_VERIFIED, CacheKeeper, Linker
 from fogactors.tasks.payloads.references import Reference, find_references, has_references
 from fogactors.tasks.payloads.retries import Retrier
@@ -57,6 +57,11 @@ POLL_S: Final = 0.05
 """The interval in seconds at which a waiting transfer checks whether it can start."""
 REPORT_S: Final = 30.0
 """The minimum interval in seconds between a client's error reports."""
+EVENT_WAIT_DIVISOR: Final = 20
+"""The factor by which an event's wait for memory is shorter than `Timings.payload_wait_s`."""
+POLL_BACKOFF_DIVISOR: Final = 20
+"""An upload that is waiting for memory lengthens its poll interval by its waiting time divided by this number."""
+RENEWALS_PER_LEASE: Final = 4
 ADVICE: Final = "set [payloads] url to an object store or a shared folder, or give the store more memory"
 NO_STORE: Final = "a file or an oversized message needs a store; use a Service, or pass store='redis://...'"
 MISSING: Final = (
@@ -93,7 +98,7 @@ def track_transfers(report: Callable[[Transfer], object]) -> Generator[None]:
 
     For example::
 
-        with track_transfers(lambda each: print(each.name, each.done, "of", each.size)):
+        with track_transfers(lambda transfer: print(transfer.name, transfer.done, "of", transfer.size)):
             handle = await count_lines.submit(File("letter.txt"))
 
     Args:
@@ -134,21 +139,29 @@ class Payloads:
         self.store = store
         self.config = config or PayloadConfig()
         self.index = PayloadIndex(store)
+        self.keeper = CacheKeeper(self.config.cache_mb << 20)
         self._timings = timings
+        self._scope = scope
+        self._linker = Linker(store)
         self._slots = {"upload": asyncio.Semaphore(PARALLEL), "download": asyncio.Semaphore(PARALLEL)}
-        self._uploading = WeakValueDictionary[str, asyncio.Lock]()
-        self._waiting_lines = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._admitted_at = defaultdict[str, float](float)
+
+        self._uploading: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._waiting_lines: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """The lock for which uploads queue while memory is short, by the kind of their holder."""
+        self._admitted_at: defaultdict[str, float] = defaultdict(float)
+        """When an upload last left each waiting line."""
+        self._present: deque[str] = deque(maxlen=MAX_VERIFIED)
+        """The copies that this client has seen in its external store."""
         self._verified: dict[str, list[Reference]] = {}
         """The references inside each value whose cached copy this client has checked."""
-        self._present = deque[str](maxlen=MAX_VERIFIED)
-        """The copies that this client has seen in its external store."""
-        self.keeper = CacheKeeper(self.config.cache_mb << 20)
-        self._linker = Linker(store)
-        self._scope = scope
+
         self._retry_s = retry_s
-        self._retriers = defaultdict[str, Retrier](partial(Retrier, timings.payload_retry_s, self._report))
+        self._retriers: defaultdict[str, Retrier] = defaultdict(partial(Retrier, timings.payload_retry_s, self._report))
         self._reported_at = -math.inf
+
+    @property
+    def _store_timeout_s(self) -> float:
+        return self.store.round_trip.extend(self._timings.store_timeout_s)
 
     @cached_property
     def _external(self) -> ExternalBackend:
@@ -156,7 +169,11 @@ class Payloads:
 
     def backend(self, location: Location) -> Backend:
         """Return the backend for a location. Raises `StoreRejected` if it is not configured."""
-        return self._external if location == "url" else (ServedFolder if location == "disk" else Memory)(self.store)
+        if location == "url":
+            return self._external
+        if location == "disk":
+            return ServedFolder(self.store)
+        return Memory(self.store)
 
     async def register_reader(self) -> None:
         """Inform clients of the payload store that this process reads. This method may run until it is cancelled."""
@@ -164,7 +181,9 @@ class Payloads:
             await readers.keep_registered(self.index, self._scope, self._identify)
 
     async def _identify(self, may_create: bool = True) -> str:
-        return await self._external.identity(may_create=may_create) if self.config.url else readers.NO_URL
+        if not self.config.url:
+            return readers.NO_URL
+        return await self._external.identity(may_create=may_create)
 
     # -- errors
 
@@ -182,7 +201,7 @@ class Payloads:
             return
         self._reported_at = loop_time()
         _log.warning("cannot transfer a payload: %s", error)
-        with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
+        with anyio.move_on_after(self._store_timeout_s), suppress(StoreError):
             await self.index.report(str(error))
 
     # -- uploading
@@ -242,8 +261,9 @@ class Payloads:
             await for_each(references, self._check_external_copy)
         ids = list(dict.fromkeys(reference.id for reference in references))
         hold = partial(self._retry, "hold", partial(self.index.hold, holder, self._ttl_s(holder), ids))
-        if await hold():
+        if await hold():  # All the payloads are already stored.
             return
+
         total = sum(reference.size for reference in references)
         async with self._lease(holder) as lease:
             await for_each(references, partial(self._upload, lease=lease, total=total))
@@ -256,12 +276,15 @@ class Payloads:
             registered = await self._retry("index", partial(readers.result_stores, self.index))
         else:
             registered = await self._retry("index", partial(readers.registered_stores, self.index, self._scope))
-        readers.check_store(await self._retry("identify", self._identify), registered)
+        identity = await self._retry("identify", self._identify)
+        readers.check_store(identity, registered)
 
     async def _check_external_copy(self, reference: Reference) -> None:
         """Mark a payload for another upload if the index lists a copy that was stored under an earlier URL."""
         copy = await self._retry("index", partial(self.index.find, reference.id))
-        if copy is None or copy.location != "url" or not copy.is_complete or copy.name in self._present:
+        if copy is None or not copy.is_complete:
+            return
+        if copy.location != "url" or copy.name in self._present:
             return
         if await self._retry("read", partial(self._external.exists, copy.name)):
             self._present.append(copy.name)
@@ -271,27 +294,30 @@ class Payloads:
     async def attach(self, message: Struct, field: str, limit: int, holder: Holder) -> None:
         """Apply `put` to a field of a message, so that the whole message has at most `limit` bytes."""
         raw: Raw = getattr(message, field)
-        envelope = len(encode(structs.replace(message, **{field: Raw(b"0")}))) - 1
-        setattr(message, field, await self.put(raw, limit - envelope, holder))
+        placeholder = Raw(b"0")
+        envelope_bytes = len(encode(structs.replace(message, **{field: placeholder}))) - len(placeholder)
+        fitted = await self.put(raw, limit - envelope_bytes, holder)
+        setattr(message, field, fitted)
 
     async def renew(self, references: Iterable[Reference], holder: Holder) -> None:
         """Add stored payloads to a holder, and extend its TTL. Store errors are ignored."""
-        with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
-            await self.index.hold(holder, self._ttl_s(holder), [each.id for each in references], is_forced=True)
+        with anyio.move_on_after(self._store_timeout_s), suppress(StoreError):
+            ids = [reference.id for reference in references]
+            await self.index.hold(holder, self._ttl_s(holder), ids, is_forced=True)
 
     async def release(self, name: str) -> None:
         """Release a holder, even if the caller is cancelled. If the store is unavailable, it expires after its TTL."""
-        timeout_s = self.store.round_trip.extend(self._timings.store_timeout_s)
-        with anyio.move_on_after(timeout_s, shield=True), suppress(StoreError):
+        with anyio.move_on_after(self._store_timeout_s, shield=True), suppress(StoreError):
             await self.index.release(name)
 
     async def finish(self, task_id: str) -> None:
         """Release the payloads of a task whose result was recorded before they were stored. Errors are ignored."""
-        with anyio.move_on_after(self.store.round_trip.extend(self._timings.store_timeout_s)), suppress(StoreError):
+        with anyio.move_on_after(self._store_timeout_s), suppress(StoreError):
             await self.index.finish(task_id)
 
     def _ttl_s(self, holder: Holder) -> float:
-        return holder.delay_s + (self.config.max_age_s if holder.ttl_s is None else holder.ttl_s)
+        ttl_s = self.config.max_age_s if holder.ttl_s is None else holder.ttl_s
+        return holder.delay_s + ttl_s
 
     @asynccontextmanager
     async def _lease(self, holder: Holder) -> AsyncGenerator[Holder]:
@@ -300,7 +326,7 @@ class Payloads:
 
         async def renew() -> None:
             while True:
-                await anyio.sleep(self._timings.payload_lease_s / 4)
+                await anyio.sleep(self._timings.payload_lease_s / RENEWALS_PER_LEASE)
                 await self.renew((), lease)
 
         try:
@@ -311,7 +337,8 @@ class Payloads:
 
     async def _upload(self, reference: Reference, lease: Holder, total: int) -> None:
         async with self._uploading.setdefault(reference.id, asyncio.Lock()):
-            if (copy := await self._admit(reference, lease, total)).is_complete:
+            copy = await self._admit(reference, lease, total)
+            if copy.is_complete:
                 return
             await self._linker.donate(reference, copy)
             path, hashed = await run_local(reference.size, locate, reference)
@@ -334,7 +361,7 @@ class Payloads:
             advance(len(data) - CHECKSUM_BYTES)
 
         # A part waits without a slot, because a smaller upload may still fit.
-        await for_each(_numbers(reference, size), lambda number: self._retry("write", partial(send, number)))
+        await for_each(_part_numbers(reference, size), lambda number: self._retry("write", partial(send, number)))
         is_intact = await run_local(reference.size, has_content, path, reference, hashed)
         await self._retry("index", partial(self.index.mark, copy, is_complete=is_intact))
         return is_intact
@@ -343,48 +370,56 @@ class Payloads:
         """Start an upload. If memory is short, wait in line for as long as the uploads ahead make progress."""
         request = partial(self.index.start, reference, lease, self._ttl_s(lease), has_url=bool(self.config.url))
         start = partial(self._retry, "start", lambda: request(random_hex(4)))
-        started = loop_time()
+        started_at = loop_time()
         kind = lease.kind
-        line = self._waiting_lines[lease.kind]
-        if not line.locked() and isinstance(reply := await start(), StoredCopy):
-            return reply
-        # The payloads of events are freed only when they expire, so a long wait would not help an event.
-        wait_s = self._timings.payload_wait_s / (20 if kind == "event" else 1)
+        line = self._waiting_lines[kind]
+        if not line.locked():
+            reply = await start()
+            if isinstance(reply, StoredCopy):
+                return reply
+
+        wait_s = self._timings.payload_wait_s
+        if kind == "event":  # The payloads of events are freed only when they expire, so a long wait would not help.
+            wait_s /= EVENT_WAIT_DIVISOR
         async with line:
-            while isinstance(reply := await start(), Shortage):
+            while True:
+                reply = await start()
+                if isinstance(reply, StoredCopy):
+                    self._admitted_at[kind] = loop_time()
+                    return reply
                 if total > reply.largest:
-                    text = (
-                        f"{format_size(total)} of data ({reference}) exceeds the limit of {format_size(reply.largest)}"
+                    raise MessageTooLarge(
+                        f"{format_size(total)} of data ({reference}) exceeds the limit of {format_size(reply.largest)} "
+                        f"that the store's memory allows for one message; {ADVICE}"
                     )
-                    raise MessageTooLarge(f"{text} that the store's memory allows for one message; {ADVICE}")
-                if loop_time() >= max(started, self._admitted_at[kind]) + wait_s:
-                    text = (
-                        f"{kind} payloads have reached their share of the store's memory ({format_size(reply.limit)})"
+                stalled_since = max(started_at, self._admitted_at[kind])
+                if loop_time() >= stalled_since + wait_s:
+                    raise PayloadStoreFull(
+                        f"cannot store a payload ({reference}): {kind} payloads have reached their share of the "
+                        f"store's memory ({format_size(reply.limit)}); {ADVICE}"
                     )
-                    raise PayloadStoreFull(f"cannot store a payload ({reference}): {text}; {ADVICE}")
-                await anyio.sleep(POLL_S + (loop_time() - max(started, self._admitted_at[kind])) / 20)
-            self._admitted_at[kind] = loop_time()
-            return reply
+                await anyio.sleep(POLL_S + (loop_time() - stalled_since) / POLL_BACKOFF_DIVISOR)
 
     # -- downloading
 
     def pin(self, raw: Raw | bytes) -> dict[Reference, Pin]:
         """Pin cached payloads, as `fetch` does. Raises `LookupError` if any must first be downloaded or verified."""
         cache = local_cache()
-        pins = {each: Pin(cache, each.id) for each in self.known(raw)}
-        for each in pins:
-            if cache.find(each) is None or not (_is_trusted(each) or each.id in self._verified):
-                raise LookupError(each)
+        pins = {reference: Pin(cache, reference.id) for reference in self.known(raw)}
+        for reference in pins:
+            if cache.find(reference) is None or self._needs_verification(reference):
+                raise LookupError(reference)
             with writing(cache.root):
-                cache.entry(each.id)
+                cache.entry(reference.id)
         return pins
 
     def known(self, raw: Raw | bytes) -> list[Reference]:
         """Return the references in `raw`, and those inside the values that this client has fetched."""
-        found = find_references(raw)
-        for each in found:  # The loop also visits the references that it appends.
-            found += self._verified.get(each.id, ()) if each.kind == "json" else ()
-        return list(dict.fromkeys(found))
+        references = find_references(raw)
+        for reference in references:  # The loop also visits the references that it appends.
+            if reference.kind == "json":
+                references += self._verified.get(reference.id, ())
+        return list(dict.fromkeys(references))
 
     async def fetch(self, raw: Raw | bytes, *, may_borrow: bool = False) -> dict[Reference, Pin]:
         """Download the payloads that `raw` refers to, and return the pins that keep them in the cache.
@@ -401,24 +436,28 @@ class Payloads:
         async def fetch_one(reference: Reference) -> None:
             if reference not in pins:
                 pins[reference] = Pin(local_cache(), reference.id)
-                await for_each(await self._cached(reference, may_borrow=may_borrow), fetch_one)
+                nested = await self._cached(reference, may_borrow=may_borrow)
+                await for_each(nested, fetch_one)
 
         try:
             await for_each(find_references(raw), fetch_one)
             return dict(pins)
         except StoreFull:  # Each payload may fit, although they can never fit together.
-            local_cache().check_capacity(sum({reference.id: reference.size for reference in pins}.values()))
+            sizes = {reference.id: reference.size for reference in pins}
+            local_cache().check_capacity(sum(sizes.values()))
             raise
         finally:
             pins.clear()  # A traceback or a reference cycle must not keep the payloads pinned.
 
     async def stream(self, reference: Reference) -> AsyncIterator[memoryview]:
         """Find a payload, and return an iterator over its content that bypasses the cache. See `fetch` for errors."""
-        backend = self.backend((copy := await self._find(reference)).location)
+        copy = await self._find(reference)
+        backend = self.backend(copy.location)
 
         async def parts() -> AsyncIterator[memoryview]:
-            for number in _numbers(reference, backend.part_bytes):
-                yield _checked(reference, number, backend.part_bytes, await backend.read(copy.name, number))
+            for number in _part_numbers(reference, backend.part_bytes):
+                part = await backend.read(copy.name, number)
+                yield _checked(reference, number, backend.part_bytes, part)
 
         return parts()
 
@@ -428,25 +467,38 @@ class Payloads:
         while True:
             with cache.claim(reference.id) as is_claimed:
                 if is_claimed:
-                    if reference.kind == "file":
-                        await run_local(reference.size, reuse_snapshot, reference)
-                    if cache.find(reference) is None:
-                        await self._linker.link(reference, may_borrow=may_borrow)
-                    is_cached = cache.find(reference, may_borrow=may_borrow) is not None
-                    nested = await self._verify(reference) if is_cached else None
-                    return await self._download(reference) if nested is None else nested
+                    return await self._reuse_or_download(reference, may_borrow=may_borrow)
             await anyio.sleep(POLL_S)  # This wait is bounded, because the other download has timeouts.
+
+    async def _reuse_or_download(self, reference: Reference, *, may_borrow: bool) -> list[Reference]:
+        """Do the work of `_cached`. The caller must have claimed the payload."""
+        cache = local_cache()
+        if reference.kind == "file":
+            await run_local(reference.size, reuse_snapshot, reference)
+        if cache.find(reference) is None:
+            await self._linker.link(reference, may_borrow=may_borrow)
+        if cache.find(reference, may_borrow=may_borrow) is not None:
+            nested = await self._verify(reference)
+            if nested is not None:
+                return nested
+        return await self._download(reference)
+
+    def _needs_verification(self, reference: Reference) -> bool:
+        return not _is_trusted(reference) and reference.id not in self._verified
 
     async def _verify(self, reference: Reference) -> list[Reference] | None:
         """Return the references in a cached payload, or `None` if the cache has no intact copy."""
         cache = local_cache()
-        if (path := cache.find(reference)) is None:
+        path = cache.find(reference)
+        if path is None:
             return None
         with writing(cache.root):
             cache.entry(reference.id)
-            if not _is_trusted(reference) and reference.id not in self._verified:
-                if (nested := await run_local(reference.size, _check_value, path, reference)) is None:
-                    return path.unlink()
+            if self._needs_verification(reference):
+                nested = await run_local(reference.size, _check_value, path, reference)
+                if nested is None:
+                    path.unlink()
+                    return None
                 if len(self._verified) >= MAX_VERIFIED:
                     self._verified.clear()
                 self._verified[reference.id] = nested
@@ -457,16 +509,12 @@ class Payloads:
         copy = await self._retry("find", partial(self._find, reference))
         backend = self.backend(copy.location)
         await self.keeper.count(reference.size)
+        size = backend.part_bytes
         with writing(cache.root):
-            size = backend.part_bytes
             draft = cache.entry(reference.id) / "partial"
-            draft.touch()
-            draft.chmod(0o644)  # An interrupted download may already have sealed it.
-            numbers = _numbers(reference, size)
-            numbers = numbers[min(draft.stat().st_size // size, len(numbers) - 1) :]
-            os.truncate(draft, numbers[0] * size)
+            numbers = _prepare_draft(draft, reference, size)
         advance = _progress("download", reference, numbers[0] * size)
-        written = defaultdict[int, asyncio.Event](asyncio.Event)
+        written: defaultdict[int, asyncio.Event] = defaultdict(asyncio.Event)
         written[numbers[0] - 1].set()
 
         async def wait_for_space(number: int) -> None:
@@ -482,7 +530,7 @@ class Payloads:
                     await run_local(reference.size, _write_part, draft, reference, number, size, part)
             del written[number - 1]
             written[number].set()
-            advance(min(size, reference.size - number * size))
+            advance(_part_size(reference, number, size))
 
         try:
             await wait_for_space(numbers[0])
@@ -491,7 +539,8 @@ class Payloads:
                 await run_local(reference.size, seal, draft)
                 draft.replace(draft.with_name("data"))
             self._verified.pop(reference.id, None)
-            if (nested := await self._verify(reference)) is None:
+            nested = await self._verify(reference)
+            if nested is None:
                 raise PayloadLost(f"a payload ({reference}) is corrupt: its content does not match its ID")
         except PayloadLost:
             with suppress(StoreError):
@@ -507,8 +556,10 @@ class Payloads:
             copy = await self.index.find(reference.id)
         except StoreUnavailable as error:
             problem = error
+
         # After a loss of the index, an unfinished upload may hide an older copy.
-        if self.config.url and not (copy and (copy.is_complete or not copy.size)):
+        is_unfinished = copy is not None and not copy.is_complete and copy.size > 0
+        if self.config.url and (copy is None or is_unfinished):
             for name in await self._external.copies(reference.id):
                 if copy is None or name != copy.name:
                     return StoredCopy("url", name)
@@ -518,32 +569,44 @@ class Payloads:
         return copy
 
 
-@contextmanager
-def _unwrapped() -> Generator[None]:
-    """Raise the first exception of an exception group instead of the group."""
-    try:
-        yield
-    except ExceptionGroup as group:
-        error = group.exceptions[0]
-        raise error from error.__cause__
-
-
 async def for_each(items: Sequence[T], handle: Callable[[T], Awaitable[None]]) -> None:
-    """Handle items in order, `PARALLEL` at a time."""
+    """Handle items in order, `PARALLEL` at a time.
+
+    If several items fail, as in an outage, raise only the first error, so that callers can catch it by its class.
+    """
     pending = iter(items)
 
     async def work() -> None:
         for item in pending:
             await handle(item)
 
-    with _unwrapped():
+    try:
         async with anyio.create_task_group() as group:
             for _ in items[:PARALLEL]:
                 group.start_soon(work)
+    except ExceptionGroup as errors:
+        first = errors.exceptions[0]
+        raise first from first.__cause__
 
 
-def _numbers(reference: Reference, part_bytes: int) -> range:
+def _part_numbers(reference: Reference, part_bytes: int) -> range:
+    """Return the numbers of a payload's parts. Even an empty payload has one part."""
     return range(max(1, math.ceil(reference.size / part_bytes)))
+
+
+def _part_size(reference: Reference, number: int, part_bytes: int) -> int:
+    """Return the size of a part without its checksum."""
+    return min(part_bytes, reference.size - number * part_bytes)
+
+
+def _prepare_draft(draft: Path, reference: Reference, part_bytes: int) -> range:
+    """Create a download's file, or keep the whole parts of an earlier one. Return the numbers of the other parts."""
+    draft.touch()
+    draft.chmod(0o644)  # An interrupted download may already have sealed it.
+    numbers = _part_numbers(reference, part_bytes)
+    kept = min(draft.stat().st_size // part_bytes, len(numbers) - 1)
+    os.truncate(draft, kept * part_bytes)
+    return numbers[kept:]
 
 
 def _progress(direction: Literal["upload", "download"], reference: Reference, done: int) -> Callable[[int], None]:
@@ -564,11 +627,12 @@ def _checksum(reference: Reference, number: int, data: bytes | memoryview) -> by
 
 
 def _read_part(path: Path, reference: Reference, number: int, part_bytes: int) -> bytearray:
-    part = bytearray(min(part_bytes, reference.size - number * part_bytes) + CHECKSUM_BYTES)
+    part = bytearray(_part_size(reference, number, part_bytes) + CHECKSUM_BYTES)
+    data = memoryview(part)[:-CHECKSUM_BYTES]
     try:
         with path.open("rb") as stream:
             stream.seek(number * part_bytes)
-            stream.readinto(data := memoryview(part)[:-CHECKSUM_BYTES])
+            stream.readinto(data)
     except OSError as error:
         raise PayloadLost(f"cannot read {path} for its upload: {error.strerror}") from error
     part[-CHECKSUM_BYTES:] = _checksum(reference, number, data)
@@ -581,9 +645,7 @@ def _checked(reference: Reference, number: int, part_bytes: int, part: bytes | N
         raise PayloadLost(f"a payload ({reference}) {MISSING}")
     data = memoryview(part)[:-CHECKSUM_BYTES]
     checksum = bytes(memoryview(part)[-CHECKSUM_BYTES:])
-    if checksum != _checksum(reference, number, data) or len(data) != min(
-        part_bytes, reference.size - number * part_bytes
-    ):
+    if checksum != _checksum(reference, number, data) or len(data) != _part_size(reference, number, part_bytes):
         raise PayloadLost(f"a payload ({reference}) is corrupt: part {number} does not match its checksum")
     return data
 

@@ -20,10 +20,12 @@ from fogactors.tasks.payloads.private import ATTEMPTS, DirectoryFinder, PrivateD
 from fogactors.tasks.payloads.references import Reference, safe_name
 
 CHANGED: Final = "was changed after its File was created; close or flush the file first, and then create the File"
+_BACKDATE_S: Final = 2
+"""The seconds by which a private copy is backdated, so that even an immediate edit changes its stamp."""
 
 
 class _Copy(NamedTuple):
-    """A private copy of a file, and the stamp that it had before any change."""
+    """A file that has had a payload's content, and the stamp that it had at that time."""
 
     path: Path
     stamp: bytes
@@ -83,11 +85,13 @@ class File:
         if hasattr(path, "read") or isinstance(path, bytes):
             raise TypeError("File takes a path; for data in memory, use File.from_bytes(data, name)")
         source = Path(path).absolute()
-        if not stat.S_ISREG((info := source.stat()).st_mode):
+        info = source.stat()
+        if not stat.S_ISREG(info.st_mode):
             raise OSError(f"{source} is not a regular file; to pass a directory, create an archive")
         self._watched = source
         self._stamp = stamp(source)
-        self._set_up(Reference("file", content_id(source), info.st_size, safe_name(name or source.name)), source)
+        reference = Reference("file", content_id(source), info.st_size, safe_name(name or source.name))
+        self._set_up(reference, source)
         self._stage(source)
 
     def _set_up(self, reference: Reference, source: Path | None) -> None:
@@ -97,8 +101,8 @@ class File:
         self._pin = Pin(local_cache(), reference.id)
         self._directories = DirectoryFinder()
         # Several attempts may use one object, for example if it is a global variable.
-        self._copies = weakref.WeakKeyDictionary[PrivateDirectory, _Copy]()
-        self._links = weakref.WeakKeyDictionary[PrivateDirectory, Path]()
+        self._copies: weakref.WeakKeyDictionary[PrivateDirectory, _Copy] = weakref.WeakKeyDictionary()
+        self._links: weakref.WeakKeyDictionary[PrivateDirectory, Path] = weakref.WeakKeyDictionary()
         self._lock = threading.Lock()
 
     @classmethod
@@ -159,7 +163,7 @@ class File:
                 path = directory.new_input(safe_name(self.name))
                 with local_cache().replacing(path) as draft:
                     local_cache().copy(self._original(), draft)
-                modified = path.stat().st_mtime - 2  # Even an immediate edit must change the stamp.
+                modified = path.stat().st_mtime - _BACKDATE_S
                 os.utime(path, (modified, modified))
                 self._copies[directory] = _Copy(path, stamp(path))
             return self._copies[directory].path
@@ -219,13 +223,20 @@ class File:
         """Return a file that has the original content. Other tasks may share it."""
         if self._source is not None and self._source.exists():
             return self._source
-        return local_cache().find(self._reference) or locate(self._reference)[0]
+        path = local_cache().find(self._reference)
+        if path is None:
+            path, _ = locate(self._reference)
+        return path
 
     def _existing_copy(self) -> _Copy | None:
         """Return the caller's private copy, unless there is none or it has been moved or deleted."""
         directory = self._directories.find()
-        copy = self._copies.get(directory) if directory else None
-        return copy if copy and copy.path.is_file() else None
+        if directory is None:
+            return None
+        copy = self._copies.get(directory)
+        if copy is None or not copy.path.is_file():
+            return None
+        return copy
 
     def _current(self) -> Path:
         """Return a file that has the content, including the caller's edits."""
@@ -299,18 +310,26 @@ class File:
 def locate(reference: Reference) -> tuple[Path, bytes]:
     """Return a local file that has a payload's content, and its stamp. Raises `PayloadLost` if there is none."""
     cache = local_cache()
-    if (path := cache.find(reference)) is not None:
-        if has_content(path, reference, sealed := stamp(path)):
+    path = cache.find(reference)
+    if path is not None:
+        sealed = stamp(path)
+        if has_content(path, reference, sealed):
             return path, sealed
         path.unlink(missing_ok=True)
+
     # Prefer the snapshots, because another task may delete its file during this upload.
-    sources = sorted(_sources(reference), key=lambda source: source[0].parent != cache.root / reference.id)
-    for path, hashed in sources:
-        if has_content(path, reference, hashed):
-            return path, stamp(path)
-    if names := [path for path, _ in sources if path.parent != cache.root / reference.id]:
-        raise PayloadLost(f"{names[0]} was changed or deleted before it was uploaded")
-    return (path := cache.require(reference)), stamp(path)
+    sources = _sources(reference)
+    entry = cache.root / reference.id
+    snapshots = [source for source in sources if source.path.parent == entry]
+    originals = [source for source in sources if source.path.parent != entry]
+    for source in snapshots + originals:
+        if has_content(source.path, reference, source.stamp):
+            return source.path, stamp(source.path)
+    if originals:
+        raise PayloadLost(f"{originals[0].path} was changed or deleted before it was uploaded")
+
+    path = cache.require(reference)
+    return path, stamp(path)
 
 
 def reuse_snapshot(reference: Reference) -> None:
@@ -339,8 +358,11 @@ def _temporary_directory_of(path: Path) -> Path | None:
     return temporary if path.is_relative_to(temporary) else None
 
 
-def _sources(reference: Reference) -> list[tuple[Path, bytes]]:
+def _sources(reference: Reference) -> list[_Copy]:
     """Return the paths and stamps of the files that have had a payload's content, most recent first."""
-    records = sorted((local_cache().root / reference.id).glob("source-*"), key=lambda each: -each.stat().st_mtime_ns)
-    fields = (each.read_bytes().partition(b"\n") for each in records)
-    return [(Path(os.fsdecode(path)), hashed) for hashed, _, path in fields]
+    records = (local_cache().root / reference.id).glob("source-*")
+    sources: list[_Copy] = []
+    for record in sorted(records, key=lambda path: -path.stat().st_mtime_ns):
+        hashed, _, path = record.read_bytes().partition(b"\n")
+        sources.append(_Copy(Path(os.fsdecode(path)), hashed))
+    return sources

@@ -176,9 +176,19 @@ class PayloadIndex(FeatureStore):
 
         If any payload is missing or incomplete, nothing changes unless `is_forced` is true.
         """
-        fields = {"name": holder.name, "kind": holder.kind, "generation": holder.generation, "ids": ids}
-        fields |= {"keys": " ".join(holder.keys), "ttl_ms": ttl_ms(ttl_s), "is_forced": is_forced}
-        return bool(await _HOLD.run(self.transport, "hold payloads", durable=True, **fields))
+        is_stored = await _HOLD.run(
+            self.transport,
+            "hold payloads",
+            name=holder.name,
+            kind=holder.kind,
+            generation=holder.generation,
+            ids=ids,
+            keys=" ".join(holder.keys),
+            ttl_ms=ttl_ms(ttl_s),
+            is_forced=is_forced,
+            durable=True,
+        )
+        return bool(is_stored)
 
     async def release(self, name: str) -> None:
         """Release a holder, so that it no longer keeps its payloads."""
@@ -192,9 +202,19 @@ class PayloadIndex(FeatureStore):
         self, reference: Reference, upload: Holder, ttl_s: float, token: str, *, has_url: bool
     ) -> StoredCopy | Shortage:
         """Add a payload to an upload, and return its copy. A new copy gets its name from `token`."""
-        fields = {"id": reference.id, "size": reference.size, "token": token, "has_url": has_url}
-        fields |= {"name": upload.name, "kind": upload.kind, "ttl_ms": ttl_ms(ttl_s)}
-        match await _START.run(self.transport, "start an upload", durable=True, **fields):
+        reply = await _START.run(
+            self.transport,
+            "start an upload",
+            id=reference.id,
+            size=reference.size,
+            token=token,
+            has_url=has_url,
+            name=upload.name,
+            kind=upload.kind,
+            ttl_ms=ttl_ms(ttl_s),
+            durable=True,
+        )
+        match reply:
             case [int(limit), int(largest)]:
                 return Shortage(reference.size, upload.kind, limit, largest)
             case entry:
@@ -221,7 +241,9 @@ class PayloadIndex(FeatureStore):
     async def readers(self, scope: str) -> set[str]:
         """Return the identities of the payload stores that are registered for a scope. See `readers.py`."""
         text = await self.transport.command("check the payload store", "HGET", STATE, f"readers {scope}", durable=False)
-        return set(text.decode(errors="replace").splitlines()) if text else set()
+        if not text:
+            return set()
+        return set(text.decode(errors="replace").splitlines())
 
     async def set_readers(self, scope: str, identities: set[str]) -> None:
         """Replace the identities that are registered for a scope."""
@@ -232,35 +254,52 @@ class PayloadIndex(FeatureStore):
 
     async def has_folder(self) -> bool:
         """Return whether the store belongs to `fogactors up`, which keeps payloads in its data directory."""
-        transport = self.transport
-        return transport.is_embedded and b"PAYLOAD" in await transport.command(
-            "inspect the store", "INFO", durable=False
-        )
+        if not self.transport.is_embedded:
+            return False
+        info = await self.transport.command("inspect the store", "INFO", durable=False)
+        return b"PAYLOAD" in info
 
     async def adopt(self, location: Location, copies: Sequence[str], ttl_s: float) -> list[str]:
         """Add unknown copies to the index, and keep them for `ttl_s`. Return those that a newer copy has replaced."""
-        fields = {"location": location, "copies": copies, "ttl_ms": ttl_ms(ttl_s)}
-        return [each.decode() for each in await _ADOPT.run(self.transport, "adopt payloads", durable=True, **fields)]
+        replaced = await _ADOPT.run(
+            self.transport, "adopt payloads", location=location, copies=copies, ttl_ms=ttl_ms(ttl_s), durable=True
+        )
+        return [name.decode() for name in replaced]
 
     async def sweep(self, shortage: Shortage | None, *, idle_s: float, max_age_s: float, dead_s: float) -> Swept:
         """Remove expired holders and idle payloads. Then evict other payloads until `shortage` is resolved."""
-        fields = {"idle_ms": ttl_ms(idle_s), "max_age_ms": ttl_ms(max_age_s), "dead_ms": ttl_ms(dead_s)}
-        fields |= {"wanted": shortage and shortage.size, "wanted_kind": shortage and shortage.kind}
         unused, dead_letters, results, has_more = await _SWEEP.run(
-            self.transport, "free payloads", durable=True, **fields
+            self.transport,
+            "free payloads",
+            idle_ms=ttl_ms(idle_s),
+            max_age_ms=ttl_ms(max_age_s),
+            dead_ms=ttl_ms(dead_s),
+            wanted=shortage.size if shortage else None,
+            wanted_kind=shortage.kind if shortage else None,
+            durable=True,
         )
         copies = [_copy(payload_id.decode(), entry) for payload_id, entry in unused]
-        return Swept(copies, [each.decode(errors="replace") for each in dead_letters], results, bool(has_more))
+        dead_letter_ids = [dead_letter.decode(errors="replace") for dead_letter in dead_letters]
+        return Swept(copies, dead_letter_ids, results, bool(has_more))
 
     async def report(self, error: str = "") -> PayloadUsage:
         """Return the usage. If `error` is given, record it first, so that `fogactors status` shows it."""
-        size, text, *rest = await _REPORT.run(self.transport, "read the payload usage", durable=False, error=error)
-        return PayloadUsage(size, text.decode(errors="replace"), bool(rest[0]), rest[1], bool(rest[2]))
+        reply = await _REPORT.run(self.transport, "read the payload usage", durable=False, error=error)
+        size, text, is_short, evicted_dead_letters, evicts_results = reply
+        return PayloadUsage(
+            size=size,
+            error=text.decode(errors="replace"),
+            is_short=bool(is_short),
+            evicted_dead_letters=evicted_dead_letters,
+            evicts_results=bool(evicts_results),
+        )
 
 
 def parse_entry(payload_id: str, entry: bytes | None) -> StoredCopy | None:
     """Return the copy that an entry in the index describes, or `None` if the entry is missing or damaged."""
-    return _copy(payload_id, entry) if entry and _ENTRY.fullmatch(entry) else None
+    if not entry or not _ENTRY.fullmatch(entry):
+        return None
+    return _copy(payload_id, entry)
 
 
 def _copy(payload_id: str, entry: bytes) -> StoredCopy:

@@ -24,6 +24,10 @@ MAX_VERIFIED: Final = 4096
 """The number of payloads that a client remembers having verified."""
 MIN_CHANGE_BYTES: Final = 256 << 10
 """The smallest decrease in free disk space that causes the cache to be measured again."""
+TRIM_AFTER_DIVISOR: Final = 16
+"""The cache is trimmed whenever a process has added its budget divided by this number."""
+HEADROOM_DIVISOR: Final = 8
+"""A trim leaves the budget divided by this number free, so that the next write does not cause another trim."""
 
 
 class CacheKeeper:
@@ -45,7 +49,7 @@ class CacheKeeper:
     async def count(self, size: int) -> None:
         """Count `size` new bytes toward the cache, and remove old entries if it may be too large."""
         self._added += size
-        if self._size is None or self._added > self._budget // 16 or self._may_be_too_large():
+        if self._size is None or self._added > self._budget // TRIM_AFTER_DIVISOR or self._may_be_too_large():
             await self._trim(size)
 
     async def free_space(self, size: int) -> None:
@@ -81,13 +85,17 @@ class CacheKeeper:
             return True
         # Other processes also use the disk and the cache.
         self._peak_spare = max(self._peak_spare, spare)
-        return spare < self._budget and self._peak_spare - spare > max(spare // 8, MIN_CHANGE_BYTES)
+        has_shrunk = self._peak_spare - spare > max(spare // 8, MIN_CHANGE_BYTES)
+        return spare < self._budget and has_shrunk
 
     async def _trim(self, new_bytes: int) -> None:
         cache = local_cache()
-        self._size = self._added = 0
+        self._size = 0
+        self._added = 0
         await run_local(math.inf, cache.remove_transient)
-        self._size = new_bytes + await run_local(math.inf, cache.trim, max(0, self._budget * 7 // 8 - new_bytes))
+        target = self._budget - math.ceil(self._budget / HEADROOM_DIVISOR)
+        kept_bytes = await run_local(math.inf, cache.trim, max(0, target - new_bytes))
+        self._size = new_bytes + kept_bytes
         self._peak_spare = cache.spare_bytes()
 
 
@@ -121,8 +129,10 @@ class Linker:
         with suppress(StoreError, OSError):
             await run_local(reference.size, reuse_snapshot, reference)
             cached = local_cache().find(reference, may_borrow=False)
-            checksums = cached and await ServedFolder(self._store).create(copy.name)
-            if cached and checksums and checksums.exists():
+            if cached is None:
+                return
+            checksums = await ServedFolder(self._store).create(copy.name)
+            if checksums is not None and checksums.exists():
                 checksums.with_suffix(DATA).hardlink_to(cached)
 
     async def deduplicate(self, reference: Reference) -> None:
@@ -156,8 +166,10 @@ class Linker:
             return False
         if len(self._verified) >= MAX_VERIFIED:
             self._verified.clear()
-        if stored not in self._verified and await run_local(reference.size, content_id, stored) == reference.id:
-            self._verified.add(stored)
+        if stored not in self._verified:
+            stored_id = await run_local(reference.size, content_id, stored)
+            if stored_id == reference.id:
+                self._verified.add(stored)
         return stored in self._verified
 
 

@@ -117,7 +117,8 @@ class DirectoryFinder:
         """Return the caller's directory. Outside an attempt, create one if necessary."""
         directory = self.find()
         if directory is None:
-            directory = self._fallback = ClientDirectory()
+            directory = ClientDirectory()
+            self._fallback = directory
         return directory
 
 

@@ -45,9 +45,11 @@ async def keep_registered(index: PayloadIndex, scope: str, identify: Callable[[b
             identity = await identify(is_new)
         with suppress(StoreError):
             registered = await index.readers(scope)
-            kept = set[str]() if is_new and identity != UNAVAILABLE else registered
-            if kept | {identity} != registered:
-                await index.set_readers(scope, kept | {identity})
+            identities = {identity}
+            if not is_new or identity == UNAVAILABLE:
+                identities |= registered
+            if identities != registered:
+                await index.set_readers(scope, identities)
             is_new = False
             if identity == NO_URL and scope != REAPER:  # If this registration is lost, the reaper's applies.
                 return
@@ -56,7 +58,10 @@ async def keep_registered(index: PayloadIndex, scope: str, identify: Callable[[b
 
 async def registered_stores(index: PayloadIndex, scope: str) -> set[str]:
     """Return the identities of the stores that a scope's payloads are read from. The set is empty if none is known."""
-    return await index.readers(scope) or await index.readers(REAPER)
+    registered = await index.readers(scope)
+    if registered:
+        return registered
+    return await index.readers(REAPER)
 
 
 async def result_stores(index: PayloadIndex) -> set[str]:
@@ -64,7 +69,8 @@ async def result_stores(index: PayloadIndex) -> set[str]:
 
     Clients do not register, and a worker always agrees with its own registration, so only the reaper's counts.
     """
-    return await index.readers(REAPER) - {NO_URL, UNAVAILABLE}
+    registered = await index.readers(REAPER)
+    return registered - {NO_URL, UNAVAILABLE}
 
 
 def check_store(identity: str, registered: set[str]) -> None:

@@ -58,7 +58,7 @@ class PayloadReaper(Actor[None]):
         """The copies that remain to be deleted. If this process stops first, the next audit finds them."""
 
     async def run(self) -> None:
-        subscribe = partial(self._payloads.store.subscribe, SHORTAGES, Shortage, self._notice)
+        subscribe = partial(self._payloads.store.subscribe, SHORTAGES, Shortage, self._on_shortage)
         listen = partial(subscribe, retry_s=self._timings.budget_s)
         async with move_on_when(self.ctx.wait_stop), background(listen, self._payloads.register_reader):
             audit_at = self.ctx.now() + self._timings.budget_s
@@ -77,7 +77,7 @@ class PayloadReaper(Actor[None]):
                     await self._payloads.keeper.clean_up()
         raise StopRequested
 
-    def _notice(self, shortage: Shortage) -> None:
+    def _on_shortage(self, shortage: Shortage) -> None:
         self._shortages[shortage.kind] = shortage
         self._is_short.set()
 
@@ -86,8 +86,8 @@ class PayloadReaper(Actor[None]):
         while has_more:
             swept = await self._sweep(shortage)
             has_more = swept.has_more
-            for each in swept.dead_letters:
-                self.ctx.emit(DeadLetterPayloadEvicted(dead_letter_id=each))
+            for dead_letter_id in swept.dead_letters:
+                self.ctx.emit(DeadLetterPayloadEvicted(dead_letter_id=dead_letter_id))
             self._unused.update(swept.unused)
             try:
                 await for_each(sorted(self._unused, key=lambda copy: copy.name), self._delete)
@@ -102,24 +102,27 @@ class PayloadReaper(Actor[None]):
         """Find copies left by an interrupted deletion or a loss of the index, and keep them for the maximum age."""
         if self._unused:  # These must not be adopted, because they are about to be deleted.
             return False
-        payloads = self._payloads
-        locations: list[Location] = ["url"] if payloads.config.url else []
+        locations: list[Location] = ["url"] if self._payloads.config.url else []
         try:
-            if await payloads.index.has_folder():
+            if await self._payloads.index.has_folder():
                 locations.append("disk")
             for location in locations:
-                backend = payloads.backend(location)
-                names = await backend.copies("")
-                for start in range(0, len(names), BATCH):
-                    for name in await payloads.index.adopt(
-                        location, names[start : start + BATCH], payloads.config.max_age_s
-                    ):
-                        await backend.delete(name)
+                await self._adopt_copies(location)
         except StoreError as error:
             await self._failed(error)
             return False
         self._error = ""
         return True
+
+    async def _adopt_copies(self, location: Location) -> None:
+        """Add a location's unknown copies to the index, and delete those that a newer copy has replaced."""
+        backend = self._payloads.backend(location)
+        names = await backend.copies("")
+        for start in range(0, len(names), BATCH):
+            batch = names[start : start + BATCH]
+            replaced = await self._payloads.index.adopt(location, batch, self._payloads.config.max_age_s)
+            for name in replaced:
+                await backend.delete(name)
 
     async def _failed(self, error: StoreError) -> None:
         await self._payloads.index.report(str(error))  # This raises an error if the store itself is unavailable.

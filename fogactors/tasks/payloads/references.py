@@ -54,10 +54,12 @@ class Reference(Struct, frozen=True):
     @classmethod
     def parse(cls, text: str) -> Reference | None:
         """Return the reference in a decoded JSON string, if it is one."""
-        if (found := _DECODED.fullmatch(text)) is None:
+        match = _DECODED.fullmatch(text)
+        if match is None:
             return None
-        kind = cast("Kind", found[1])
-        return cls(kind, found[2], int(found[3]), safe_name(unquote(found[4])) if kind == "file" else "")
+        kind, payload_id, size, quoted_name = match.groups()
+        name = safe_name(unquote(quoted_name)) if kind == "file" else ""
+        return cls(cast("Kind", kind), payload_id, int(size), name)
 
 
 def may_need_payloads(raw: Raw, limit: int) -> bool:
@@ -72,21 +74,23 @@ def find_references(raw: Raw | bytes) -> list[Reference]:
 
 def total_size(raw: bytes) -> int:
     """Return the total size of a JSON document and the payloads that it refers to directly, in bytes."""
-    return len(raw) + (sum(each.size for each in find_references(raw)) if has_references(raw) else 0)
+    if not has_references(raw):
+        return len(raw)
+    return len(raw) + sum(reference.size for reference in find_references(raw))
 
 
 def iter_untrusted(raw: bytes) -> Iterator[Reference]:
     """Yield each occurrence of a reference. Raises `ValueError` if inlining them could create other references."""
     json.decode(raw, type=Raw)
-    for found in _ENCODED.finditer(raw):
-        if raw.endswith(b"\\", 0, found.start()):
+    for match in _ENCODED.finditer(raw):
+        if raw.endswith(b"\\", 0, match.start()):
             raise ValueError("a payload reference is part of another string")
-        yield _parsed(found)
+        yield _parsed(match)
 
 
 def substitute(raw: Raw | bytes, replacement: Callable[[Reference], bytes]) -> bytes:
     """Replace each reference with other JSON."""
-    return _ENCODED.sub(lambda found: replacement(_parsed(found)), bytes(raw))
+    return _ENCODED.sub(lambda match: replacement(_parsed(match)), bytes(raw))
 
 
 def describe(raw: Raw | bytes) -> bytes:
@@ -100,5 +104,5 @@ def safe_name(name: str) -> str:
     return name if name.strip(". ") else "file"
 
 
-def _parsed(found: re.Match[bytes]) -> Reference:
-    return cast("Reference", Reference.parse(json.decode(found[0])))
+def _parsed(match: re.Match[bytes]) -> Reference:
+    return cast("Reference", Reference.parse(json.decode(match[0])))

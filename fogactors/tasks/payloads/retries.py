@@ -25,6 +25,8 @@ PERMANENT: Final = (PayloadLost, MessageTooLarge)
 """The errors that retrying a transfer cannot fix."""
 MIN_DELAY_S: Final = 0.1
 MAX_DELAY_S: Final = 10.0
+BACKOFF_DIVISOR: Final = 8
+"""The delay before a retry grows by the duration of the outage divided by this number."""
 QUIET_S: Final = 2.0
 """The time in seconds for which an error is not reported, because most shortages of space resolve at once."""
 
@@ -55,7 +57,8 @@ class Retrier:
             try:
                 result = await request()
             except StoreError as error:
-                now = self._last_failure = loop_time()
+                now = loop_time()
+                self._last_failure = now
                 if self._failing_since is None:
                     self._failing_since = now
                 if failing_since is None:  # The successes of other requests must not extend this one's wait.
@@ -69,4 +72,4 @@ class Retrier:
             else:
                 self._failing_since = None
                 return result
-            await anyio.sleep(min(MIN_DELAY_S + elapsed_s / 8, MAX_DELAY_S))
+            await anyio.sleep(min(MIN_DELAY_S + elapsed_s / BACKOFF_DIVISOR, MAX_DELAY_S))

@@ -56,8 +56,14 @@ class DataFolder(Folder):
         self._sealing = threading.Lock()
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray | memoryview) -> None:
+        stored_bytes = int(self._keyspace.execute("HGET", STATE, "disk") or 0)
+        payload_id = copy.partition("-")[0]
+        headroom = _headroom(self._find(payload_id), stored_bytes)
+
         def write() -> None:
-            self._free_space(0 if _is_read_only(self._file(copy, DATA)) else rest, headroom)
+            is_sealed = _is_read_only(self._file(copy, DATA))
+            needed = 0 if is_sealed else rest
+            self._free_space(needed, headroom)
             with self._sealing:
                 self._write_data(copy, number, memoryview(data)[:-CHECKSUM_BYTES])
             with open_for_update(self._file(copy, CHECKSUMS)) as checksums, self._file(copy, DATA).open("rb") as stream:
@@ -69,8 +75,6 @@ class DataFolder(Folder):
             if number == 0:
                 sync_directory(self._path)
 
-        stored_bytes = int(self._keyspace.execute("HGET", STATE, "disk") or 0)
-        headroom = _headroom(self._find(copy.partition("-")[0]), stored_bytes)
         with suppress(OSError):
             # Like the cache, idle payloads may use only half of the space. The reaper deletes them on this request.
             if stored_bytes > disk_space(self._path).spare - rest - headroom:
@@ -85,7 +89,9 @@ class DataFolder(Folder):
             if read_block(path, number, self.part_bytes) == bytes(data):
                 return
             self._free_space(path.stat().st_size)
-            replace_durably(shutil.copyfile(path, self._file(copy, DRAFT)), path)
+            draft = self._file(copy, DRAFT)
+            shutil.copyfile(path, draft)
+            replace_durably(draft, path)
         with open_for_update(path) as stream:
             stream.seek(number * self.part_bytes)
             stream.write(data)
@@ -98,6 +104,10 @@ class DataFolder(Folder):
 
     async def locate(self, payload_id: str) -> bytes | None:
         """Seal a payload's file, and return its path. Return `None` if the folder has no complete file for it."""
+        copy = self._find(payload_id)
+        if copy is None or not copy.is_complete:
+            return None
+        path = self._file(copy.name, DATA)
 
         def seal_once() -> bytes | None:
             with self._sealing, suppress(OSError):
@@ -106,10 +116,6 @@ class DataFolder(Folder):
                 return bytes(path)
             return None
 
-        copy = self._find(payload_id)
-        if copy is None or not copy.is_complete:
-            return None
-        path = self._file(copy.name, DATA)
         return await self._run(seal_once)
 
     def _find(self, payload_id: str) -> StoredCopy | None:
@@ -157,7 +163,9 @@ class ServedFolder(Backend):
 
     async def _ask_path(self, request: str) -> Path | None:
         path = await self._ask(request)
-        return Path(os.fsdecode(path)) if isinstance(path, bytes) else None  # Version 0.3 replies with a list.
+        if not isinstance(path, bytes):  # Version 0.3 replies with a list.
+            return None
+        return Path(os.fsdecode(path))
 
     async def _ask(self, request: str, data: bytes | bytearray = b"") -> Any:
         argument = b"%b\n%b" % (request.encode(), data)
@@ -170,7 +178,7 @@ class ServedFolder(Backend):
 def serve_folder(keyspace: Keyspace, path: Path, *, allows_links: bool) -> None:
     """Make an embedded store keep new payloads in a directory, and reply to the requests of `ServedFolder`."""
     folder = DataFolder(path.absolute(), keyspace)
-    running = set[asyncio.Task[None]]()
+    running: set[asyncio.Task[None]] = set()
 
     async def perform(argument: bytes) -> Any:
         end = argument.index(b"\n")
@@ -181,21 +189,25 @@ def serve_folder(keyspace: Keyspace, path: Path, *, allows_links: bool) -> None:
                 return await folder.read(copy, int(number))
             case ["delete", copy]:
                 return await folder.delete(copy)
+            case ["locate" | "create", _] if not allows_links:
+                return None
             case ["locate", payload_id]:
-                return await folder.locate(payload_id) if allows_links else None
+                return await folder.locate(payload_id)
             case ["create", copy]:
-                return await folder.create(copy) if allows_links else None
+                return await folder.create(copy)
             case words:
                 return await folder.copies(words[-1])
 
     async def reply(argument: bytes, respond: Callable[[Any], None]) -> None:
         try:
-            respond(["", await perform(argument)])
+            result = await perform(argument)
+            respond(["", result])
         except (FogError, ValueError, OverflowError) as error:
             respond([type(error).__name__, str(error)])
 
     def handle(argument: bytes, respond: Callable[[Any], None]) -> None:
-        running.add(task := asyncio.create_task(reply(argument, respond)))
+        task = asyncio.create_task(reply(argument, respond))
+        running.add(task)
         task.add_done_callback(running.remove)
 
     path.mkdir(0o700, exist_ok=True)
@@ -211,13 +223,14 @@ def backing_up(data: Path, target: Path) -> Generator[None]:
     """
 
     def keep() -> None:
-        for each in (data / FOLDER).glob("*"):
+        for file in (data / FOLDER).glob("*"):
+            link = Path(links, file.name)
             with suppress(FileNotFoundError):
-                Path(links, each.name).unlink(missing_ok=True)
-                link_or_copy(each, Path(links, each.name))
+                link.unlink(missing_ok=True)
+                link_or_copy(file, link)
 
-    is_writable = os.access(data, os.W_OK)
-    with TemporaryDirectory(prefix=".backup-", dir=data if is_writable else None) as links:
+    parent = data if os.access(data, os.W_OK) else None
+    with TemporaryDirectory(prefix=".backup-", dir=parent) as links:
         keep()
         yield
         keep()

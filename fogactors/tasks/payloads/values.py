@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import base64
+import math
 import re
 import sys
 from collections.abc import Callable
@@ -36,6 +37,7 @@ MIN_MEMBER_BYTES: Final = 256
 _BASE64: Final = re.compile(rb'"(?<!\\")[A-Za-z0-9+/]{65536,}+={0,2}"(?!\s*:)')
 """A long Base64 string that is neither a key nor a part of another string."""
 _BINARY_TYPES: Final = ("bytes", "ndarray")
+_MAX_RECENT: Final = 256
 
 _recent: Final[dict[tuple[int, int, int], Reference]] = {}
 """The references of recently encoded `bytes` objects. Lookups are fast, because a `bytes` object caches its hash."""
@@ -49,27 +51,41 @@ class _Pinned(bytes):
 
 def all_references(raw: Raw | bytes) -> list[Reference]:
     """Return the references in `raw`, including those inside the cached values that it refers to."""
-    found = find_references(raw)
-    seen = set(found)
-    for each in found:  # The loop also visits the references that it appends.
-        if each.kind == "json" and (path := local_cache().find(each)) is not None:
-            found += (inner := [it for it in find_references(path.read_bytes()) if it not in seen])
-            seen.update(inner)
-    return found
+    references = find_references(raw)
+    seen = set(references)
+    for reference in references:  # The loop also visits the references that it appends.
+        if reference.kind != "json":
+            continue
+        path = local_cache().find(reference)
+        if path is not None:
+            unseen = [nested for nested in find_references(path.read_bytes()) if nested not in seen]
+            references += unseen
+            seen.update(unseen)
+    return references
 
 
 def shrink(raw: bytes, limit: int) -> bytes:
     """Replace parts of `raw` with references until it has at most `limit` bytes. Raises `StoreFull`."""
     if len(raw) > limit:
         raw = _BASE64.sub(_detach_base64, raw)
-    if len(raw) > limit and raw.startswith(b"{") and len(members := split_json(raw)) <= MAX_MEMBERS:
-        excess = len(raw) - limit
-        for key, member in sorted(members.items(), key=lambda item: -len(item[1])):
-            if excess > 0 and len(member) > MIN_MEMBER_BYTES:
-                members[key] = local_cache().add("json", member).encode()
-                excess -= len(member) - len(members[key])
-        raw = join_json(members, raw)
-    return raw if len(raw) <= max(limit, MIN_MEMBER_BYTES) else local_cache().add("json", raw).encode()
+    if len(raw) > limit and raw.startswith(b"{"):
+        raw = _detach_members(raw, limit)
+    if len(raw) > max(limit, MIN_MEMBER_BYTES):
+        raw = local_cache().add("json", raw).encode()
+    return raw
+
+
+def _detach_members(raw: bytes, limit: int) -> bytes:
+    """Replace the members of a JSON object with references, largest first, until it has at most `limit` bytes."""
+    members = split_json(raw)
+    if len(members) > MAX_MEMBERS:
+        return raw
+    excess = len(raw) - limit
+    for key, member in sorted(members.items(), key=lambda item: -len(item[1])):
+        if excess > 0 and len(member) > MIN_MEMBER_BYTES:
+            members[key] = local_cache().add("json", member).encode()
+            excess -= len(member) - len(members[key])
+    return join_json(members, raw)
 
 
 def inflate(raw: Raw | bytes) -> bytes:
@@ -86,24 +102,37 @@ def inflate(raw: Raw | bytes) -> bytes:
 
 def fit(raw: bytes, limit: int) -> bytes:
     """Return JSON of at most `limit` bytes. Referenced values are inlined if all of them fit within the limit."""
-    size = 0
+    if _inflated_size(raw) <= limit:
+        whole = inflate(raw)
+        if len(whole) <= limit:
+            return whole
+    return shrink(raw, limit)
+
+
+def _inflated_size(raw: bytes) -> float:
+    """Estimate the size of `inflate(raw)` without reading any payloads. It is infinite if a value is not cached."""
+    size = 0.0
 
     def measure(reference: Reference) -> bytes:
         nonlocal size
-        is_local = local_cache().find(reference) is not None
-        size += {"file": 0, "json": reference.size, "bytes": reference.size * 4 // 3}[reference.kind]
-        size += 0 if is_local or reference.kind == "file" else limit + 1
+        if reference.kind == "file":
+            return b""
+        if local_cache().find(reference) is None:
+            size = math.inf
+        elif reference.kind == "json":
+            size += reference.size
+        else:
+            size += reference.size * 4 // 3  # This is the size of the data in Base64.
         return b""
 
-    if len(substitute(raw, measure)) + size <= limit and len(whole := inflate(raw)) <= limit:
-        return whole
-    return shrink(raw, limit)
+    without_references = substitute(raw, measure)
+    return len(without_references) + size
 
 
 def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Raw:
     """Encode a call's arguments, as `Arguments.encode` does."""
     detached: dict[str | int, bytes] = {}
-    if any(type(each).__name__ in _BINARY_TYPES and _has_many_bytes(each) for each in (*args, *kwargs.values())):
+    if any(type(value).__name__ in _BINARY_TYPES and _has_many_bytes(value) for value in (*args, *kwargs.values())):
         codec.validate()
 
         def detach(name: str, value: Any) -> Any:
@@ -114,6 +143,7 @@ def encode_arguments(codec: Arguments, args: tuple[Any, ...], kwargs: dict[str, 
 
         args = (*map(detach, codec.parameters, args), *args[len(codec.parameters) :])
         kwargs = {name: detach(name, value) for name, value in kwargs.items()}
+
     raw = codec.encode(args, kwargs)
     if detached:
         raw = Raw(join_json(split_json(bytes(raw)) | detached, b"{}"))
@@ -135,16 +165,23 @@ def decode_arguments(codec: Arguments, raw: Raw | bytes) -> tuple[tuple[Any, ...
         return codec.decode(raw)
     codec.validate()
     members = split_json(bytes(raw))
-    attached = dict[str, Any]()
+    # Decode these values separately, and give the codec a placeholder for each one.
+    attached: dict[str, Any] = {}
     for name, parameter in codec.parameters.items():
-        if (value := _attach_binary(members.get(name, b""), parameter.type)) is not None:
-            attached[name], members[name] = value, to_json(_empty(type(value).__name__))
-        elif parameter.type is Any and has_references(members.get(name, b"")):
-            attached[name], members[name] = decode_value(members[name], Any), b"null"
+        member = members.get(name, b"")
+        value = _attach_binary(member, parameter.type)
+        if value is not None:
+            attached[name] = value
+            members[name] = to_json(_empty(type(value).__name__))
+        elif parameter.type is Any and has_references(member):
+            attached[name] = decode_value(member, Any)
+            members[name] = b"null"
+
     args, kwargs = codec.decode(inflate(join_json(members, bytes(raw))))
-    return tuple(
-        attached.pop(name, value) for name, value in zip(codec.parameters, args, strict=False)
-    ), kwargs | attached
+    positional: list[Any] = []
+    for name, value in zip(codec.parameters, args, strict=False):
+        positional.append(attached.pop(name, value))
+    return tuple(positional), kwargs | attached
 
 
 def encode_result(codec: Decoder, value: Any) -> bytes:
@@ -158,40 +195,50 @@ def encode_result(codec: Decoder, value: Any) -> bytes:
 def decode_value(raw: Raw | bytes, kind: Any, decode: Callable[[Raw | bytes], Any] | None = None) -> Any:
     """Decode JSON as the type `kind`, with a prepared decoder if there is one. Its payloads must have been fetched."""
     if has_references(raw):
-        if (value := _attach_binary(bytes(raw), kind)) is not None:
+        value = _attach_binary(bytes(raw), kind)
+        if value is not None:
             return value
         raw = inflate(raw)
         if kind is Any and has_references(raw):
-            return _with_files(from_json(raw), {json.decode(each.encode()) for each in find_references(raw)})
+            references = {json.decode(reference.encode()) for reference in find_references(raw)}
+            return _with_files(from_json(raw), references)
     return decode(raw) if decode else from_json(raw, kind)
 
 
 def _with_files(value: Any, references: set[str]) -> Any:
     """Replace the references in an untyped value with files."""
     if isinstance(value, dict):
-        return {key: _with_files(each, references) for key, each in cast("dict[str, Any]", value).items()}
+        return {key: _with_files(item, references) for key, item in cast("dict[str, Any]", value).items()}
     if isinstance(value, list):
-        return [_with_files(each, references) for each in cast("list[Any]", value)]
-    return from_json(to_json(value), File) if value in references else value
+        return [_with_files(item, references) for item in cast("list[Any]", value)]
+    if value in references:
+        return from_json(to_json(value), File)
+    return value
 
 
-def _detach_base64(found: re.Match[bytes]) -> bytes:
+def _detach_base64(match: re.Match[bytes]) -> bytes:
     """Replace a Base64 string with a reference to its data. This is lossless even for text that resembles Base64."""
+    text = match[0]
     with suppress(ValueError):
-        data = json.decode(text := found[0], type=bytes)
-        if text[:-1].endswith(base64.b64encode(data[-(len(data) % 3 or 3) :])):
+        data = json.decode(text, type=bytes)
+        # Only the last group of three bytes can have several encodings, so the rest need not be compared.
+        last_group_bytes = len(data) % 3 or 3
+        if text.removesuffix(b'"').endswith(base64.b64encode(data[-last_group_bytes:])):
             return local_cache().add("bytes", data).encode()
-    return found[0]
+    return text
 
 
 def binary_type(annotation: Any) -> str:
     """Return `bytes` or `ndarray` if an annotation allows only that type and `None`, and otherwise an empty string."""
-    choices = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
-    match [each for each in choices if each is not NoneType]:
-        case [kind]:
-            return "bytes" if kind is bytes else "ndarray" if is_array(kind) else ""
-        case _:
-            return ""
+    choices = [annotation]
+    if get_origin(annotation) in (Union, UnionType):
+        choices = get_args(annotation)
+    kinds = [choice for choice in choices if choice is not NoneType]
+    if len(kinds) != 1:
+        return ""
+    if kinds[0] is bytes:
+        return "bytes"
+    return "ndarray" if is_array(kinds[0]) else ""
 
 
 def _is_large(value: Any, annotation: Any) -> bool:
@@ -200,7 +247,8 @@ def _is_large(value: Any, annotation: Any) -> bool:
 
 def _has_many_bytes(value: Any) -> bool:
     """Return whether the Base64 form of a `bytes` object or an array would exceed `LARGE_BYTES`."""
-    return 4 * (len(value) if isinstance(value, bytes) else getattr(value, "nbytes", 0)) > 3 * LARGE_BYTES
+    size = len(value) if isinstance(value, bytes) else getattr(value, "nbytes", 0)
+    return 4 * size > 3 * LARGE_BYTES
 
 
 def _empty(name: str) -> Any:
@@ -211,21 +259,28 @@ def _detach_binary(value: Any) -> bytes:
     cache = local_cache()
     if not isinstance(value, bytes):
         return cache.add("bytes", array_to_bytes(value)).encode()
-    if (reference := _recent.get(key := (id(value), len(value), hash(value)))) is not None:
+
+    key = (id(value), len(value), hash(value))
+    reference = _recent.get(key)
+    if reference is not None:
         with cache.staging(reference):
             if cache.find(reference, may_borrow=False) is not None:
                 return reference.encode()
-    if len(_recent) >= MAX_MEMBERS:
+
+    if len(_recent) >= _MAX_RECENT:
         _recent.clear()
-    _recent[key] = reference = cache.add("bytes", value)
+    reference = cache.add("bytes", value)
+    _recent[key] = reference
     return reference.encode()
 
 
 def _attach_binary(raw: bytes, annotation: Any) -> Any:
     """Return the value if `raw` is a single reference to binary data of the annotated type, and otherwise `None`."""
-    found = find_references(raw) if raw.startswith(b'"') else []
-    name = binary_type(annotation)
-    if not (found and name and found[0].kind == "bytes"):
+    if not raw.startswith(b'"'):
         return None
-    with local_cache().require(found[0]).open("rb") as stream:
+    references = find_references(raw)
+    name = binary_type(annotation)
+    if not name or not references or references[0].kind != "bytes":
+        return None
+    with local_cache().require(references[0]).open("rb") as stream:
         return stream.read() if name == "bytes" else array_from_bytes(stream)
