@@ -27,7 +27,17 @@ from fogactors.bus.base import Message, Publishes
 from fogactors.errors import BusError, FlowNotResumable, FogError, MessageTooLarge, StoreError, WireError
 from fogactors.features.flows.events import FlowDelayed, FlowLost
 from fogactors.features.flows.loss import LOST, finish_if_lost
-from fogactors.features.flows.model import START, FlowHead, FlowWork, HandlerRun, ReadyStep, Resumption, WindowTurn
+from fogactors.features.flows.model import (
+    START,
+    FlowHead,
+    FlowState,
+    FlowWork,
+    HandlerRun,
+    ReadyStep,
+    ResultPage,
+    Resumption,
+    WindowTurn,
+)
 from fogactors.features.flows.results import FlowFailure, error_of
 from fogactors.features.flows.store import FlowStore
 from fogactors.store import Store
@@ -108,26 +118,30 @@ class Advancer:
             published = 0
             window = self.timings.flow_window
             while True:
-                taken = await self.flows.take(flow_id, window, self.timings.flow_lease_s, turn)
+                work = await self.flows.take(flow_id, window, self.timings.flow_lease_s, turn)
                 turn = None
-                if taken.is_finished:
-                    await self._finish(flow_id, taken)
-                elif taken.handlers:
-                    await self._publish_handlers(flow_id, taken.handlers)
-                elif taken.steps:
-                    await self._publish_all(flow_id, taken.steps)
-                elif not taken.in_flight:
-                    store = self.store
-                    now = self.now()
-                    ttl_s = self.result_ttl_s
+                if work.is_finished:
+                    await self._finish(flow_id, work)
+                elif work.handlers:
+                    await self._publish_handlers(flow_id, work.handlers)
+                elif work.steps:
+                    await self._publish_all(flow_id, work.steps)
+                elif not work.in_flight:
                     await finish_if_lost(
-                        store, flow_id, now, ttl_s, self.worker, self.emit, is_cancelled=is_cancelled, has_step=has_step
+                        self.store,
+                        flow_id,
+                        self.now(),
+                        self.result_ttl_s,
+                        self.worker,
+                        self.emit,
+                        is_cancelled=is_cancelled,
+                        has_step=has_step,
                     )
-                published += len(taken.steps)
+                published += len(work.steps)
                 # Stop after publishing one window, so that the caller does not keep serving a fast flow. The flow
                 # remains due, and the executors that run those steps will continue to advance it.
-                if not taken.has_more or published >= window:
-                    return taken.in_flight
+                if not work.has_more or published >= window:
+                    return work.in_flight
         except Exception as error:  # A corrupt flow can raise any exception, which must not affect other flows.
             if is_corrupt(error):
                 await self._fail_corrupt(flow_id, error)
@@ -163,7 +177,8 @@ class Advancer:
         reply = await self.flows.resume(flow_id, number, generation)
         if reply == "resumed" and self.history is not None:
             with suppress(StoreError):
-                if (state := await self.flows.state(flow_id)) is not None:
+                state = await self.flows.state(flow_id)
+                if state is not None:
                     flow = as_task(state.head, state.generation)
                     self.history.add(flow, None, "running", self.now(), flow.created)
         if reply in ("resumed", "unchanged"):
@@ -185,13 +200,14 @@ class Advancer:
 
     async def _publish_all(self, flow_id: str, steps: Sequence[ReadyStep]) -> None:
         now = self.now()
-        published = list[int]()
-        errors = dict[int, FogError]()
+        published: list[int] = []
+        errors: dict[int, FogError] = {}
 
         async def publish(position: int, step: ReadyStep) -> None:
             try:
                 # Give each step a distinct timestamp, because tasks waiting for a permit are ordered by creation time.
-                await self._publish(_task_of(step, now + timedelta(microseconds=position), self.store.clock.offset))
+                created = now + timedelta(microseconds=position)
+                await self._publish(_task_of(step, created, self.store.clock.offset))
                 published.append(step.number)
             except (BusError, WireError) as error:
                 errors[step.number] = error
@@ -201,6 +217,7 @@ class Advancer:
                 group.start_soon(publish, position, step)
         if published:
             await self.flows.confirm(flow_id, published)
+
         for number, error in errors.items():
             if not isinstance(error, (MessageTooLarge, WireError)):  # These errors are permanent and fail the step.
                 raise error
@@ -212,8 +229,8 @@ class Advancer:
 
     async def _publish_handlers(self, flow_id: str, runs: Sequence[HandlerRun]) -> None:
         now = self.now()
-        done = list[str]()
-        errors = list[FogError]()
+        done: list[str] = []
+        errors: list[FogError] = []
 
         async def publish(name: str, task: TaskMessage) -> None:
             try:
@@ -241,44 +258,30 @@ class Advancer:
         # The exchange is not stored with the step. Otherwise, a submitter could use the reaper's permissions to publish
         # to any exchange.
         queue = task.origin or ""
-        exchange, key = (TASK_QUEUES, queue) if queue.startswith(WORK_PREFIX) else (TASKS, queue.removeprefix("tasks."))
+        if queue.startswith(WORK_PREFIX):
+            exchange = TASK_QUEUES
+            key = queue
+        else:
+            exchange = TASKS
+            key = queue.removeprefix("tasks.")
         message = Message(encode(task), type="task", correlation_id=task.correlation_id)
         await self.bus.publish(exchange, key, message, mandatory=True, timeout=PUBLISH_S)
         if self.history is not None:
             self.history.add(task, queue, "queued", task.created)
 
-    async def _finish(self, flow_id: str, taken: FlowWork) -> None:
-        flows = self.flows
-        state = taken.state
-        page = taken.last_results
+    async def _finish(self, flow_id: str, work: FlowWork) -> None:
+        """Record the result of a finished flow, and close the flow."""
+        state = work.state
         if state is None or state.end is None:
             return
-        last = page.items[0] if page is not None else None
-        result = replace(failure_of(state.head, _ABANDONED, self.now()), generation=state.generation)
-        if state.end < START:
-            note = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
-            result = replace(result, state="succeeded", error=None, code="gathered", note=note)
-        elif isinstance(last, TaskResult):
-            if state.end == START or last.state == "succeeded":
-                result = replace(result, state=last.state, error=last.error, value=last.value, note=last.note)
-                result.skipped = last.skipped
-                result.code = last.code
-                result.see = last.see
-            elif last.code == "flow_cancelled":
-                result = replace(result, state="cancelled", error=None)
-            else:
-                result = replace(result, error=error_of(last))
-            if result.state == "succeeded":  # The last step may be in a returned flow that is newer than the head.
-                result.result_ttl = state.head.result_ttl or last.result_ttl
-            elif result.state == "cancelled":  # Use the default TTL, as `cancel` does.
-                result.result_ttl = None
+        result = _result_of(state, state.end, work.last_results, self.now())
         is_new = await self.store.record(result, ttl_s=self.result_ttl_s) == "recorded"
         if self.history is not None and (is_new or state.end == START):
             flow = as_task(state.head, state.generation)
             # Record the value only under the last step. The console redacts values by task name, so a copy recorded
             # under the flow would not be redacted.
             self.history.add(flow, None, result.state, result.finished, flow.created, error=result.error)
-        await flows.close(flow_id, result.result_ttl or self.result_ttl_s, state.generation, self.failed_ttl_s)
+        await self.flows.close(flow_id, result.result_ttl or self.result_ttl_s, state.generation, self.failed_ttl_s)
 
 
 def as_task(head: FlowHead, generation: int = 0) -> TaskMessage:
@@ -301,6 +304,33 @@ def failure_of(head: FlowHead, error: ErrorInfo, now: datetime) -> TaskResult:
     )
 
 
+def _result_of(state: FlowState, end: int, page: ResultPage | None, now: datetime) -> TaskResult:
+    """Build the result of a flow that the node `end` has finished. `page` has the results of that node."""
+    result = replace(failure_of(state.head, _ABANDONED, now), generation=state.generation)
+    last = page.items[0] if page is not None else None
+    if end < START:
+        note = "the results of a gather are kept with its flow; read them with service.flow(id).result()"
+        return replace(result, state="succeeded", error=None, code="gathered", note=note)
+    if not isinstance(last, TaskResult):
+        return result
+
+    if end == START or last.state == "succeeded":
+        result = replace(result, state=last.state, error=last.error, value=last.value, note=last.note)
+        result.skipped = last.skipped
+        result.code = last.code
+        result.see = last.see
+    elif last.code == "flow_cancelled":
+        result = replace(result, state="cancelled", error=None)
+    else:
+        result = replace(result, error=error_of(last))
+
+    if result.state == "succeeded":  # The last step may be in a returned flow that is newer than the head.
+        result.result_ttl = state.head.result_ttl or last.result_ttl
+    elif result.state == "cancelled":  # Use the default TTL, as `cancel` does.
+        result.result_ttl = None
+    return result
+
+
 def _handler_of(flow_id: str, run: HandlerRun, now: datetime, clock_offset: float | None) -> TaskMessage:
     """Return the task message for a run of an error handler.
 
@@ -309,15 +339,21 @@ def _handler_of(flow_id: str, run: HandlerRun, now: datetime, clock_offset: floa
     task = _task_of(ReadyStep(START, run.task, run.is_repeat), now, clock_offset)
     task.not_before = task.not_before or now  # As after a gather, only one of several duplicates can start.
     if task.parameter is not None:
-        failure = FlowFailure(flow_id=flow_id, error=_ABANDONED)
-        if run.failure:
-            result = decode(run.failure, TaskResult)
-            step_id = None if result.task_id in ("", flow_id) else result.task_id
-            error = error_of(result) or _ABANDONED
-            name = result.name if step_id else ""
-            failure = FlowFailure(flow_id=flow_id, step_id=step_id, name=name, state=result.state, error=error)
-        task.args = Raw(to_json(from_json(task.args, dict[str, Raw]) | {task.parameter: failure}))
+        failure = _flow_failure(flow_id, run)
+        args = from_json(task.args, dict[str, Raw])
+        task.args = Raw(to_json(args | {task.parameter: failure}))
     return replace(task, id=f"{flow_id}.error{run.name}", after=None, parameter=None, is_optional=False)
+
+
+def _flow_failure(flow_id: str, run: HandlerRun) -> FlowFailure:
+    """Return the argument for a run of an error handler."""
+    if not run.failure:
+        return FlowFailure(flow_id=flow_id, error=_ABANDONED)
+    result = decode(run.failure, TaskResult)
+    error = error_of(result) or _ABANDONED
+    if result.task_id in ("", flow_id):  # The flow itself has failed.
+        return FlowFailure(flow_id=flow_id, state=result.state, error=error)
+    return FlowFailure(flow_id=flow_id, step_id=result.task_id, name=result.name, state=result.state, error=error)
 
 
 def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> TaskMessage:
@@ -326,18 +362,13 @@ def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> Task
     The message is published immediately, and the executor enforces the delay.
     """
     task = decode(bytes(step.task), TaskMessage)
-    if step.generation > task.flow_generation:  # The flow was resumed, so the step starts over.
-        if task.may_be_duplicate:  # This is a copy of a published message, and its delay has already elapsed.
-            task.not_before = task.wait_s = task.deadline = None
-        task.generation = task.flow_generation = step.generation
-        task.attempt = 1
-        task.crashes = 0
-        task.unknown_s = 0.0
-        task.sequence = None
+    if step.generation > task.flow_generation:
+        _start_over(task, step.generation)
     was_deferred = task.sequence is not None
     task.sequence = step.sequence or None
     if was_deferred:  # The times were set when the step was first published.
         return task
+
     if task.deadline is not None:
         task.deadline += now - task.created
     if task.wait_s:
@@ -345,8 +376,25 @@ def _task_of(step: ReadyStep, now: datetime, clock_offset: float | None) -> Task
     elif task.after is not None and task.after < START:
         # Give each duplicate message a different start time, so that only one of them can start (see `AttemptStart`).
         # This prevents the step that follows a `gather` from running twice.
-        task.not_before = task.not_before + timedelta(microseconds=now.microsecond) if task.not_before else now
+        if task.not_before is None:
+            task.not_before = now
+        else:
+            task.not_before += timedelta(microseconds=now.microsecond)
     task.created = now
     task.clock_offset = clock_offset
     task.hops = initial_hops(may_be_duplicate=step.is_repeat)
     return task
+
+
+def _start_over(task: TaskMessage, generation: int) -> None:
+    """Reset the message of a step whose flow was resumed."""
+    if task.may_be_duplicate:  # This is a copy of a published message, and its delay has already elapsed.
+        task.not_before = None
+        task.wait_s = None
+        task.deadline = None
+    task.generation = generation
+    task.flow_generation = generation
+    task.attempt = 1
+    task.crashes = 0
+    task.unknown_s = 0.0
+    task.sequence = None

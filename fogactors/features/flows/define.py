@@ -47,9 +47,9 @@ class Flow(Work[R]):
     """
 
     def __init__(self, kind: str, steps: Iterable[object]) -> None:
-        tasks = (step.first if isinstance(step, Flow) else step.task for step in map(_checked, steps))
-        self.first: TaskDef[..., Any] | None = next(filter(None, tasks), None)
-        self.name = f"{kind}({self.first.name if self.first else ''})"
+        self.first = _first_task(steps)
+        first_name = self.first.name if self.first else ""
+        self.name = f"{kind}({first_name})"
 
     def __repr__(self) -> str:
         return f"<flow {self.name}>"
@@ -74,15 +74,18 @@ class Flow(Work[R]):
         Raises:
             FlowDefinitionError: The handler is not a task, a call or a partial call.
         """
-        if isinstance(checked := _checked(handler), Flow):
+        checked = _checked(handler)
+        if isinstance(checked, Flow):
             raise FlowDefinitionError(
                 f"an error handler must be a single task, not {checked.name}; use a task that submits that flow"
             )
         return _Guarded(self, checked)
 
-    @step_decoder(
-        lambda self, stored, _: self.restore_handle(from_json(stored, str), self.first and self.first.service)
-    )
+    def _restore_stored(self, stored: bytes) -> FlowHandle[R]:
+        service = self.first.service if self.first else None
+        return self.restore_handle(from_json(stored, str), cast("FlowClient | None", service))
+
+    @step_decoder(lambda self, stored, _: self._restore_stored(stored))
     async def submit(self) -> FlowHandle[R]:
         """Submit the flow to the service that its tasks belong to.
 
@@ -130,7 +133,10 @@ class _Chain(Flow[R]):
         self.steps: list[object] = []
         # Flatten nested chains, so that extending a chain in a loop does not increase its depth.
         for step in map(_checked, steps):
-            self.steps += step.steps if isinstance(step, _Chain) else [step]
+            if isinstance(step, _Chain):
+                self.steps += step.steps
+            else:
+                self.steps.append(step)
 
 
 class _Gather(Flow[R]):
@@ -147,10 +153,12 @@ class _Gather(Flow[R]):
             self.known = members
             super().__init__("gather", members)
         else:  # An iterable that is not a sequence, such as a progress bar, may wrap a generator.
-            self.known = (known := list[object]())
+            known: list[object] = []
+            self.known = known
             rest = iter(members)
-            super().__init__("gather", (known.append(member) or member for member in rest))
-            self._rest = rest if self.first else None
+            super().__init__("gather", _recording(rest, known))
+            if self.first is not None:  # Otherwise, the search for a task has read all the members.
+                self._rest = rest
         self._is_read = False
 
     def read(self) -> Iterable[object]:
@@ -185,6 +193,22 @@ class Outlined(Flow[Any]):
         self.nodes = nodes
 
 
+def _first_task(steps: Iterable[object]) -> TaskDef[..., Any] | None:
+    """Return the first task in any of the steps, without reading the steps that follow it."""
+    for step in map(_checked, steps):
+        task = step.first if isinstance(step, Flow) else step.task
+        if task is not None:
+            return task
+    return None
+
+
+def _recording(members: Iterator[object], record: list[object]) -> Iterator[object]:
+    """Yield each member, after appending it to `record`."""
+    for member in members:
+        record.append(member)
+        yield member
+
+
 def empty_handle(flow: Flow[R]) -> FlowHandle[R]:
     """Return the handle of a flow that has nothing to run."""
     return flow.restore_handle(empty_flow_id(to_json(empty_result(flow))), None)
@@ -194,8 +218,13 @@ def empty_result(flow: object) -> object:
     """Return the result of a flow that consists of empty gathers, and therefore has nothing to run."""
     part = _checked(flow)
     if isinstance(part, _Gather):
-        return [Outcome(each) if part.returns_errors else each for each in map(empty_result, part.known)]
-    return empty_result(part.steps[-1] if isinstance(part, _Chain) else cast("_Guarded[Any]", part).flow)
+        results = [empty_result(member) for member in part.known]
+        if part.returns_errors:
+            return [Outcome(result) for result in results]
+        return results
+    if isinstance(part, _Chain):
+        return empty_result(part.steps[-1])
+    return empty_result(cast("_Guarded[Any]", part).flow)
 
 
 def chain(*steps: *tuple[*tuple[Step[Any], ...], Step[R]]) -> Flow[R]:
@@ -329,10 +358,10 @@ class Plan:
     def __init__(self, flow: Flow[Any], *, is_trial: bool = False) -> None:
         self.types: dict[Any, str] = {}
         self._flow = flow
-        self._is_dry_run = is_trial
+        self._is_trial = is_trial
         self._steps = itertools.count(1)
         self._gathers = itertools.count(-1, -1)
-        self._inside: list[Flow[Any]] = []
+        self._enclosing: list[Flow[Any]] = []
 
     @property
     def returns(self) -> Any:
@@ -343,31 +372,39 @@ class Plan:
         if isinstance(self._flow, Outlined):
             yield from map(Planned, self._flow.nodes)
         else:
-            self.types = (yield from self._part(self._flow, _Output(START, {}), _Exits())).types
+            output = yield from self._part(self._flow, _Output(START, {}), _Exits())
+            self.types = output.types
 
     def _part(self, part: object, before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
         step = _checked(part)
         if isinstance(step, _Chain):
-            for each in step.steps[:-1]:
-                before = yield from self._part(each, before, exits._replace(slot=""))
+            for earlier in step.steps[:-1]:
+                before = yield from self._part(earlier, before, exits._replace(slot=""))
             return (yield from self._part(step.steps[-1], before, exits))
-        if isinstance(step, Flow):
-            if step in self._inside:
-                raise FlowDefinitionError(f"{step.name} contains itself, so it would never finish; remove the cycle")
-            if len(self._inside) == MAX_DEPTH:
-                raise FlowDefinitionError(f"{step.name} is nested inside {MAX_DEPTH} other flows; flatten the flow")
-            self._inside.append(step)
-            nested = (
-                self._gather(step, before, exits) if isinstance(step, _Gather) else self._guard(step, before, exits)
-            )
-            output = yield from nested
-            self._inside.pop()
-            return output
+        if not isinstance(step, Flow):
+            return (yield from self._step(step, before, exits))
+
+        if step in self._enclosing:
+            raise FlowDefinitionError(f"{step.name} contains itself, so it would never finish; remove the cycle")
+        if len(self._enclosing) == MAX_DEPTH:
+            raise FlowDefinitionError(f"{step.name} is nested inside {MAX_DEPTH} other flows; flatten the flow")
+        self._enclosing.append(step)
+        if isinstance(step, _Gather):
+            output = yield from self._gather(step, before, exits)
+        else:
+            output = yield from self._guard(step, before, exits)
+        self._enclosing.pop()
+        return output
+
+    def _step(
+        self, step: TaskCall[Any] | PartialCall[Any], before: _Output, exits: _Exits
+    ) -> Generator[Planned, None, _Output]:
+        skip_slot = "" if exits.skip_slot == exits.slot else exits.skip_slot
         node = FlowNode(
             number=next(self._steps),
             slot=exits.slot,
             error_slot=exits.error_slot,
-            skip_slot="" if exits.skip_slot == exits.slot else exits.skip_slot,
+            skip_slot=skip_slot,
             after=before.node,
             handler=exits.handler,
             name=step.task.name,
@@ -376,32 +413,37 @@ class Plan:
         return _Output(node.number, {step.task.returns: node.name}, step.task.returns_flow)
 
     def _guard(self, flow: _Guarded[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
+        covers_whole_flow = before.node == START and exits.slot == END
         node = FlowNode(
             number=next(self._gathers),
             error_slot=exits.error_slot,
             handler=exits.handler,
             name=flow.handler.task.name,
-            handles="flow" if (before.node, exits.slot) == (START, END) else "part",
+            handles="flow" if covers_whole_flow else "part",
         )
         yield self._planned(node, flow.handler, _Output(node.number, {FlowFailure: "on_error"}))
         return (yield from self._part(flow.flow, before, exits._replace(handler=node.number)))
 
     def _gather(self, flow: _Gather[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
         number = next(self._gathers)
-        members = 0
-        types = dict[Any, str]()
-        for member in flow.known if self._is_dry_run else flow.read():
-            own = f"{number}:{members}"
-            # A failure that the gather returns as a value does not reach the enclosing handlers.
-            inner = _Exits(own, own, own) if flow.returns_errors else exits._replace(slot=own, skip_slot=own)
-            types |= (yield from self._part(member, before, inner)).types
-            members += 1
-        after = START if members else before.node
-        returns_errors = flow.returns_errors
-        yield Planned(
-            FlowNode(number=number, slot=exits.slot, after=after, members=members, returns_errors=returns_errors)
-        )
-        if returns_errors:
+        members = flow.known if self._is_trial else flow.read()
+        count = 0
+        types: dict[Any, str] = {}
+        for member in members:
+            slot = f"{number}:{count}"
+            if flow.returns_errors:
+                # A failure that the gather returns as a value does not reach the enclosing handlers.
+                member_exits = _Exits(slot=slot, error_slot=slot, skip_slot=slot)
+            else:
+                member_exits = exits._replace(slot=slot, skip_slot=slot)
+            output = yield from self._part(member, before, member_exits)
+            types |= output.types
+            count += 1
+
+        after = START if count else before.node
+        node = FlowNode(number=number, slot=exits.slot, after=after, members=count, returns_errors=flow.returns_errors)
+        yield Planned(node)
+        if flow.returns_errors:
             types = {Outcome[kind]: name for kind, name in types.items()}
         return _Output(number, {list[kind]: f"gather({name})" for kind, name in types.items()}, may_be_gather=True)
 
@@ -417,7 +459,9 @@ class Plan:
                 f"step {task.name} cannot use an idempotency key or the unique option; "
                 "use .options() to set idempotency_key and unique to None"
             )
-        return Planned(node, call, _parameter(call, before) if isinstance(call, PartialCall) else None)
+        if isinstance(call, PartialCall):
+            return Planned(node, call, _parameter(call, before))
+        return Planned(node, call)
 
 
 def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
@@ -426,25 +470,32 @@ def _parameter(step: PartialCall[Any], before: _Output) -> str | None:
     Raises `FlowDefinitionError` if a required argument is missing or the types are incompatible.
     """
     task = step.task
-    receiver = step.open[0] if step.open and before.node != START else None
+    receiver = None
+    if step.open and before.node != START:
+        receiver = step.open[0]
     for name in step.open:
         if name != receiver and task.parameters[name].is_required:
-            how = "call" if receiver is None else "partial"
-            raise FlowDefinitionError(f"step {task.name} is missing argument {name!r}; pass it with .{how}({name}=...)")
+            method = "call" if receiver is None else "partial"
+            raise FlowDefinitionError(
+                f"step {task.name} is missing argument {name!r}; pass it with .{method}({name}=...)"
+            )
     if receiver is None:
         return None
-    declared = wanted = task.parameters[receiver].type
-    if (item := paged_type(declared)) is not None:
+
+    declared = task.parameters[receiver].type
+    wanted = declared
+    item = paged_type(declared)
+    if item is not None:
         if not before.may_be_gather or task.mode != "async":
             raise FlowDefinitionError(
                 f"step {task.name}: a Results parameter requires an async task that directly follows a gather; "
                 f"annotate {receiver!r} as a list instead"
             )
         wanted = list[item]
-    for given, source in before.types.items():
-        if not fits(given, wanted):
+    for returned, source in before.types.items():
+        if not fits(returned, wanted):
             raise FlowDefinitionError(
-                f"{source} returns {type_name(given)}, but the next step {task.name} takes "
+                f"{source} returns {type_name(returned)}, but the next step {task.name} takes "
                 f"{receiver}: {type_name(declared)}; change one of the annotations"
             )
     return receiver

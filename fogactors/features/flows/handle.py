@@ -101,8 +101,10 @@ class FlowHandle(Handle[R]):
         Raises:
             StoreUnavailable: The store is unreachable.
         """
+        if self._is_empty:
+            return
         start = 1
-        while not self._is_empty and (page := await self._read_steps(start)):
+        while page := await self._read_steps(start):
             for step in page:
                 yield step
             start = int(page[-1].task_id.rpartition(".")[2]) + 1
@@ -127,7 +129,9 @@ class FlowHandle(Handle[R]):
             StoreFull: Flows have reached their share of the store's memory. The flow is unchanged.
             StoreUnavailable: The store is unreachable.
         """
-        return not self._is_empty and await self._service.resume_flow(self.id)
+        if self._is_empty:
+            return False
+        return await self._service.resume_flow(self.id)
 
     async def _read_steps(self, start: int) -> list[StepStatus]:
         return await self._service.read_flows(lambda flows: flows.steps(self.id, start))
@@ -136,7 +140,8 @@ class FlowHandle(Handle[R]):
         if result.state == "succeeded" and result.value is None:
             state = await self._service.read_flows(lambda flows: flows.state(self.id))
             if state is not None and state.end is not None and state.end < START:
-                return Raw(await read_value(self._read_page, state.end))
+                value = await read_value(self._read_page, state.end)
+                return Raw(value)
             if state is None and result.code == "gathered":
                 raise TaskResultError(f"flow {self.id} succeeded, but the results of its members have expired")
         return await super()._value_of(result)

@@ -14,13 +14,13 @@ from functools import partial
 from typing import Any, Final, cast
 
 import anyio
-from msgspec import Raw, structs
+from msgspec import Raw
 from msgspec.structs import replace
 
 from fogactors.errors import FogError, StoreError, StoreUnavailable, TaskResultError, WireError
 from fogactors.features.flows.advance import Advancer
 from fogactors.features.flows.model import ResultPage, WindowTurn
-from fogactors.features.flows.results import current_results, paged_type, read_items, read_value
+from fogactors.features.flows.results import current_results, fetch_payloads, paged_type, read_items, read_value
 from fogactors.features.flows.returned import Replacer
 from fogactors.features.flows.store import FlowStore
 from fogactors.tasks import slot
@@ -40,7 +40,6 @@ from fogactors.tasks.executor.outcomes import (
     Returned,
     Succeeded,
 )
-from fogactors.tasks.payloads.references import has_references
 from fogactors.tasks.payloads.values import decode_value
 from fogactors.tasks.retry import backoff_for_hops
 from fogactors.tasks.task import Outline, TaskDef
@@ -71,10 +70,16 @@ class FlowHooks(ExecutorHooks):
         config = executor.config
         store = executor.store
         self._advancer = Advancer.of(executor.bus, store, config, executor.emit, executor.history, config.step_ttl_s)
-        longest = longest_s(config.consumer_timeout_s)
-        options: dict[str, Any] = {"max_time_limit_s": longest, "routes": config.routes, "timings": config.timings}
-        components = Submitter(executor.bus, store, executor.tiers, ClientHooks(), **options).components
-        self._replacer = Replacer(structs.replace(components, payloads=executor.payloads))
+        submitter = Submitter(
+            executor.bus,
+            store,
+            executor.tiers,
+            ClientHooks(),
+            max_time_limit_s=longest_s(config.consumer_timeout_s),
+            routes=config.routes,
+            timings=config.timings,
+        )
+        self._replacer = Replacer(replace(submitter.components, payloads=executor.payloads))
         self._flows = FlowStore(store)
         self._window = config.timings.flow_window
         self._store = executor.guarded
@@ -110,13 +115,18 @@ class FlowHooks(ExecutorHooks):
     async def _with_input(self, held: HeldTask) -> TaskMessage | Outcome:
         """Return a step with the previous result added to its arguments, or its outcome if it must not run."""
         task = held.task
-        if (flow_id := flow_of(task)) is None:
+        flow_id = flow_of(task)
+        if flow_id is None:
             return task
         self._on_received(task)
         if is_replay(task):
-            return await self._hand_over(task) or await self._add_input(held, flow_id)
+            outcome = await self._hand_over(task)
+            if outcome is not None:
+                return outcome
+            return await self._add_input(held, flow_id)
         if task.parameter is None:
-            return await self._check_flow(task, flow_id) or task
+            outcome = await self._check_flow(task, flow_id)
+            return outcome or task
         # The two requests share one round trip. An error must not cancel the check, which other steps may await.
         outcome, prepared = await asyncio.gather(self._check_flow(task, flow_id), self._add_input(held, flow_id))
         return outcome or prepared
@@ -128,10 +138,11 @@ class FlowHooks(ExecutorHooks):
         parameter = held.definition.parameters.get(task.parameter)
         try:
             args = from_json(task.args, dict[str, Raw])
-            if parameter is not None and (item := paged_type(parameter.type)) is not None:
+            item_type = None if parameter is None else paged_type(parameter.type)
+            if item_type is not None:
                 if await self._is_ahead(task, flow_id, task.after):
                     return Postponed(backoff_for_hops(task.hops))
-                self._readers[held] = partial(self._read_with_retry, flow_id, task.after, item)
+                self._readers[held] = partial(self._read_with_retry, flow_id, task.after, item_type)
                 value = b"{}"
             elif task.parameter in args:  # The step is a replay, or has already waited here for a permit.
                 return task
@@ -156,7 +167,8 @@ class FlowHooks(ExecutorHooks):
 
         For any other task, submit the flow. An error is then raised as if the task had called `Flow.submit` itself.
         """
-        if (node := node_of(task.id)) is None or node[0] != task.causation_id or is_replay(task):
+        node = node_of(task.id)
+        if node is None or node[0] != task.causation_id or is_replay(task):
             flow_id = await self._replacer.submit(task, returned, self._advancer)
             return Succeeded(Raw(b"null"), f"it is the result of the flow {flow_id}", flow_id=flow_id)
         try:
@@ -165,7 +177,9 @@ class FlowHooks(ExecutorHooks):
             return FailedPermanently("failed", error_info(error))
         if reply == "wait":
             return NotRun("its flow is still being submitted, or the store is unavailable or low on memory")
-        return Succeeded(Raw(b"null"), _REPLACED) if reply == "replaced" else Cancelled()
+        if reply == "replaced":
+            return Succeeded(Raw(b"null"), _REPLACED)
+        return Cancelled()
 
     def cancelled(self, task_id: str) -> None:
         """Discard a flow's cached state, so that its next step reads the state from the store."""
@@ -185,7 +199,10 @@ class FlowHooks(ExecutorHooks):
         now = loop_time()
         round_trip_s = self._advancer.store.round_trip.seconds
         is_due = isinstance(outcome, Succeeded) and REMOTE_S <= round_trip_s <= now - self._advanced_early_at
-        if is_due and (flow_id := flow_of(held.task)) is not None and not self._store.is_unavailable:
+        if not is_due:
+            return
+        flow_id = flow_of(held.task)
+        if flow_id is not None and not self._store.is_unavailable:
             self._advanced_early_at = now
             self._jobs.start(advance(flow_id))
 
@@ -198,7 +215,8 @@ class FlowHooks(ExecutorHooks):
 
     def _advance_after(self, task: TaskMessage) -> None:
         """Advance a step's flow. If the store is unavailable, the reaper advances the flow later."""
-        if (flow_id := flow_of(task)) is not None and not self._store.is_unavailable:
+        flow_id = flow_of(task)
+        if flow_id is not None and not self._store.is_unavailable:
             self._on_received(task)
             if flow_id not in self._advancing:
                 self._jobs.start(self._advance(flow_id))
@@ -208,17 +226,22 @@ class FlowHooks(ExecutorHooks):
         while self._advancing[flow_id]:
             self._advancing[flow_id] = False
             is_cancelled = self._executor.is_cancelled(flow_id)
-            in_flight = await self._advancer.advance(flow_id, is_cancelled=is_cancelled, has_step=True) or 0
-            await asyncio.sleep(COLLECT_S * min(1, in_flight / self._window))
+            in_flight = await self._advancer.advance(flow_id, is_cancelled=is_cancelled, has_step=True)
+            window_used = min(1, (in_flight or 0) / self._window)
+            await asyncio.sleep(COLLECT_S * window_used)
         del self._advancing[flow_id]
 
     async def defer(self, held: HeldTask, changes: dict[str, Any], delay_s: float) -> bool:
         """Try to defer an updated copy of a step in the store. Return `False` if it must use a delay queue instead."""
+        if not held.task.sequence:
+            return False
+        node = node_of(held.task.id)
         # The start time of a deferred step can only be checked with the store's clock.
-        if not held.task.sequence or (node := node_of(held.task.id)) is None or not self._store.clock.is_shared:
+        if node is None or not self._store.clock.is_shared:
             return False
         copy = amend(held.delivery.body, changes | {"wait_s": None}, held.delivery.content_type)
-        return bool(await self._store.read(partial(self._flows.defer, *node, copy, delay_s, self._window)))
+        is_deferred = await self._store.read(partial(self._flows.defer, *node, copy, delay_s, self._window))
+        return bool(is_deferred)
 
     def _on_received(self, task: TaskMessage) -> None:
         """Release the window up to a step's sequence number. Do not call this for a step that may be requeued."""
@@ -229,14 +252,14 @@ class FlowHooks(ExecutorHooks):
 
     async def _release(self, queue: str) -> None:
         """Report a queue's progress to the store, and advance the flows that are waiting for its window."""
-        advancer = self._advancer
         timings = self._advancer.timings
         reported = 0
-        turns = list[WindowTurn]()
+        turns: list[WindowTurn] = []
         while turns or reported < self._received[queue]:
             sequence = self._received[queue]
             release = partial(self._flows.release, queue, sequence, self._window, timings.flow_lease_s, TURNS)
-            if (reply := await self._store.read(release)) is None:
+            reply = await self._store.read(release)
+            if reply is None:
                 if self._store.is_draining:  # The next report or a probe replaces this one.
                     break
                 await asyncio.sleep(timings.retry_s)
@@ -245,7 +268,7 @@ class FlowHooks(ExecutorHooks):
             turns = reply
             async with anyio.create_task_group() as group:
                 for turn in turns:
-                    group.start_soon(advancer.advance, turn.flow_id, turn)
+                    group.start_soon(self._advancer.advance, turn.flow_id, turn)
             if len(turns) < TURNS:
                 await asyncio.sleep(COLLECT_S)
         del self._received[queue]
@@ -256,10 +279,13 @@ class FlowHooks(ExecutorHooks):
         The step must then wait for the earlier steps to run again.
         """
 
-        async def ask() -> bool:
-            return await self._flows.results(flow_id, after, _PAST_END) is None
+        async def is_input_missing() -> bool:
+            page = await self._flows.results(flow_id, after, _PAST_END)
+            return page is None
 
-        return not is_replay(task) and bool(await self._store.read(ask))
+        if is_replay(task):
+            return False
+        return bool(await self._store.read(is_input_missing))
 
     async def _hand_over(self, replay: TaskMessage) -> Duplicate | NotRun | None:
         """Resume a replayed step's flow, which republishes the step. Return `None` if the step must run without it.
@@ -275,23 +301,28 @@ class FlowHooks(ExecutorHooks):
 
     async def _check_flow(self, task: TaskMessage, flow_id: str) -> Cancelled | None:
         """Return a step's outcome if its flow has finished or expired. Return `None` if the store does not reply."""
-        if (reply := self._finished_cache.get(flow_id)) is not None:
+        reply = self._finished_cache.get(flow_id)
+        if reply is not None:
             outcome = await asyncio.shield(reply)
             if outcome is None or not task.flow_generation:  # The flow may have been resumed since it was cached.
                 return outcome
 
-        async def ask() -> Cancelled | None:
+        async def read_outcome() -> Cancelled | None:
             state = await self._flows.state(flow_id)
             if state is None:
                 return Cancelled()
-            return None if state.end is None else Cancelled(may_resume=state.has_failed)
+            if state.end is None:
+                return None
+            return Cancelled(may_resume=state.has_failed)
 
-        reply = self._finished_cache[flow_id] = self._jobs.loop.create_future()
-        reply.set_result(await self._store.read(ask))
+        reply = self._jobs.loop.create_future()
+        self._finished_cache[flow_id] = reply
+        outcome = await self._store.read(read_outcome)
+        reply.set_result(outcome)
         self._jobs.loop.call_later(self._advancer.timings.flow_cache_s, self.cancelled, flow_id)
-        return reply.result()
+        return outcome
 
-    async def _read_with_retry(self, flow_id: str, gather: int, item: Any) -> AsyncIterator[Any]:
+    async def _read_with_retry(self, flow_id: str, gather: int, item_type: Any) -> AsyncIterator[Any]:
         """Yield a gather's results to a running task.
 
         If the store is unavailable, the task releases its slot and retries until it reaches its time limit.
@@ -309,6 +340,6 @@ class FlowHooks(ExecutorHooks):
                 await anyio.sleep(self._advancer.timings.retry_s)
 
         payloads = self._executor.payloads
-        async for each in read_items(read, gather, payloads):
-            _pins = has_references(each) and await payloads.retry_transfer(partial(payloads.fetch, each))
-            yield decode_value(each, item)
+        async for item in read_items(read, gather, payloads):
+            _pins = await fetch_payloads(item, payloads)
+            yield decode_value(item, item_type)

@@ -45,7 +45,8 @@ async def finish_if_lost(
     Pass `is_cancelled=True` if the flow is known to be cancelled, because the store may have lost the cancellation too.
     See `LossDetector.erased` for `has_step`.
     """
-    if (outcome := await store.loss.erased(flow_id, has_step=has_step)) is None:
+    outcome = await store.loss.erased(flow_id, has_step=has_step)
+    if outcome is None:
         return False
     if is_cancelled or outcome == "cancelled":
         await store.record(TaskResult(task_id=flow_id, name="", state="cancelled", finished=now), ttl_s=ttl_s)
@@ -63,8 +64,9 @@ async def repair_flows(store: Store, database: Database, loss: Loss) -> None:
     other flows publish their unfinished steps again if messages were lost.
     """
     unclosed = _fail_damaged_flows(database, loss)
-    for flow_id in unclosed if loss.is_stale or "messages" in loss.gaps else ():
-        await FlowStore(store).reopen(flow_id, loss.file)
+    if loss.is_stale or "messages" in loss.gaps:
+        for flow_id in unclosed:
+            await FlowStore(store).reopen(flow_id, loss.file)
 
 
 def _fail_damaged_flows(database: Database, loss: Loss) -> list[str]:
@@ -72,8 +74,10 @@ def _fail_damaged_flows(database: Database, loss: Loss) -> list[str]:
     due = database.collection("zset", _DUE).fields
     is_due_damaged = loss.may_include(f"zset:{_DUE.decode()}")
     keys: dict[bytes, list[bytes]] = {flow_id: [] for flow_id in due}
-    for found in filter(None, map(_FLOW_KEY.fullmatch, database.values)):
-        keys.setdefault(found[1], []).append(found[0])
+    for key in database.values:
+        if match := _FLOW_KEY.fullmatch(key):
+            keys.setdefault(match[1], []).append(key)
+
     unclosed: list[str] = []
     for name, flow_keys in keys.items():
         flow_id = name.decode()
@@ -82,7 +86,8 @@ def _fail_damaged_flows(database: Database, loss: Loss) -> list[str]:
             for key in filter(database.exists, flow_keys):
                 database.delete(key)
             database.remove("zset", _DUE, [name])
-            if not database.exists(key := result_key(flow_id).encode()):
+            key = result_key(flow_id).encode()
+            if not database.exists(key):
                 result = TaskResult(task_id=flow_id, name="", state="failed", error=LOST, finished=utc_now())
                 database.set_string(key, encode(result), database.now + LOST_FLOW_TTL_S)
         elif name in due or (is_due_damaged and b"fog:flow:" + name not in database.expiries):

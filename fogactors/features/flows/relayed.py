@@ -28,13 +28,16 @@ class RelayedFlows:
     def __init__(self, service: str, request: Request) -> None:
         self.service = service
         self.request = request
-        self.advancer = self.flows = self
+        self.advancer = self
+        self.flows = self
 
     async def new_id(self) -> str:
         return await self.request(ReserveFlow(self.service), str)
 
     async def submission(self, flow: Flow[R], flow_id: str = "") -> RelayedSubmission[R]:
-        return RelayedSubmission(self, flow, flow_id or await self.new_id())
+        if not flow_id:
+            flow_id = await self.new_id()
+        return RelayedSubmission(self, flow, flow_id)
 
     async def state(self, flow_id: str) -> FlowState | None:
         return await self.request(QueryFlow(self.service, "state", flow_id), FlowState | None)
@@ -55,9 +58,8 @@ class RelayedSubmission(Generic[R]):
     def __init__(self, flows: RelayedFlows, flow: Flow[R], id_: str) -> None:
         self._flows = flows
         self._plan = Plan(flow)
-        self._whole = as_task(
-            FlowHead(id=id_, name=flow.name, created=utc_now(), correlation_id=correlation_id() or id_)
-        )
+        head = FlowHead(id=id_, name=flow.name, created=utc_now(), correlation_id=correlation_id() or id_)
+        self._whole = as_task(head)
         self._name = flow.name
         self.hooks = sending(self._whole, flow.name, is_flow=True)
 
@@ -91,7 +93,7 @@ async def perform(operation: FlowOperation, flows: FlowSubmitter) -> object:
         case ReserveFlow():
             return await flows.new_id()
         case SubmitFlow():
-            flow = Outlined(operation.name, [decode(each, FlowNode) for each in operation.nodes])
+            flow = Outlined(operation.name, [decode(node, FlowNode) for node in operation.nodes])
             with relayed(operation.stamp):
                 submission = await flows.submission(flow, operation.flow_id)
             return await submit_in_worker(submission.run)

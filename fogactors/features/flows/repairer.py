@@ -62,7 +62,8 @@ class FlowRepairer(Actor[None]):
         # Stop promptly, because the broker link cannot reconnect until this actor exits. If stopping interrupts the
         # publishing of a flow's steps, those steps are published again when their lease expires.
         async with move_on_when(self.ctx.wait_stop), anyio.create_task_group() as group:
-            for flow_id in (due := await self._due()):
+            due = await self._due()
+            for flow_id in due:
                 group.start_soon(self._advancer.advance, flow_id)
             with suppress(StoreError, BusError, WireError):
                 await self._mark_resumed()
@@ -70,16 +71,20 @@ class FlowRepairer(Actor[None]):
                 self._check_at = self.ctx.now() + self._timings.loss_poll_s
                 with suppress(StoreError):
                     await self._reopen_restored()
-        self.ctx.send_after(0.0 if len(due) == CONCURRENCY else self._timings.flow_repair_s, None)
+        may_have_more = len(due) == CONCURRENCY
+        delay_s = 0.0 if may_have_more else self._timings.flow_repair_s
+        self.ctx.send_after(delay_s, None)
 
     async def _mark_resumed(self) -> None:
         """Mark the dead letters of resumed steps as replayed. Raises `StoreError` and `BusError`."""
-        store = self._store
         now = self._advancer.now()
-        for step in (
-            await within(self._timings.store_timeout_s, FlowStore(store).resumed()) if self._bus.is_open else ()
-        ):
-            entry = await DeadLetterIndex(store).get(step.task_id)
+        if not self._bus.is_open:
+            return
+        flows = FlowStore(self._store)
+        index = DeadLetterIndex(self._store)
+        steps = await within(self._timings.store_timeout_s, flows.resumed())
+        for step in steps:
+            entry = await index.get(step.task_id)
             # The index accepts an update that arrives before its dead letter, unless the index holds an earlier
             # generation of that dead letter. In that case, wait for the index to catch up.
             if entry is not None and entry.generation < step.generation and step.age_s < INDEX_LAG_S:
@@ -89,8 +94,8 @@ class FlowRepairer(Actor[None]):
                     id=step.task_id, generation=step.generation, state="replayed", at=now, by="resuming its flow"
                 )
                 await publish_update(self._bus, update, timeout=PUBLISH_S)
-                await DeadLetterIndex(store).mark(update)
-            await FlowStore(store).forget_resumed(step)
+                await index.mark(update)
+            await flows.forget_resumed(step)
 
     async def _reopen_restored(self) -> None:
         """Reopen the flows that survived a data loss, so that their steps are republished. Raises `StoreError`.
@@ -112,18 +117,21 @@ class FlowRepairer(Actor[None]):
 
     async def _reopen(self, flow_id: str, losses: list[DataLoss]) -> None:
         """Reopen a flow, unless it was submitted after all the losses."""
-        store = self._store
-        if (mark := mark_of(flow_id)) is None:
-            state = await FlowStore(store).state(flow_id)
+        flows = FlowStore(self._store)
+        mark = mark_of(flow_id)
+        if mark is None:
+            state = await flows.state(flow_id)
+            if state is None:
+                return
             # Use the earlier time: `until` comes from a mark, which can be ahead of the clock, and `detected` may be
             # long after the loss.
-            survived = [loss for loss in losses if state and state.head.created < min(loss.until, loss.detected)]
+            survived = [loss for loss in losses if state.head.created < min(loss.until, loss.detected)]
         else:
             survived = [loss for loss in losses if time_of(mark) < loss.until]
             if any(loss.since is None or time_of(mark) >= loss.since for loss in survived):
-                await store.loss.keep_survivor(flow_id)
+                await self._store.loss.keep_survivor(flow_id)
         if survived:
-            await FlowStore(store).reopen(flow_id, survived[-1].detected.isoformat())
+            await flows.reopen(flow_id, survived[-1].detected.isoformat())
 
     async def _due(self) -> list[str]:
         if not self._bus.is_open:

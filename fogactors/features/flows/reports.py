@@ -63,23 +63,26 @@ def state_of(flow: FlowState | None, result: TaskResult | None) -> str:
         return result.state
     if flow and flow.end is None:
         return "running"
-    return "failed" if flow and flow.has_failed else ""  # The result is about to be recorded, or has expired.
+    if flow and flow.has_failed:  # The result is about to be recorded, or has expired.
+        return "failed"
+    return ""
 
 
 async def unfinished(store: Store, limit: int) -> list[UnfinishedFlow]:
     """Return up to `limit` unfinished flows, largest first. Raises `StoreError`."""
-    found: list[UnfinishedFlow] = []
-    for id_, size in (await FlowStore(store).largest(limit)).items():
+    sizes = await FlowStore(store).largest(limit)
+    flows: list[UnfinishedFlow] = []
+    for flow_id, size in sizes.items():
         try:
-            flow = await FlowStore(store).state(id_)
+            flow = await FlowStore(store).state(flow_id)
         except (StoreError, WireError) as error:
             if isinstance(error, StoreError) and not is_corrupt(error):
                 raise
-            found.append(UnfinishedFlow(id_, size))  # A corrupt flow still uses memory, and can be cancelled.
+            flows.append(UnfinishedFlow(flow_id, size))  # A corrupt flow still uses memory, and can be cancelled.
             continue
         if flow and not flow.is_closed:
-            found.append(UnfinishedFlow(id_, size, flow.head.name, flow.head.created, flow.steps, flow.finished))
-    return found
+            flows.append(UnfinishedFlow(flow_id, size, flow.head.name, flow.head.created, flow.steps, flow.finished))
+    return flows
 
 
 async def report(store: Store, flow_id: str, limit: int) -> FlowReport:
@@ -91,29 +94,45 @@ async def report(store: Store, flow_id: str, limit: int) -> FlowReport:
     """
     flow = await FlowStore(store).state(flow_id)
     result = await store.result(flow_id)
-    if (named := flow.head if flow else result) is None:
+    if flow is not None:
+        name = flow.head.name
+    elif result is not None:
+        name = result.name
+    else:
         raise TaskResultError(
             f"flow {flow_id} not found: it has expired or was evicted from the store, or it never existed; "
             "run `fogactors dlq list` to find the dead letters of its failed steps"
         )
-    counts = Counter[StepState]()
-    failed = list[FailedStep]()
+
+    counts: Counter[StepState] = Counter()
+    failed: list[FailedStep] = []
     start = 1
     while page := await FlowStore(store).steps(flow_id, start):
         for step in page:
             counts[step.state] += 1
             if step.state in ("failed", "expired", "worker_lost") and len(failed) < limit:
-                failed.append(FailedStep(step.task_id, step.name, step.state, await _error_of(store, flow_id, step)))
+                error = await _error_of(store, flow_id, step)
+                failed.append(FailedStep(step.task_id, step.name, step.state, error))
         start = _number_of(page[-1]) + 1
-    state = state_of(flow, result) or "unknown"
-    created = flow.head.created if flow else None
-    return FlowReport(flow_id, named.name, state, created, result.error if result else None, dict(counts), failed)
+
+    return FlowReport(
+        id=flow_id,
+        name=name,
+        state=state_of(flow, result) or "unknown",
+        created=flow.head.created if flow else None,
+        error=result.error if result else None,
+        counts=dict(counts),
+        failed=failed,
+    )
 
 
 async def _error_of(store: Store, flow_id: str, step: StepStatus) -> ErrorInfo | None:
     """Read a step's error from the flow's copy of its result, which outlives the result itself."""
     page = await FlowStore(store).results(flow_id, _number_of(step), 0)
-    return page.items[0].error if page and page.items and isinstance(page.items[0], TaskResult) else None
+    if page is None or not page.items:
+        return None
+    result = page.items[0]
+    return result.error if isinstance(result, TaskResult) else None
 
 
 def _number_of(step: StepStatus) -> int:

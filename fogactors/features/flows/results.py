@@ -87,16 +87,21 @@ class Results(Struct, Generic[T], frozen=True):
 
     async def __aiter__(self) -> AsyncIterator[T]:
         if self.given is None:
-            async for each in current_results.get()():
-                yield each
+            read_results = current_results.get()
+            async for result in read_results():
+                yield result
         else:
-            for each in self.given:
-                yield each
+            for result in self.given:
+                yield result
 
 
 def paged_type(kind: Any) -> Any:
     """Return `T` if the type is `Results[T]`, or `None` for any other type."""
-    return Any if kind is Results else get_args(kind)[0] if get_origin(kind) is Results else None
+    if kind is Results:
+        return Any
+    if get_origin(kind) is Results:
+        return get_args(kind)[0]
+    return None
 
 
 async def read_value(read: ReadPage, node: int) -> bytes:
@@ -121,13 +126,21 @@ async def read_items(read: ReadPage, node: int, payloads: Payloads) -> AsyncGene
         if page.is_gather:
             yield item
         else:  # The step returned a plain list instead of a gather.
-            _pins = has_references(item) and await payloads.retry_transfer(partial(payloads.fetch, item))
-            for each in from_json(inflate(item), list[Raw]):
-                yield bytes(each)
+            _pins = await fetch_payloads(item, payloads)
+            for element in from_json(inflate(item), list[Raw]):
+                yield bytes(element)
+
+
+async def fetch_payloads(item: bytes, payloads: Payloads) -> object:
+    """Download the payloads of a result, if it has any. They stay cached while the returned pins are referenced."""
+    if not has_references(item):
+        return None
+    return await payloads.retry_transfer(partial(payloads.fetch, item))
 
 
 async def _read(read: ReadPage, node: int, position: int) -> ResultPage:
-    if (page := await read(node, position)) is None:
+    page = await read(node, position)
+    if page is None:
         raise TaskResultError("the flow's results have expired; submit the flow again")
     return page
 
@@ -151,7 +164,8 @@ async def _read_from(read: ReadPage, node: int, page: ResultPage) -> AsyncGenera
                 raise TaskResultError(error.message)
             elif not (skipped and page.is_gather):
                 yield value
-        if (position := position + len(page.items)) >= page.total:
+        position += len(page.items)
+        if position >= page.total:
             return
         page = await _read(read, node, position)
 

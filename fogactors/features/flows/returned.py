@@ -55,21 +55,30 @@ def outline(definition: TaskDef[..., Any], work: Work[Any]) -> object:
             f"step {definition.name} cannot return a task of another service: {flow.first.name}; "
             "a flow can contain only the tasks of one service"
         )
-    nodes = outline_nodes(plan := Plan(flow))
-    for given, source in plan.types.items():
-        if not fits(given, definition.returns):
+    plan = Plan(flow)
+    nodes = outline_nodes(plan)
+    for returned, source in plan.types.items():
+        if not fits(returned, definition.returns):
             raise FlowDefinitionError(
                 f"step {definition.name} must produce {type_name(definition.returns)}, but it returned {source}, "
-                f"which returns {type_name(given)}; change one of the annotations"
+                f"which returns {type_name(returned)}; change one of the annotations"
             )
-    return empty_result(flow) if flow.first is None else Outline(nodes)
+    if flow.first is None:
+        return empty_result(flow)
+    return Outline(nodes)
 
 
 def outline_nodes(plan: Plan) -> list[bytes]:
     """Encode the nodes of a plan, each with the message that `draft` returns for it."""
     now = utc_now()
-    nodes = (replace(each.node, task=Raw(encode(task))) if (task := draft(each, now)) else each.node for each in plan)
-    return [encode(node) for node in nodes]
+    encoded: list[bytes] = []
+    for planned in plan:
+        node = planned.node
+        task = draft(planned, now)
+        if task is not None:
+            node = replace(node, task=Raw(encode(task)))
+        encoded.append(encode(node))
+    return encoded
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +89,10 @@ class Replacer:
 
     async def submit(self, task: TaskMessage, returned: Outline, advancer: Advancer) -> str:
         """Submit the flow that an ordinary task has returned, and return its ID. Raises the errors of `Flow.submit`."""
-        flow = Outlined(f"chain({task.name})", [decode(each, FlowNode) for each in returned.nodes])
-        flow_id = marked_flow_id(TaskIds().new(), await advancer.store.loss.mark())
+        flow = Outlined(f"chain({task.name})", [decode(node, FlowNode) for node in returned.nodes])
+        unique_id = TaskIds().new()
+        mark = await advancer.store.loss.mark()
+        flow_id = marked_flow_id(unique_id, mark)
         with relayed((task.headers, task.traceparent)):
             submission = Submission(flow, flow_id, self.components, advancer)
         await submit_in_worker(submission.run)
@@ -104,22 +115,13 @@ class Replacer:
             traceparent=step.traceparent,
             headers=step.headers,
         )
-        nodes = list[FlowNode]()
-        placements = set[str]()
-        for each in returned.nodes:
-            node = decode(each, FlowNode)
-            if node.name:
-                task = self.components.route(decode(bytes(node.task), TaskMessage))
-                placements.add(task.tier)
-                node = with_task(node, task, head)  # Check and measure the message before anything is stored.
-            nodes.append(node)
-            if len(nodes) % PAGE == 0:
-                await anyio.lowlevel.checkpoint()
+        nodes, placements = await self._route(returned, head)
         uploads = (node for node in nodes if has_references(node.task))
         try:
             await store_payloads(self.components, flow_id, uploads, f"returned {number} ")
         except StoreUnreachable:
             return "wait"
+
         token = random_hex(8)
         deadline = loop_time() + self.components.timings.flow_submit_s
 
@@ -133,26 +135,44 @@ class Replacer:
         async def retry() -> Replacement:
             while loop_time() < deadline:
                 await anyio.sleep(self.components.timings.retry_s)
-                if (reply := await attempt()) != "wait":
+                reply = await attempt()
+                if reply != "wait":
                     return reply
             return "wait"
 
         reply = await attempt()
-        return await slot.waiting(retry) if reply == "wait" else reply
+        if reply == "wait":
+            return await slot.waiting(retry)
+        return reply
+
+    async def _route(self, returned: Outline, head: FlowHead) -> tuple[list[FlowNode], set[str]]:
+        """Select a queue for each task in an outline. Return the nodes, and the placements that they use."""
+        nodes: list[FlowNode] = []
+        placements: set[str] = set()
+        for encoded in returned.nodes:
+            node = decode(encoded, FlowNode)
+            if node.name:
+                task = self.components.route(decode(bytes(node.task), TaskMessage))
+                placements.add(task.tier)
+                node = with_task(node, task, head)  # Check and measure the message before anything is stored.
+            nodes.append(node)
+            if len(nodes) % PAGE == 0:
+                await anyio.lowlevel.checkpoint()
+        return nodes, placements
 
     async def _store(
         self, head: FlowHead, number: int, generation: int, token: str, nodes: list[FlowNode]
     ) -> Replacement:
-        reserved = await FlowStore(self.components.store).reserve(head.id, number, generation, token, nodes)
+        flows = FlowStore(self.components.store)
+        reserved = await flows.reserve(head.id, number, generation, token, nodes)
         if not isinstance(reserved, Reservation):
             return reserved
-        stage = partial(FlowStore(self.components.store).stage, head.id, number, generation, token)
         reply: Replacement = "staged"
         remaining = len(nodes)
         for batch in _batches(_moved(node, reserved, head) for node in nodes):
             remaining -= len(batch)
             async with announcing(batch):
-                reply = await stage(batch, is_last=not remaining)
+                reply = await flows.stage(head.id, number, generation, token, batch, is_last=not remaining)
             if reply != "staged":
                 break
         return reply
@@ -161,40 +181,58 @@ class Replacer:
 def _moved(node: FlowNode, reserved: Reservation, head: FlowHead) -> FlowNode:
     """Renumber a node, and connect the exits of its flow to those of the step that it replaces."""
     step = reserved.step
-    own = step.slot or f"{step.number}:0"
+    step_slot = step.slot or f"{step.number}:0"
 
-    def number_of(number: int) -> int:
-        return number + (reserved.steps if number > START else reserved.gate)  # `START` becomes the gate.
+    def renumber(number: int) -> int:
+        offset = reserved.steps if number > START else reserved.gate  # `START` becomes the gate.
+        return number + offset
 
-    def slot_of(slot: str, end: str) -> str:
+    def move_slot(slot: str, end: str) -> str:
+        if slot == END:
+            return end
+        if not slot:
+            return ""
         gather, _, position = slot.partition(":")
-        return end if slot == END else slot and f"{number_of(int(gather))}:{position}"
+        return f"{renumber(int(gather))}:{position}"
 
     is_step = node.number > START
     is_empty_gather = not node.name and not node.members
-    filled = slot_of(node.slot, own)
-    skip_slot = slot_of(node.skip_slot or node.slot, step.skip_slot or own) if is_step else filled
-    inherited = step.handler if node.name and node.error_slot == END else 0
+    after = renumber(node.after) if is_step or is_empty_gather else START
+
+    success_slot = move_slot(node.slot, step_slot)
+    skip_slot = ""
+    if is_step:
+        skip_slot = move_slot(node.skip_slot or node.slot, step.skip_slot or step_slot)
+    if skip_slot == success_slot:
+        skip_slot = ""
+
+    handler = 0
+    if node.handler:
+        handler = renumber(node.handler)
+    elif node.name and node.error_slot == END:
+        handler = step.handler
+
     moved = replace(
         node,
-        number=number_of(node.number),
-        slot=filled,
-        error_slot=slot_of(node.error_slot, step.error_slot),
-        skip_slot="" if skip_slot == filled else skip_slot,
-        after=number_of(node.after) if is_step or is_empty_gather else START,
-        handler=number_of(node.handler) if node.handler else inherited,
-        handles=node.handles and "part",
+        number=renumber(node.number),
+        slot=success_slot,
+        error_slot=move_slot(node.error_slot, step.error_slot),
+        skip_slot=skip_slot,
+        after=after,
+        handler=handler,
+        handles="part" if node.handles else "",
         parent=step.number,
     )
     if not node.name:
         return moved
     task = decode(bytes(node.task), TaskMessage)
-    task.after = task.after and moved.after
+    if task.after:
+        task.after = after
     return with_task(moved, task, head)
 
 
 def _batches(nodes: Iterator[FlowNode]) -> Iterator[list[FlowNode]]:
-    batch = list[FlowNode]()
+    batch: list[FlowNode] = []
     size = 0
     for node in nodes:
         if len(batch) == PAGE or size >= PAGE_BYTES:

@@ -255,14 +255,10 @@ class FlowStore(FeatureStore):
             flow_id,
             window_size=window,
             lease_ms=round(lease_s * 1000),
-            turn_queue=turn and turn.queue,
-            turn_steps=turn and turn.steps,
+            turn_queue=turn.queue if turn else None,
+            turn_steps=turn.steps if turn else None,
         )
-        found, has_more, outcome, in_flight, runs = reply
-        steps = tuple(ReadyStep(number, Raw(task), bool(again), *rest) for number, task, again, *rest in found)
-        handlers = tuple(HandlerRun(name.decode(), Raw(task), why, bool(again)) for name, task, why, again in runs)
-        state, page = (_decode_state(flow_id, outcome[0]), _decode_page(outcome[1])) if outcome else (None, None)
-        return FlowWork(steps, bool(has_more), bool(outcome), in_flight, handlers, state, page)
+        return _decode_work(flow_id, reply)
 
     async def release(self, queue: str, sequence: int, window: int, lease_s: float, limit: int) -> list[WindowTurn]:
         """Record that the steps up to `sequence` have left a queue, and share the free slots among waiting flows.
@@ -279,7 +275,7 @@ class FlowStore(FeatureStore):
             limit=limit,
             durable=False,
         )
-        return [WindowTurn(each.decode(errors="replace"), queue, steps) for each in flow_ids]
+        return [WindowTurn(flow_id.decode(errors="replace"), queue, steps) for flow_id in flow_ids]
 
     async def defer(self, flow_id: str, number: int, copy: bytes, delay_s: float, window: int) -> bool:
         """Try to delay a step in the store. If this returns `False`, publish the step to a delay queue instead.
@@ -288,9 +284,18 @@ class FlowStore(FeatureStore):
         for the window, or if `window` steps are already delayed. `take` returns `copy` after `delay_s` seconds.
         """
         task = decode(copy, TaskMessage)
-        version = (task.generation << 32) + task.hops
-        arguments = {"number": number, "copy": copy, "version": version, "delay_ms": ttl_ms(delay_s)}
-        return bool(await self._run("defer a step", _DEFER, flow_id, window_size=window, **arguments))
+        version = (task.generation << 32) + task.hops  # This orders copies by generation, and then by hops.
+        is_deferred = await self._run(
+            "defer a step",
+            _DEFER,
+            flow_id,
+            window_size=window,
+            number=number,
+            copy=copy,
+            version=version,
+            delay_ms=ttl_ms(delay_s),
+        )
+        return bool(is_deferred)
 
     async def confirm(self, flow_id: str, numbers: Sequence[int]) -> None:
         """Record that steps leased by `take` have been published."""
@@ -310,8 +315,14 @@ class FlowStore(FeatureStore):
                 stays open. With `None`, the flow is always closed, and cannot be resumed.
             failed_ttl_s: The minimum time to keep a flow that can be resumed, in seconds.
         """
-        ttls = {"ttl_ms": round(ttl_s * 1000), "failed_ttl_ms": round(failed_ttl_s * 1000)}
-        await self._run("close a flow", _CLOSE, flow_id, generation=generation, **ttls)
+        await self._run(
+            "close a flow",
+            _CLOSE,
+            flow_id,
+            generation=generation,
+            ttl_ms=round(ttl_s * 1000),
+            failed_ttl_ms=round(failed_ttl_s * 1000),
+        )
 
     async def resume(self, flow_id: str, step: int = START, generation: int = 0) -> Resumption:
         """Resume a failed flow by restarting its halted steps, and delete the flow's result.
@@ -321,7 +332,8 @@ class FlowStore(FeatureStore):
         Raises:
             StoreFull: Flows have reached their share of the memory.
         """
-        return (await self._run("resume a flow", _RESUME, flow_id, step=step, wanted=generation)).decode()
+        reply = await self._run("resume a flow", _RESUME, flow_id, step=step, wanted=generation)
+        return reply.decode()
 
     async def edit(self, flow_id: str, step: int, generation: int, task: bytes) -> None:
         """Replace the message of a step that failed in `generation`, unless the step cannot or need not run again."""
@@ -329,8 +341,8 @@ class FlowStore(FeatureStore):
 
     async def resumed(self) -> list[ResumedStep]:
         """Return a page of the failed steps that `resume` has restarted, oldest first."""
-        found = await _LIST_RESUMED.run(self.transport, "list the resumed steps", resumed=RESUMED, durable=False)
-        return [ResumedStep(step.decode(), generation, age_ms / 1000) for step, generation, age_ms in found]
+        rows = await _LIST_RESUMED.run(self.transport, "list the resumed steps", resumed=RESUMED, durable=False)
+        return [ResumedStep(step.decode(), generation, age_ms / 1000) for step, generation, age_ms in rows]
 
     async def forget_resumed(self, step: ResumedStep) -> None:
         """Remove a step from the list that `resumed` returns."""
@@ -346,33 +358,36 @@ class FlowStore(FeatureStore):
         The returned flows are not due again for `lease_s` seconds unless `take` succeeds. This prevents flows that
         fail repeatedly from starving the others.
         """
-        found = await _DUE.run(
+        flow_ids = await _DUE.run(
             self.transport, "find due flows", limit=limit, lease_ms=round(lease_s * 1000), durable=False
         )
-        return [each.decode(errors="replace") for each in found]
+        return [flow_id.decode(errors="replace") for flow_id in flow_ids]
 
     async def unclosed(self) -> AsyncGenerator[str]:
         """Yield the ID of each flow that has not been closed, possibly more than once."""
         cursor = b"0"
         while True:
-            cursor, found = await _UNCLOSED.run(self.transport, "list the flows", cursor=cursor, durable=False)
-            for each in found[::2]:
-                yield each.decode(errors="replace")
+            cursor, ids_and_scores = await _UNCLOSED.run(self.transport, "list the flows", cursor=cursor, durable=False)
+            for flow_id in ids_and_scores[::2]:
+                yield flow_id.decode(errors="replace")
             if int(cursor) == 0:
                 return
 
     async def largest(self, limit: int) -> dict[str, int]:
         """Return the IDs and sizes in bytes of up to `limit` flows that have not been closed, largest first."""
-        found = dict[str, int]()
+        sizes: dict[str, int] = {}
         last = -1
-        while len(found) < limit:
-            if not (page := await _SIZES.run(self.transport, "list the flows", last=last, durable=False)):
+        while len(sizes) < limit:
+            page = await _SIZES.run(self.transport, "list the flows", last=last, durable=False)
+            if not page:
                 break
-            for entry, size in zip(page[-2::-2], page[::-2], strict=True):
+            ascending = list(zip(page[::2], page[1::2], strict=True))
+            for entry, size in reversed(ascending):
                 if entry.startswith(_LEDGER_PREFIX):  # The ledger also lists schedules.
-                    found.setdefault(entry.removeprefix(_LEDGER_PREFIX).decode(errors="replace"), int(size))
+                    flow_id = entry.removeprefix(_LEDGER_PREFIX).decode(errors="replace")
+                    sizes.setdefault(flow_id, int(size))
             last -= PAGE
-        return dict(list(found.items())[:limit])
+        return dict(list(sizes.items())[:limit])
 
     async def reopen(self, flow_id: str, loss: str) -> None:
         """Make `take` return a restored flow's unfinished steps again, because the broker may no longer have them.
@@ -383,7 +398,8 @@ class FlowStore(FeatureStore):
 
     async def state(self, flow_id: str) -> FlowState | None:
         """Return the progress of a flow, or `None` if the flow does not exist."""
-        return _decode_state(flow_id, await self._run("read a flow", _STATE, flow_id))
+        reply = await self._run("read a flow", _STATE, flow_id)
+        return _decode_state(flow_id, reply)
 
     async def results(self, flow_id: str, node: int, start: int) -> ResultPage | None:
         """Return a step's result, or a page of a gather's results starting at position `start`.
@@ -391,15 +407,39 @@ class FlowStore(FeatureStore):
         A replaced step that has no slot has the results of the flow that it returned. Return `None` if the node has not
         finished.
         """
-        return _decode_page(await self._run("read the results of a flow", _RESULTS, flow_id, node=node, first=start))
+        reply = await self._run("read the results of a flow", _RESULTS, flow_id, node=node, first=start)
+        return _decode_page(reply)
 
     async def steps(self, flow_id: str, start: int) -> list[StepStatus]:
         """Return one page of step statuses, starting at step number `start`."""
-        found = await self._run("read the steps of a flow", _STEPS, flow_id, first=start, durable=False)
-        return [
-            StepStatus(f"{flow_id}.{number}", name.decode(), state.decode(), f"{flow_id}.{parent}" if parent else None)
-            for number, name, state, parent in found
-        ]
+        rows = await self._run("read the steps of a flow", _STEPS, flow_id, first=start, durable=False)
+        statuses: list[StepStatus] = []
+        for number, name, state, parent in rows:
+            parent_id = f"{flow_id}.{parent}" if parent else None
+            statuses.append(StepStatus(f"{flow_id}.{number}", name.decode(), state.decode(), parent_id))
+        return statuses
+
+
+def _decode_work(flow_id: str, reply: Any) -> FlowWork:
+    ready, has_more, outcome, in_flight, runs = reply
+    steps = [ReadyStep(number, Raw(task), bool(is_repeat), *rest) for number, task, is_repeat, *rest in ready]
+    handlers = [
+        HandlerRun(name.decode(), Raw(task), failure, bool(is_repeat)) for name, task, failure, is_repeat in runs
+    ]
+    state = None
+    last_results = None
+    if outcome:
+        state = _decode_state(flow_id, outcome[0])
+        last_results = _decode_page(outcome[1])
+    return FlowWork(
+        steps=tuple(steps),
+        has_more=bool(has_more),
+        is_finished=bool(outcome),
+        in_flight=in_flight,
+        handlers=tuple(handlers),
+        state=state,
+        last_results=last_results,
+    )
 
 
 def _decode_state(flow_id: str, reply: Any) -> FlowState | None:
@@ -407,21 +447,36 @@ def _decode_state(flow_id: str, reply: Any) -> FlowState | None:
     if head is None:
         return None
     try:
-        counts = int(steps) - int(unused or 0), int(finished or 0), None if end is None else int(end)
-        return FlowState(decode(head, FlowHead), *counts, bool(has_failed), bool(is_closed), int(generation or 0))
+        return FlowState(
+            head=decode(head, FlowHead),
+            steps=int(steps) - int(unused or 0),
+            finished=int(finished or 0),
+            end=None if end is None else int(end),
+            has_failed=bool(has_failed),
+            is_closed=bool(is_closed),
+            generation=int(generation or 0),
+        )
     except (TypeError, ValueError) as error:
         raise WireError(f"the state of flow {flow_id} cannot be read: {error}") from error
 
 
-def _decode_page(found: Any) -> ResultPage | None:
-    if not found:
+def _decode_page(reply: Any) -> ResultPage | None:
+    if not reply:
         return None
-    bodies, total, returns_errors, is_gather = found
-    items = [each if isinstance(each, int) else decode(each, TaskResult) for each in bodies]
+    bodies, total, returns_errors, is_gather = reply
+    items: list[TaskResult | int] = []
+    for body in bodies:
+        if isinstance(body, int):  # This is the number of a nested gather.
+            items.append(body)
+        else:
+            items.append(decode(body, TaskResult))
     return ResultPage(items, total, bool(returns_errors), bool(is_gather))
 
 
 def _encode_nodes(nodes: Sequence[FlowNode]) -> bytes:
-    return msgspec.json.encode(
-        [(encode(msgspec.structs.replace(node, task=_NO_TASK)).decode(), bytes(node.task).decode()) for node in nodes]
-    )
+    """Encode each node and its message as a pair of JSON strings, because the scripts store them separately."""
+    pairs: list[tuple[str, str]] = []
+    for node in nodes:
+        without_task = encode(msgspec.structs.replace(node, task=_NO_TASK))
+        pairs.append((without_task.decode(), bytes(node.task).decode()))
+    return msgspec.json.encode(pairs)

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 ABORT_S: Final = 3.0
+RENEWALS_PER_LEASE: Final = 4
 MAX_STEP_BYTES: Final = 512 * 1024
 """The maximum size of a step, in bytes. This limit ensures that a batch fits in one request to the embedded store."""
 
@@ -46,21 +47,31 @@ class FlowSubmitter:
     """A client that submits, resumes and reads flows over the connections of a task submitter."""
 
     def __init__(self, submitter: Submitter) -> None:
-        self._components = components = submitter.components
+        components = submitter.components
+        self._components = components
         self._new_id = submitter.new_id
-        bus = components.bus
-        store = components.store
-        now = components.now
-        ttl_s = components.result_ttl_s
-        self.advancer = Advancer(bus, store, now, ttl_s, "submitter", log_event, components.history, components.timings)
+        self.advancer = Advancer(
+            bus=components.bus,
+            store=components.store,
+            now=components.now,
+            result_ttl_s=components.result_ttl_s,
+            worker="submitter",
+            emit=log_event,
+            history=components.history,
+            timings=components.timings,
+        )
 
     async def new_id(self) -> str:
         """Return an unused flow ID. Raises `StoreUnavailable`."""
-        return marked_flow_id(self._new_id(), await self._components.store.loss.mark())
+        unique_id = self._new_id()
+        mark = await self._components.store.loss.mark()
+        return marked_flow_id(unique_id, mark)
 
     async def submission(self, flow: Flow[R], flow_id: str = "") -> Submission[R]:
         """Prepare a flow for submission, without storing it or publishing anything. Raises `StoreUnavailable`."""
-        return Submission(flow, flow_id or await self.new_id(), self._components, self.advancer)
+        if not flow_id:
+            flow_id = await self.new_id()
+        return Submission(flow, flow_id, self._components, self.advancer)
 
 
 class Submission(Generic[R]):
@@ -123,9 +134,10 @@ class Submission(Generic[R]):
     def batches(self, batch_size: int = PAGE) -> Iterator[list[FlowNode]]:
         """Yield the flow's nodes in batches. Stop early if the flow has finished and cannot be resumed."""
         self._head = replace(self._head, traceparent=self._whole.traceparent, headers=self._whole.headers)
-        for _ in Plan(self._flow, is_trial=True):
+        for _ in Plan(self._flow, is_trial=True):  # Find errors before any step can run.
             pass
-        batch = list[FlowNode]()
+
+        batch: list[FlowNode] = []
         size = 0
         until = monotonic() + self._advancer.timings.flow_batch_s
         has_step = False  # The first step creates the flow.
@@ -134,11 +146,12 @@ class Submission(Generic[R]):
             batch.append(node)
             # A step with payloads ends its batch, so that it can run while the payloads of later steps are uploaded.
             size += PAGE_BYTES if has_references(node.task) else len(node.task)
-            if has_step and (len(batch) >= batch_size or size >= PAGE_BYTES or monotonic() > until):
+            is_full = len(batch) >= batch_size or size >= PAGE_BYTES
+            if has_step and (is_full or monotonic() > until):
                 yield batch
                 if self._is_finished:
                     return
-                batch = list[FlowNode]()
+                batch = []
                 size = 0
                 until = monotonic() + self._advancer.timings.flow_batch_s
         if batch:
@@ -150,14 +163,17 @@ class Submission(Generic[R]):
         head = self._head
         while self._new_placements:  # Prepare placements now, as any worker or the reaper may publish the steps.
             await self._components.prepare(self._new_placements.pop())
-        if uploads := [node for node in batch if has_references(node.task)]:
+        uploads = [node for node in batch if has_references(node.task)]
+        if uploads:
             async with background(self._renew):
                 await store_payloads(self._components, head.id, uploads)
+
         self._last_batch = batch
         async with announcing(batch):
             is_first = not self._has_started
             self._has_started = True
-            self._is_finished = not await self._store(batch)
+            is_added = await self._store(batch)
+            self._is_finished = not is_added
         if is_first and advancer.history is not None:
             advancer.history.add(as_task(head), None, "running", head.created, head.created)
         await advancer.advance(head.id)
@@ -166,7 +182,7 @@ class Submission(Generic[R]):
         """Resend the last batch periodically, so that the flow does not appear abandoned during a long upload."""
         abandoned_s = self._advancer.timings.flow_abandoned_s
         while self._last_batch:
-            await anyio.sleep(abandoned_s / 4)
+            await anyio.sleep(abandoned_s / RENEWALS_PER_LEASE)
             with suppress(StoreError):
                 await FlowStore(self._advancer.store).add(self._head, self._last_batch, abandoned_s)
 
@@ -212,9 +228,11 @@ class Submission(Generic[R]):
         return FlowHandle(self._head.id, service, name=self._head.name, returns=self._plan.returns)
 
     def _with_task(self, planned: Planned) -> FlowNode:
-        if (task := draft(planned, self._advancer.now())) is None:
+        task = draft(planned, self._advancer.now())
+        if task is None:
             return planned.node
-        self._new_placements.add(self._components.route(task).tier)
+        routed = self._components.route(task)
+        self._new_placements.add(routed.tier)
         if planned.node.slot == END:
             self._head = replace(self._head, result_ttl=task.result_ttl)
         return with_task(planned.node, task, self._head)
@@ -224,18 +242,25 @@ class Submission(Generic[R]):
 async def announcing(nodes: Iterable[FlowNode]) -> AsyncGenerator[None]:
     """Run each step's submit hooks around the block that stores it. Omit error handlers, because they rarely run."""
     async with AsyncExitStack() as hooks:
-        for node in nodes if installed else ():
-            if node.name and not node.handles:
-                task = decode(bytes(node.task), TaskMessage)
-                await hooks.enter_async_context(Sending(task, node.queue, flow_id=task.causation_id))
+        if installed:
+            for node in nodes:
+                if node.name and not node.handles:
+                    task = decode(bytes(node.task), TaskMessage)
+                    await hooks.enter_async_context(Sending(task, node.queue, flow_id=task.causation_id))
         yield
 
 
 def draft(planned: Planned, now: datetime) -> TaskMessage | None:
     """Return the part of a node's message that does not depend on its flow or its queue, or `None` for a gather."""
     if planned.call is None:
-        return decode(bytes(planned.node.task), TaskMessage) if planned.node.name else None
+        if not planned.node.name:
+            return None
+        return decode(bytes(planned.node.task), TaskMessage)
+
     settings = planned.call.task.settings
+    deadline = None
+    if settings.deadline_s:
+        deadline = now + timedelta(seconds=settings.deadline_s)
     fields = settings.message_fields()
     fields["tier"] = settings.placement or ""
     return TaskMessage(
@@ -245,7 +270,7 @@ def draft(planned: Planned, now: datetime) -> TaskMessage | None:
         created=now,
         not_before=settings.not_before,
         wait_s=settings.delay_s,
-        deadline=now + timedelta(seconds=settings.deadline_s) if settings.deadline_s else None,
+        deadline=deadline,
         after=planned.node.after or None,
         parameter=planned.parameter,
         binary=planned.call.task.binary,
@@ -255,15 +280,18 @@ def draft(planned: Planned, now: datetime) -> TaskMessage | None:
 
 def with_task(node: FlowNode, task: TaskMessage, head: FlowHead) -> FlowNode:
     """Complete a node's message, and add it to the node. `Advancer` publishes the message when the node is ready."""
-    task.id, task.causation_id = f"{head.id}.{node.number}", head.id
+    task.id = f"{head.id}.{node.number}"
+    task.causation_id = head.id
     task.correlation_id = head.correlation_id
     task.traceparent = head.traceparent
     task.headers = head.headers
     task.is_optional = node.error_slot != END
     body = encode(task)
     if len(body) > MAX_STEP_BYTES:
-        task.args = Raw(shrink(bytes(task.args), MAX_STEP_BYTES - (len(body) - len(task.args))))
-        if len(body := encode(task)) > MAX_STEP_BYTES:
+        envelope_bytes = len(body) - len(task.args)
+        task.args = Raw(shrink(bytes(task.args), MAX_STEP_BYTES - envelope_bytes))
+        body = encode(task)
+        if len(body) > MAX_STEP_BYTES:
             raise MessageTooLarge(f"the headers of step {task.name} exceed the limit of {MAX_STEP_BYTES} bytes")
     return replace(node, queue=task.origin or "", task=Raw(body))
 

@@ -30,9 +30,11 @@ class FlowTracking(ResultHooks):
         """Return a flow's result. If the flow was lost, record its outcome first."""
         if not task_id.endswith(FLOW):
             return stored
-        seen = self._finished.get(task_id)
-        if stored is None and seen in (None, "cancelled") and await self._finish_if_lost(task_id, bool(seen)):
-            stored = await self.store.result(task_id)
+        last_state = self._finished.get(task_id)
+        if stored is None and last_state in (None, "cancelled"):
+            is_lost = await self._finish_if_lost(task_id, is_cancelled=last_state == "cancelled")
+            if is_lost:
+                stored = await self.store.result(task_id)
         if stored is not None and stored.state != "failed":  # A failed flow may be resumed and then lost.
             self._finished[task_id] = stored.state
             if len(self._finished) > REMEMBERED_FLOWS:
@@ -40,7 +42,10 @@ class FlowTracking(ResultHooks):
         return stored
 
     async def status(self, task_id: str) -> TaskStatus | None:
-        if not task_id.endswith(FLOW) or (flow := await FlowStore(self.store).state(task_id)) is None:
+        if not task_id.endswith(FLOW):
+            return None
+        flow = await FlowStore(self.store).state(task_id)
+        if flow is None:
             return None
         status = partial(TaskStatus, task_id=task_id, name=flow.head.name)
         if flow.is_closed and flow.has_failed:  # A failed flow can outlive its result.
@@ -49,28 +54,46 @@ class FlowTracking(ResultHooks):
         return status(state="running", since=flow.head.created, progress=flow.finished / flow.steps, note=note)
 
     async def generation(self, task_id: str) -> int:
-        return await FlowStore(self.store).generation(*node) if (node := node_of(task_id)) else 0
+        node = node_of(task_id)
+        if node is None:
+            return 0
+        return await FlowStore(self.store).generation(*node)
 
     async def cancelling(self, task_id: str) -> None:
         if is_generated(task_id) and mark_of(task_id) is None:
             return  # A flow that an actor has submitted has no mark, and may still be in an outbox.
-        if task_id.endswith(FLOW) and await self._is_missing(task_id) and not await self.store.expired([task_id]):
+        if not task_id.endswith(FLOW):
+            return
+        if await self._is_missing(task_id) and not await self.store.expired([task_id]):
             raise TaskResultError(f"cannot cancel flow {task_id}: it has finished and expired, or it never existed")
 
     async def recorded(self, result: TaskResult) -> None:
         """Finish a step's flow if it was lost. No executor advances the flow, and a missing flow never becomes due."""
-        if (node := node_of(result.task_id)) is not None:
-            await self._finish_if_lost(node[0], result.code == "flow_cancelled", has_step=True)
+        node = node_of(result.task_id)
+        if node is not None:
+            flow_id, _ = node
+            await self._finish_if_lost(flow_id, is_cancelled=result.code == "flow_cancelled", has_step=True)
 
     async def _is_missing(self, flow_id: str) -> bool:
         try:
             state = await FlowStore(self.store).state(flow_id)
-            return state is None and await self.read(flow_id, await self.store.result(flow_id)) is None
+            if state is not None:
+                return False
+            stored = await self.store.result(flow_id)
+            return await self.read(flow_id, stored) is None
         except (StoreError, WireError) as error:
             if is_corrupt(error):  # A corrupt flow can still be cancelled.
                 return False
             raise
 
-    async def _finish_if_lost(self, flow_id: str, is_cancelled: bool, *, has_step: bool = False) -> bool:
-        finish = partial(finish_if_lost, is_cancelled=is_cancelled, has_step=has_step)
-        return await finish(self.store, flow_id, self.now(), self.result_ttl_s, self.worker, self.emit)
+    async def _finish_if_lost(self, flow_id: str, *, is_cancelled: bool, has_step: bool = False) -> bool:
+        return await finish_if_lost(
+            self.store,
+            flow_id,
+            self.now(),
+            self.result_ttl_s,
+            self.worker,
+            self.emit,
+            is_cancelled=is_cancelled,
+            has_step=has_step,
+        )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -18,61 +18,88 @@ from fogactors.wire.arrays import is_array
 
 Schema = dict[str, Any]
 
+_ANY: Final[Schema] = {}
+
 
 @lru_cache(maxsize=1024)
 def fits(given: Any, wanted: Any) -> bool:
     """Return whether values of the type `given` can be decoded as the type `wanted`."""
     try:
-        (sources, wants), named = msgspec.json.schema_components(
+        (source, target), named = msgspec.json.schema_components(
             (given, wanted), schema_hook=_custom, ref_template="{name}"
         )
     except Exception:  # msgspec or pydantic cannot generate a schema for one of the types.
         return True
-    compared: dict[tuple[int, int], bool] = {}
+    return given == wanted or _Comparison(named).fits(source, target)
 
-    def choices(schema: Any) -> list[Schema]:
+
+class _Comparison:
+    """A comparison of two JSON schemas. `named` has the schemas that they refer to, by name."""
+
+    def __init__(self, named: dict[str, Any]) -> None:
+        self._named = named
+        self._compared: dict[tuple[int, int], bool] = {}
+
+    def fits(self, source: Any, target: Any) -> bool:
+        """Return whether each choice in `source` fits some choice in `target`."""
+        targets = self._choices(target)
+        for choice in self._choices(source):
+            if not any(self._choice_fits(choice, candidate) for candidate in targets):
+                return False
+        return True
+
+    def _choices(self, schema: Any) -> list[Schema]:
+        """Resolve references, and return the members of a union. A missing schema allows any value."""
         if not isinstance(schema, dict):
             return [_ANY]
         schema = cast("Schema", schema)
         if "$ref" in schema:
-            return choices(named.get(schema["$ref"]))
-        return [choice for each in schema["anyOf"] for choice in choices(each)] if "anyOf" in schema else [schema]
+            return self._choices(self._named.get(schema["$ref"]))
+        if "anyOf" not in schema:
+            return [schema]
+        choices: list[Schema] = []
+        for member in schema["anyOf"]:
+            choices += self._choices(member)
+        return choices
 
-    def all_fit(sources: Any, wants: Any) -> bool:
-        return all(any(one_fits(source, want) for want in choices(wants)) for source in choices(sources))
-
-    def one_fits(source: Schema, want: Schema) -> bool:
-        kinds = source.get("type"), want.get("type")
-        if None in kinds or kinds == ("integer", "number") or want.get("format") == "decimal":
+    def _choice_fits(self, source: Schema, target: Schema) -> bool:
+        source_type = source.get("type")
+        target_type = target.get("type")
+        if source_type is None or target_type is None:
             return True
-        pair = id(source), id(want)
-        if pair not in compared:
-            compared[pair] = True  # This prevents infinite recursion on a recursive type.
-            compared[pair] = kinds[0] == kinds[1] and parts_fit(source, want)
-        return compared[pair]
+        if (source_type, target_type) == ("integer", "number") or target.get("format") == "decimal":
+            return True
+        pair = id(source), id(target)
+        if pair not in self._compared:
+            self._compared[pair] = True  # This prevents infinite recursion on a recursive type.
+            self._compared[pair] = source_type == target_type and self._parts_fit(source, target)
+        return self._compared[pair]
 
-    def parts_fit(source: Schema, want: Schema) -> bool:
+    def _parts_fit(self, source: Schema, target: Schema) -> bool:
         fields = source.get("properties")
-        wanted_fields = want.get("properties", {})
         if fields is None:
-            return all(all_fit(source.get(part), want.get(part)) for part in ("items", "additionalProperties"))
-        has_required = all(name in fields for name in want.get("required", ()))
-        return has_required and all(all_fit(field, wanted_fields.get(name)) for name, field in fields.items())
-
-    return given == wanted or all_fit(sources, wants)
-
-
-_ANY: Schema = {}
+            return all(self.fits(source.get(part), target.get(part)) for part in ("items", "additionalProperties"))
+        if any(name not in fields for name in target.get("required", ())):
+            return False
+        target_fields = target.get("properties", {})
+        return all(self.fits(field, target_fields.get(name)) for name, field in fields.items())
 
 
 def _custom(kind: Any) -> Schema:
     """Return the schema for a pydantic model, a file, an array, a path type or a subclass of `str`."""
-    if kind is File or is_array(kind):
-        return {"type": "file" if kind is File else "ndarray"}
-    return kind.model_json_schema(by_alias=False) if hasattr(kind, "model_json_schema") else {"type": "string"}
+    if kind is File:
+        return {"type": "file"}
+    if is_array(kind):
+        return {"type": "ndarray"}
+    if hasattr(kind, "model_json_schema"):
+        return kind.model_json_schema(by_alias=False)
+    return {"type": "string"}
 
 
 def type_name(kind: Any) -> str:
     """Format a type as it is written in code, without module names."""
-    text = kind.__name__ if isinstance(kind, type) else re.sub(r"(?:[\w<>]+\.)+(?=\w)", "", repr(kind))
+    if isinstance(kind, type):
+        text = kind.__name__
+    else:
+        text = re.sub(r"(?:[\w<>]+\.)+(?=\w)", "", repr(kind))
     return text.replace("NoneType", "None")
