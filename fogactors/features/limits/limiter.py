@@ -123,12 +123,21 @@ def delay_for(permit: Permit, wait: PermitWait) -> float:
     """Return how many seconds a waiting task can spend in a delay queue, or 0 if its turn is imminent."""
     by_rate_s = wait.rate_s + wait.position * wait.interval_s
     # Ignore a stall shorter than a lease. It may mean that a permit holder crashed, not that tasks are running longer.
-    run_s = wait.run_s + SMOOTHING * max(0.0, wait.stalled_s - permit.lease_s) if wait.run_s else wait.stalled_s
-    pace_s = min(max(MIN_INTERVAL_S, wait.lag_s) + (run_s / wait.at_once if wait.at_once else 0.0), MAX_INTERVAL_S)
+    if wait.run_s:
+        run_s = wait.run_s + SMOOTHING * max(0.0, wait.stalled_s - permit.lease_s)
+    else:
+        run_s = wait.stalled_s
+    pace_s = max(MIN_INTERVAL_S, wait.lag_s)
+    if wait.at_once:
+        pace_s += run_s / wait.at_once
+    pace_s = min(pace_s, MAX_INTERVAL_S)
     turn_s = (wait.position - wait.at_once) * pace_s
     by_guess_s = max(min(turn_s / 2, SAFE_ESTIMATE_S), min(turn_s / 5, MAX_ESTIMATE_S))
+
     spare_s = min(max(by_rate_s - AHEAD_S, by_guess_s), wait.recheck_s)
-    return max(spare_s, AHEAD_S) if spare_s >= AHEAD_S or wait.position >= FRONT else 0.0
+    if spare_s >= AHEAD_S or wait.position >= FRONT:
+        return max(spare_s, AHEAD_S)
+    return 0.0
 
 
 @dataclass(slots=True, eq=False)
@@ -157,7 +166,8 @@ class Limiter(ExecutorHooks):
         super().__init__(executor)
         self._store = executor.store
         self._limits = LimitStore(executor.store)
-        self._config = config = executor.config
+        config = executor.config
+        self._config = config
         self._wake = executor.wake
         self._loop = asyncio.get_running_loop()
         self._service = config.scope
@@ -207,7 +217,9 @@ class Limiter(ExecutorHooks):
             return FailedPermanently("bad_arguments", error_info(error))
         if delay_s is None:
             return None
-        return Postponed(delay_s) if delay_s else "await permit"
+        if delay_s:
+            return Postponed(delay_s)
+        return "await permit"
 
     async def _request(self, held: HeldTask) -> float | None:
         """Request a permit for a task.
@@ -219,7 +231,9 @@ class Limiter(ExecutorHooks):
         Raises:
             TaskArgumentError: The task's arguments do not include the value that `per` refers to.
         """
-        request = self._requests.get(held) or self._add(held, self._permit(held))
+        request = self._requests.get(held)
+        if request is None:
+            request = self._add(held, self._permit(held))
         permit = request.permit
         asked = self._loop.time()
         # Set before the call, because a notification may arrive before the reply.
@@ -229,21 +243,27 @@ class Limiter(ExecutorHooks):
             wait = await self._breaker.call(self._limits.acquire, permit, max(0.0, deadline_s or 0.0))
         except StoreError:
             return backoff_for_hops(held.task.hops)  # Another worker may be able to reach the store.
+
         if wait is None:
             self.forget(held)
             if permit.at_once:
                 if held.definition.mode == "process":
                     self._deadlines[held] = PermitDeadline(self._until_kill_s(permit, asked))
-                finished = self._finished[held] = anyio.Event()
+                finished = anyio.Event()
+                self._finished[held] = finished
                 # Renew outside the executor's jobs, because a thread and its permit outlive an executor restart.
                 self._keepers[held] = self._loop.create_task(
                     self._keep(held, permit, asked, finished), context=Context()
                 )
             return None
+
         request.retry_at = min(request.retry_at, self._loop.time() + wait.retry_after_s)
-        if delay_s := delay_for(permit, wait):
+        delay_s = delay_for(permit, wait)
+        if delay_s:
             return 0.0 if self._can_hold(request, wait) else delay_s
-        return 0.0 if len(self._requests) <= MAX_WAITING else AHEAD_S if wait.position else MIN_STEP_S
+        if len(self._requests) <= MAX_WAITING:
+            return 0.0
+        return AHEAD_S if wait.position else MIN_STEP_S
 
     def _can_hold(self, request: _Request, wait: PermitWait) -> bool:
         """Return whether a task may wait in this executor although its turn is not imminent."""
@@ -251,7 +271,8 @@ class Limiter(ExecutorHooks):
         if len(self._requests) > MAX_WAITING // 2 or len(held.task.args) > MAX_ARGS_BYTES:
             return False
         # A flow may have only a few windows of steps in workers, and its other branches need some of that capacity.
-        ahead = wait.total if held.definition.limit and held.definition.limit.per else wait.position
+        limit = held.definition.limit
+        ahead = wait.total if limit and limit.per else wait.position
         if held.task.sequence and ahead >= self._config.timings.flow_window:
             return False
         # Keep one task regardless of its position, because the tasks ahead of it may have been purged.
@@ -289,7 +310,8 @@ class Limiter(ExecutorHooks):
         """Discard a task's pending request or unused permit. Its ticket keeps its position on the waiting list."""
         if held.started is None:
             self.finished(held)
-        if (request := self._requests.pop(held, None)) is not None:
+        request = self._requests.pop(held, None)
+        if request is not None:
             waiting = self._list_of(request.permit)
             waiting.requests.remove(request)
             self._set_timer(waiting)
@@ -321,10 +343,11 @@ class Limiter(ExecutorHooks):
         """Keep this worker's limits in effect for all workers, as long as there is anything to announce."""
         while True:
             self._is_redefined = anyio.Event()
-            rules = {
-                f"{self._service} {each.name}": (each.limit.at_once, each.limit.interval_s) if each.limit else (0, 0.0)
-                for each in self._executor.registry.definitions()
-            }
+            rules: dict[str, tuple[int, float]] = {}
+            for definition in self._executor.registry.definitions():
+                limit = definition.limit
+                rule = (limit.at_once, limit.interval_s) if limit else (0, 0.0)
+                rules[f"{self._service} {definition.name}"] = rule
             if not self._rules.items() <= rules.items():  # A redefinition counts as a deploy, but a new task does not.
                 self._deployed_at = self._loop.time()
             self._rules = rules
@@ -359,23 +382,27 @@ class Limiter(ExecutorHooks):
     def _on_notification(self, changed: LimitChanged) -> None:
         subject = changed.subject
         if changed.turn is None:  # The rule of a limit, or the state of one key, has changed.
-            firsts = ((waiting, waiting.requests[0].permit) for waiting in self._waiting.values())
-            self._call_first(waiting for waiting, permit in firsts if subject in (permit.name, permit.key))
+            for waiting in self._waiting.values():
+                first = waiting.requests[0].permit
+                if subject in (first.name, first.key):
+                    self._call(waiting, first.ticket)
             return
-        called, ticket = changed.turn
+        called_level, called_ticket = changed.turn
         for level in range(len(PRIORITIES)):
-            if waiting := self._waiting.get((subject, level)):
-                self._call(waiting, ticket if level == called else "")
+            waiting = self._waiting.get((subject, level))
+            if waiting is not None:
+                ticket = called_ticket if level == called_level else ""
+                self._call(waiting, ticket)
 
     async def _renew_tickets(self) -> None:
         """Keep the tickets of the waiting tasks alive. Wake the tasks that have expired or lost their ticket."""
         while True:
             await anyio.sleep(self._config.timings.limit_renew_s)
-            by_limit = defaultdict[str, list[_Request]](list)
+            by_limit: defaultdict[str, list[_Request]] = defaultdict(list)
             for request in self._requests.values():
                 by_limit[request.permit.name].append(request)
             for name, requests in by_limit.items():
-                ttls_s = {each.permit.entry: self._ticket_ttl_s(each.held) for each in requests}
+                ttls_s = {request.permit.entry: self._ticket_ttl_s(request.held) for request in requests}
                 try:
                     missing = await within(self._timeout_s, self._limits.renew_tickets(name, ttls_s))
                 except StoreError:
@@ -394,9 +421,10 @@ class Limiter(ExecutorHooks):
     def _add(self, held: HeldTask, permit: Permit) -> _Request:
         if self._rules.get(permit.name) != (permit.at_once, permit.interval_s):
             self._is_redefined.set()
-        request = self._requests[held] = _Request(held, permit)
+        request = _Request(held, permit)
+        self._requests[held] = request
         waiting = self._waiting.setdefault((permit.key, permit.level), _Waiting())
-        insort(waiting.requests, request, key=lambda it: it.permit.ticket)
+        insort(waiting.requests, request, key=lambda queued: queued.permit.ticket)
         return request
 
     def _call_first(self, lists: Iterable[_Waiting]) -> None:
@@ -432,7 +460,8 @@ class Limiter(ExecutorHooks):
 
     def finished(self, held: HeldTask) -> None:
         """Release a task's permit, if it has one."""
-        if (finished := self._finished.pop(held, None)) is not None:
+        finished = self._finished.pop(held, None)
+        if finished is not None:
             finished.set()
 
     async def close(self) -> None:
@@ -457,18 +486,21 @@ class Limiter(ExecutorHooks):
 
         def lose() -> None:
             nonlocal is_lost
-            if not is_lost and not finished.is_set():
-                is_lost = True
-                still_running = held.definition.mode == "thread" and held.started is not None
-                self._executor.emit(
-                    PermitLost(
-                        **held.event_fields(self._config.worker, self._config.now()), still_running=still_running
-                    )
-                )
-                # A task that blocks the event loop loses its permit every time, and must not be rerun forever.
-                outcome = Returned if held.started is None else NotRun if is_store_failing else Crashed
-                if not still_running:  # A thread cannot be stopped, so a redelivery would run alongside it.
-                    self._executor.stop(held, outcome(LOST_PERMIT))
+            if is_lost or finished.is_set():
+                return
+            is_lost = True
+            still_running = held.definition.mode == "thread" and held.started is not None
+            fields = held.event_fields(self._config.worker, self._config.now())
+            self._executor.emit(PermitLost(**fields, still_running=still_running))
+            if still_running:  # A thread cannot be stopped, so a redelivery would run alongside it.
+                return
+            if held.started is None:
+                outcome = Returned(LOST_PERMIT)
+            elif is_store_failing:
+                outcome = NotRun(LOST_PERMIT)
+            else:  # A task that blocks the event loop loses its permit every time, and must not be rerun forever.
+                outcome = Crashed(LOST_PERMIT)
+            self._executor.stop(held, outcome)
 
         expiry = self._loop.call_at(since + sure_s, lose)
         renew_timeout_s = self._breaker.timeout_s
@@ -484,7 +516,8 @@ class Limiter(ExecutorHooks):
                     if is_held and held in self._deadlines:
                         self._deadlines[held].extend(self._until_kill_s(permit, asked))
                     expiry.cancel()
-                    expiry = self._loop.call_at(asked + (sure_s if is_held else 0.0), lose)
+                    lost_at = asked + sure_s if is_held else asked
+                    expiry = self._loop.call_at(lost_at, lose)
             run_s = self._loop.time() - since if held.started else 0.0
             with suppress(StoreError):  # If the release fails, the permit is freed when its lease expires.
                 await within(self._timeout_s, self._limits.release(permit, run_s))

@@ -235,11 +235,14 @@ class LimitStore(FeatureStore):
         # A rate limit with an interval under 1 s does not need to survive a restart.
         durable = permit.at_once > 0 or permit.interval_s >= 1
         reply = await self._run("acquire a permit", ACQUIRE, permit, deadline=deadline_s, durable=durable)
-        return None if reply is None else convert([float(each) for each in reply], PermitWait, strict=False)
+        if reply is None:
+            return None
+        return convert([float(field) for field in reply], PermitWait, strict=False)
 
     async def renew(self, permit: Permit) -> bool:
         """Extend a permit, and return whether it is still held. An expired permit is reacquired if the limit allows."""
-        return bool(await self._run("renew a permit", _RENEW, permit, durable=False))
+        is_held = await self._run("renew a permit", _RENEW, permit, durable=False)
+        return bool(is_held)
 
     async def release(self, permit: Permit, run_s: float) -> None:
         """Release a permit, or remove its ticket from the waiting list. This method is idempotent.
@@ -256,7 +259,7 @@ class LimitStore(FeatureStore):
         missing = await _RENEW_TICKETS.run(
             self.transport, "renew waiting tasks", limit_name=name, entries=ttls_s, ttls=ttls_s.values(), durable=False
         )
-        return {each.decode() for each in missing}
+        return {entry.decode() for entry in missing}
 
     async def announce(
         self,
@@ -288,7 +291,7 @@ class LimitStore(FeatureStore):
             owner=owner,
             uptime=uptime_s,
             ttl=ttl_s,
-            rules=chain(*((name, *rule) for name, rule in rules.items())),
+            rules=chain.from_iterable((name, *rule) for name, rule in rules.items()),
             durable=False,
         )
         return bool(count)
@@ -313,12 +316,12 @@ class LimitStore(FeatureStore):
 
 async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
     """Return the backlog of each limit that has waiting tasks, sorted by service and task."""
-    found: list[LimitBacklog] = []
-    for name, waiting, is_partial, at_once, interval_s, wait_s in sorted(
-        await _BACKLOGS.run(store.transport, "read the backlogs of limits", durable=False)
-    ):
+    rows = await _BACKLOGS.run(store.transport, "read the backlogs of limits", durable=False)
+    backlogs: list[LimitBacklog] = []
+    for name, waiting, is_partial, at_once, interval_s, estimate in sorted(rows):
+        wait_s = float(estimate)
         service, _, task = name.decode(errors="replace").rpartition(" ")
-        found.append(
+        backlogs.append(
             LimitBacklog(
                 service=service,
                 task=task,
@@ -326,7 +329,7 @@ async def limit_backlogs(store: Store) -> tuple[LimitBacklog, ...]:
                 interval_s=float(interval_s) or None,
                 waiting=waiting,
                 is_partial=bool(is_partial),
-                wait_s=float(wait_s) if float(wait_s) >= 0 else None,
+                wait_s=wait_s if wait_s >= 0 else None,
             )
         )
-    return tuple(found)
+    return tuple(backlogs)

@@ -35,7 +35,8 @@ class UniqueKeys(IdempotencyKeys):
 
     async def _claim(self, tasks: Collection[TaskMessage]) -> dict[str, Claim]:
         claims = await super()._claim([task for task in tasks if task.unique_until is None])
-        return claims | await self._for_unique(self._claim_unique, tasks)
+        unique_claims = await self._for_unique(self._claim_unique, tasks)
+        return claims | unique_claims
 
     async def confirm_many(self, tasks: Sequence[TaskMessage]) -> None:
         await super().confirm_many([task for task in tasks if task.unique_until is None])
@@ -60,10 +61,13 @@ class UniqueKeys(IdempotencyKeys):
         task.unique_s = task.unique_s or self._ttl_s  # Executors renew the key, and their settings may differ.
         times = lock_s(task, task.wait_s or 0.0), window_s(task, task.created)
         request = partial(UniqueStore(self._store).claim, scoped, task.id, *times)
-        if (claim := await request()).task_id == task.id:
+        claim = await request()
+        if claim.task_id == task.id:
             return claim
         # Deadlines use the store's clock, so skip the deadline check if this client does not share that clock.
-        now = task.created.timestamp() - (task.clock_offset or 0.0) if self._store.clock.is_shared else 0.0
+        now = 0.0
+        if self._store.clock.is_shared:
+            now = task.created.timestamp() - (task.clock_offset or 0.0)
         return await request(holder=claim.task_id, now=now)
 
     async def _confirm_unique(self, scoped: str, task: TaskMessage) -> None:
@@ -82,7 +86,9 @@ class UniqueHooks(ExecutorHooks):
         # The key must be released first. Otherwise, a submission during this run would be dropped as a duplicate, even
         # though the run started before that submission.
         is_released = await self._executor.guarded.write(partial(self._release, held.task))
-        return None if is_released else Postponed(backoff_for_hops(held.task.hops))
+        if is_released:
+            return None
+        return Postponed(backoff_for_hops(held.task.hops))
 
     async def settling(self, held: HeldTask, outcome: Outcome) -> None:
         if isinstance(outcome, RetryLater | Postponed | Returned):
@@ -94,11 +100,17 @@ class UniqueHooks(ExecutorHooks):
         store = self._executor.store
         config = self._executor.config
         now = store.clock.now_for(task.clock_offset, config.now())
-        key = scoped_key(config.scope, task)
-        times = (lock_s(task, busy_s), window_s(task, now))
-        deadline = 0.0 if has_started else deadline_of(task)
-        renew = partial(UniqueStore(store).renew, may_acquire=task.unique_until != "started", deadline=deadline)
-        await self._executor.guarded.write(lambda: renew(key, task.id, task.generation, *times))
+        renew = partial(
+            UniqueStore(store).renew,
+            key=scoped_key(config.scope, task),
+            task_id=task.id,
+            generation=task.generation,
+            lock_s=lock_s(task, busy_s),
+            window_s=window_s(task, now),
+            may_acquire=task.unique_until != "started",
+            deadline=0.0 if has_started else deadline_of(task),
+        )
+        await self._executor.guarded.write(renew)
 
     async def _release(self, task: TaskMessage) -> bool:
         await UniqueStore(self._executor.store).release(scoped_key(self._executor.config.scope, task), task.id)
@@ -112,7 +124,9 @@ def lock_s(task: TaskMessage, busy_s: float) -> float:
 
 def deadline_of(task: TaskMessage) -> float:
     """Return the store's steady time by which a waiting task must start, or 0 if it cannot expire."""
-    return task.deadline.timestamp() - (task.clock_offset or 0.0) if task.deadline and task.attempt == 1 else 0.0
+    if task.deadline is None or task.attempt != 1:
+        return 0.0
+    return task.deadline.timestamp() - (task.clock_offset or 0.0)
 
 
 def window_s(task: TaskMessage, now: datetime) -> float:

@@ -63,7 +63,8 @@ class UniqueStore(FeatureStore):
             StoreFull: The key is free, and idempotency keys have reached their share of the memory.
         """
         arguments = {"known_holder": holder, "now": now, "holder_chunk": chunks_of([(holder, 0)])}
-        return Claim.parse(await self._run("claim", _CLAIM, key, task_id, **_ttls(lock_s, window_s), **arguments))
+        reply = await self._run("claim", _CLAIM, key, task_id, **_ttls(lock_s, window_s), **arguments)
+        return Claim.parse(reply)
 
     async def confirm(self, key: str, task_id: str, lock_s: float, deadline: float = 0.0) -> None:
         """Mark the claim's task as published. Do nothing if the task no longer holds the key.
@@ -102,4 +103,5 @@ class UniqueStore(FeatureStore):
 
 
 def _ttls(lock_s: float, window_s: float) -> dict[str, int]:
-    return {"lock_ms": ttl_ms(lock_s), "window_ms": ttl_ms(window_s) if window_s > 0 else 0}
+    window_ms = ttl_ms(window_s) if window_s > 0 else 0
+    return {"lock_ms": ttl_ms(lock_s), "window_ms": window_ms}
