@@ -36,7 +36,8 @@ class StuckRuns(ExecutorHooks):
         await self._renew(held)
 
     def finished(self, held: HeldTask) -> None:
-        if (name := self._runs.pop(held, None)) is not None and not self._executor.jobs.is_closed:
+        name = self._runs.pop(held, None)
+        if name is not None and not self._executor.jobs.is_closed:
             self._executor.jobs.start(self._write(self._schedules.remove_thread(held.task.id, name)))
 
     def tick(self) -> None:
@@ -44,9 +45,11 @@ class StuckRuns(ExecutorHooks):
             self._executor.jobs.start(self._renew(held))
 
     async def _renew(self, held: HeldTask) -> None:
-        if (name := self._runs.get(held)) is not None:
+        name = self._runs.get(held)
+        if name is not None:
             await self._write(self._schedules.keep_thread(held.task.id, name, self._executor.config.limit_lease_s))
 
     async def _write(self, call: Awaitable[None]) -> None:
+        timeout_s = self._executor.store.round_trip.extend(self._executor.config.timings.store_timeout_s)
         with suppress(StoreError):  # The next tick retries a failed renewal, and leftover records expire.
-            await within(self._executor.store.round_trip.extend(self._executor.config.timings.store_timeout_s), call)
+            await within(timeout_s, call)

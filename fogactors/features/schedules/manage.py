@@ -62,7 +62,14 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
     @classmethod
     def of(cls, schedule: Schedule) -> ScheduleStatus:
         """Return the status of a stored schedule."""
-        mismatch = schedule.mismatch.reason if schedule.mismatch else ""
+        error = ""
+        if schedule.error:
+            error = f"cannot submit runs: {schedule.error}"
+        elif schedule.mismatch is not None:
+            error = schedule.mismatch.reason
+        waiting = len(schedule.waiting)
+        if schedule.requested is not None:
+            waiting += 1
         return cls(
             id=schedule.id,
             task=schedule.definition.task.name,
@@ -72,10 +79,10 @@ class ScheduleStatus(Struct, frozen=True, kw_only=True):
             is_paused=schedule.is_paused,
             next_run=None if schedule.is_paused else schedule.next_due,
             last_run=schedule.last,
-            waiting=len(schedule.waiting) + (schedule.requested is not None),
+            waiting=waiting,
             missed=schedule.missed,
             skipped=schedule.skipped,
-            error=f"cannot submit runs: {schedule.error}" if schedule.error else mismatch,
+            error=error,
         )
 
 
@@ -94,37 +101,45 @@ class ScheduleClient:
     async def ids(self, service: str = "") -> list[str]:
         """Return the sorted schedule IDs of one service, or of all services if `service` is empty."""
         store = ScheduleStore(self._store)
-        found = list[str]()
-        after = prefix = f"{service}/" if service else ""
-        while ids := [each for each in await store.ids(after, PAGE) if each.startswith(prefix) and each > after]:
-            found += ids
-            after = ids[-1]
-        return found
+        prefix = f"{service}/" if service else ""
+        ids: list[str] = []
+        after = prefix
+        while True:
+            page = await store.ids(after, PAGE)
+            matching = [schedule_id for schedule_id in page if schedule_id.startswith(prefix) and schedule_id > after]
+            if not matching:
+                return ids
+            ids += matching
+            after = matching[-1]
 
     async def get(self, ids: Iterable[str]) -> list[ScheduleStatus]:
         """Return the statuses of the given schedules, omitting those that do not exist.
 
         If a schedule cannot be decoded, its status contains only `id` and `error`.
         """
-        found: list[ScheduleStatus] = []
-        for each in ids:
+        statuses: list[ScheduleStatus] = []
+        for schedule_id in ids:
             try:
-                if schedule := await ScheduleStore(self._store).get(each):
-                    found.append(ScheduleStatus.of(schedule))
+                schedule = await ScheduleStore(self._store).get(schedule_id)
+                if schedule is not None:
+                    statuses.append(ScheduleStatus.of(schedule))
             except (WireError, ScheduleError, StoreError) as error:
                 if isinstance(error, StoreError) and not is_corrupt(error):
                     raise
                 text = f"the stored schedule cannot be read ({error}); upgrade fogactors if a newer version wrote it"
-                found.append(ScheduleStatus(id=each, error=text))
-        return found
+                statuses.append(ScheduleStatus(id=schedule_id, error=text))
+        return statuses
 
     async def failing(self) -> list[ScheduleStatus]:
         """Return up to `FAILING` schedules that have an error and are not paused, without reading the others."""
-        return [each for each in await self.get(await ScheduleStore(self._store).failing(FAILING)) if each.error]
+        ids = await ScheduleStore(self._store).failing(FAILING)
+        statuses = await self.get(ids)
+        return [status for status in statuses if status.error]
 
     async def list(self, service: str = "") -> list[ScheduleStatus]:
         """Return the schedules of one service, or of all services if `service` is empty, sorted by ID."""
-        return await self.get(await self.ids(service))
+        ids = await self.ids(service)
+        return await self.get(ids)
 
     async def run(self, schedule_id: str) -> str:
         """Request an extra run, even if the schedule is paused, and return the ID of the run's task.
@@ -157,7 +172,8 @@ class ScheduleClient:
         def pause(schedule: Schedule, now: datetime) -> None:
             schedule.is_paused = True
 
-        return ScheduleStatus.of(await self._edit(schedule_id, pause))
+        paused = await self._edit(schedule_id, pause)
+        return ScheduleStatus.of(paused)
 
     async def resume(self, schedule_id: str) -> ScheduleStatus:
         """Resume a paused schedule. Runs that were due during the pause are not submitted.
@@ -171,7 +187,8 @@ class ScheduleClient:
                 schedule.is_paused = False
                 schedule.next_due = next_due(schedule.definition.timing, now)
 
-        return ScheduleStatus.of(await self._edit(schedule_id, resume))
+        resumed = await self._edit(schedule_id, resume)
+        return ScheduleStatus.of(resumed)
 
     async def add(self, schedule_id: str, definition: Definition) -> None:
         """Add a schedule, or change the definition of an existing one.
@@ -218,21 +235,28 @@ class ScheduleClient:
             change: A function that takes a copy of the schedule and the current time, and returns the new state. `None`
                 represents a schedule that does not exist. The function is called again if another client writes first.
         """
+        schedules = ScheduleStore(self._store)
+        clock = self._store.clock
         for _ in range(MAX_ATTEMPTS):
-            old = await ScheduleStore(self._store).get(schedule_id)
-            clock = self._store.clock
+            old = await schedules.get(schedule_id)
             if old is not None and old.clock_offset != (clock.offset or 0.0):
                 await self._store.read_clock()  # This client may be the one that has missed a step.
             now = await self.now()
             offset = clock.offset or 0.0
-            new = await change(old and follow_clock(copy(old), offset, now), now)
+
+            draft = None if old is None else follow_clock(copy(old), offset, now)
+            new = await change(draft, now)
             if new == old:
                 return new
+
+            is_sooner = False
             if new is not None:
                 new.clock_offset = offset
-                new.revision, new.wake = random_hex(8), wake_time(new, now)
-            is_sooner = new is not None and (old is None or new.wake < old.wake)
-            if await ScheduleStore(self._store).swap(schedule_id, old.revision if old else "", new, notify=is_sooner):
+                new.revision = random_hex(8)
+                new.wake = wake_time(new, now)
+                is_sooner = old is None or new.wake < old.wake
+            old_revision = old.revision if old else ""
+            if await schedules.swap(schedule_id, old_revision, new, notify=is_sooner):
                 return new
         raise StoreUnavailable(f"cannot change schedule {schedule_id}: too many concurrent changes; retry later")
 

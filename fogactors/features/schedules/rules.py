@@ -19,7 +19,7 @@ from typing import Final, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from fogactors.features.schedules.store import Definition, Schedule, ScheduleRun
+from fogactors.features.schedules.store import Definition, Schedule, ScheduledTask, ScheduleRun, Timing
 from fogactors.features.schedules.timing import describe, due_since, is_fixed, next_due
 from fogactors.util.entropy import random_hex
 from fogactors.wire.messages import TaskState
@@ -37,6 +37,9 @@ REPORT_AFTER_LOSS: Final = timedelta(seconds=10)
 MAX_SETBACK: Final = timedelta(hours=3)
 QUEUED_S: Final = 3600
 """How long a run may spend in queues before it is presumed lost, in seconds."""
+PAUSED_WAKE: Final = timedelta(days=365)
+"""The time until a worker processes a paused schedule that has nothing else to do."""
+_RUN_DIGEST_BYTES: Final = 9
 
 
 # -- Log events. See `fogactors.tasks.logs.events` for `level` and `logger`.
@@ -125,12 +128,16 @@ def run_id(schedule: Schedule, due: datetime) -> str:
     unguessable, and is the same on all workers.
     """
     start = f"{schedule.id}/{due:%Y%m%dT%H%M%S.%f}".removesuffix(".000000") + "Z"
-    return f"{start}-{blake2s(start.encode(), key=schedule.salt.encode()[:32], digest_size=9).hexdigest()}"
+    key = schedule.salt.encode()[: blake2s.MAX_KEY_SIZE]
+    digest = blake2s(start.encode(), key=key, digest_size=_RUN_DIGEST_BYTES).hexdigest()
+    return f"{start}-{digest}"
 
 
 def unfinished(schedule: Schedule) -> ScheduleRun | None:
     """Return the last run if it is unfinished, otherwise `None`."""
-    return schedule.last if schedule.last is not None and schedule.last.state == "unfinished" else None
+    if schedule.last is None or schedule.last.state != "unfinished":
+        return None
+    return schedule.last
 
 
 def define(
@@ -145,17 +152,35 @@ def define(
         due = next_due(definition.timing, now)
         return Schedule(id=schedule_id, salt=random_hex(16), definition=definition, next_due=due, wake=now)
     if describe(definition.timing) != describe(schedule.definition.timing):
-        claimed = (*schedule.waiting, *([schedule.last.due] if schedule.last else []))
-        claimed = [due for due in claimed if due < now + timedelta(seconds=ON_TIME_S)]  # The clock may have gone back.
-        upcoming = next_due(definition.timing, max([since or now, *claimed]))
-        schedule.next_due = upcoming if schedule.next_due > now else min(schedule.next_due, upcoming)
-    if (old := schedule.definition.task) != (new := definition.task):
-        is_moved = (old.name, old.tier) != (new.name, new.tier)
-        if (run := unfinished(schedule)) and not schedule.outbox and (is_moved or schedule.mismatch):
-            schedule.stranded = run.task_id
-        schedule.mismatch = None
+        _change_timing(schedule, definition.timing, now, since or now)
+    if definition.task != schedule.definition.task:
+        _change_task(schedule, definition.task)
     schedule.definition = definition
     return schedule
+
+
+def _change_timing(schedule: Schedule, timing: Timing, now: datetime, since: datetime) -> None:
+    """Set the next due time for a new timing. It follows `since` and all the due times that have been claimed."""
+    claimed = list(schedule.waiting)
+    if schedule.last is not None:
+        claimed.append(schedule.last.due)
+    claimed = [due for due in claimed if due < now + timedelta(seconds=ON_TIME_S)]  # The clock may have gone back.
+    upcoming = next_due(timing, max([since, *claimed]))
+    if schedule.next_due > now:
+        schedule.next_due = upcoming
+    else:  # Keep the overdue run.
+        schedule.next_due = min(schedule.next_due, upcoming)
+
+
+def _change_task(schedule: Schedule, new: ScheduledTask) -> None:
+    """Clear a schedule's mismatch, and mark its last run as stranded if no worker may be able to start it."""
+    old = schedule.definition.task
+    is_moved = (old.name, old.tier) != (new.name, new.tier)
+    may_never_start = is_moved or schedule.mismatch is not None
+    run = unfinished(schedule)
+    if run is not None and not schedule.outbox and may_never_start:
+        schedule.stranded = run.task_id
+    schedule.mismatch = None
 
 
 def follow_clock(schedule: Schedule, offset: float, now: datetime) -> Schedule:
@@ -167,21 +192,26 @@ def follow_clock(schedule: Schedule, offset: float, now: datetime) -> Schedule:
     if offset == schedule.clock_offset:
         return schedule
     step = timedelta(seconds=offset - schedule.clock_offset)
-    timing = schedule.definition.timing
-    last = schedule.last
-    schedule.clock_offset, schedule.wake = offset, min(now, schedule.wake + step)
-    schedule.declared = schedule.declared and schedule.declared + step
-    schedule.last = last and replace(last, submitted=last.submitted + step)
+    schedule.clock_offset = offset
+    schedule.wake = min(now, schedule.wake + step)
+    if schedule.declared is not None:
+        schedule.declared += step
+    if schedule.last is not None:
+        schedule.last = replace(schedule.last, submitted=schedule.last.submitted + step)
     if schedule.mismatch is not None:
         schedule.mismatch = replace(schedule.mismatch, confirmed=schedule.mismatch.confirmed + step)
+
+    timing = schedule.definition.timing
+    tolerated_setback = MAX_SETBACK if is_fixed(timing.cron) else timedelta()
     if timing.every_s:
         schedule.next_due += timedelta(seconds=round(step.total_seconds()))
-    elif step < (-MAX_SETBACK if is_fixed(timing.cron) else timedelta()):
+    elif step < -tolerated_setback:
         schedule.due_before_setback = max(schedule.next_due, schedule.due_before_setback or schedule.next_due)
         schedule.next_due = min(schedule.next_due, next_due(timing, now))
     elif schedule.due_before_setback is not None and schedule.due_before_setback <= next_due(timing, now):
         schedule.next_due = max(schedule.next_due, schedule.due_before_setback)
         schedule.due_before_setback = None
+
     if step < timedelta() and not (schedule.outbox or schedule.requested):
         schedule.salt = random_hex(16)  # Due times may recur, and their runs need new IDs.
     return schedule
@@ -192,8 +222,10 @@ def blocking_stranded_run(schedule: Schedule, now: datetime) -> ScheduleRun | No
     run = unfinished(schedule)
     if run is None or run.task_id != schedule.stranded or run.pending_state:
         return None
-    is_due = schedule.requested or (not schedule.is_paused and (schedule.waiting or schedule.next_due <= now))
-    return run if is_due and schedule.definition.timing.overlap != "allow" else None
+    if schedule.definition.timing.overlap == "allow":
+        return None
+    is_due = not schedule.is_paused and (bool(schedule.waiting) or schedule.next_due <= now)
+    return run if is_due or schedule.requested else None
 
 
 def replace_run(schedule: Schedule, run: ScheduleRun, events: list[ScheduleEvent]) -> None:
@@ -206,7 +238,8 @@ def replace_run(schedule: Schedule, run: ScheduleRun, events: list[ScheduleEvent
 def retry_now(schedule: Schedule, now: datetime) -> None:
     """Let the next call to `advance` republish the outbox without waiting for the `PUBLISH` timeout."""
     if schedule.outbox and schedule.last is not None:
-        schedule.error, schedule.last = "", replace(schedule.last, submitted=now - PUBLISH)
+        schedule.error = ""
+        schedule.last = replace(schedule.last, submitted=now - PUBLISH)
 
 
 def finish_run(schedule: Schedule, run: ScheduleRun, state: TaskState | Literal["unknown"]) -> None:
@@ -219,21 +252,26 @@ def confirm(schedule: Schedule, published: Collection[datetime]) -> None:
     """Remove runs from the outbox once the broker has confirmed them."""
     schedule.outbox = tuple(due for due in schedule.outbox if due not in published)
     if not schedule.outbox:
-        schedule.replaced = schedule.error = ""
+        schedule.replaced = ""
+        schedule.error = ""
 
 
 def skip_until(schedule: Schedule, until: datetime, events: list[ScheduleEvent]) -> None:
     """Drop the due times up to `until`, and report them as missed."""
-    claimed = (*schedule.outbox, *schedule.waiting, *filter(None, [schedule.requested]))
+    claimed = [*schedule.outbox, *schedule.waiting]
+    if schedule.requested is not None:
+        claimed.append(schedule.requested)
     lost = [due for due in claimed if due <= until]
     count = len(lost)
     confirm(schedule, lost)
     schedule.waiting = tuple(due for due in schedule.waiting if due > until)
     if schedule.requested in lost:
         schedule.requested = None
+
     if not schedule.is_paused and schedule.next_due <= until:
         lost.append(schedule.next_due)
-        count += due_since(schedule.definition.timing, schedule.next_due, until, 1)[1]
+        _, unclaimed = due_since(schedule.definition.timing, schedule.next_due, until, 1)
+        count += unclaimed
         schedule.next_due = next_due(schedule.definition.timing, until, schedule.next_due)
     if lost:
         schedule.missed += count
@@ -261,10 +299,13 @@ def advance(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> b
             return False
         schedule.last = replace(schedule.last, submitted=now)
         return True
+
     skipped = 0
     if not schedule.is_paused and schedule.next_due <= now:
-        skipped = _enqueue(schedule, _claim(schedule, now, events), now, events)
-    if starting := _startable(schedule):
+        claimed = _claim(schedule, now, events)
+        skipped = _enqueue(schedule, claimed, now, events)
+    starting = _startable(schedule)
+    if starting:
         schedule.outbox = starting
         schedule.waiting = tuple(due for due in schedule.waiting if due not in starting)
         schedule.requested = None
@@ -285,7 +326,9 @@ def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> li
     first = schedule.next_due
     schedule.next_due = next_due(timing, now, first)
     if not _is_missed(first, now):
-        return due_since(timing, first, now, ON_TIME_S + 1)[0]
+        on_time, _ = due_since(timing, first, now, ON_TIME_S + 1)
+        return on_time
+
     max_count, within_s = {
         "once": (1, max(timing.missed_within_s, ON_TIME_S)),
         "all": (timing.missed_max, math.inf),
@@ -293,8 +336,9 @@ def _claim(schedule: Schedule, now: datetime, events: list[ScheduleEvent]) -> li
     }[timing.missed]
     latest, total = due_since(timing, first, now, max_count)
     kept = [due for due in latest if (now - due).total_seconds() <= within_s]
-    schedule.missed += total - len(kept)
-    events.append(RunsMissed(schedule=schedule.id, since=first.isoformat(), dropped=total - len(kept), kept=len(kept)))
+    dropped = total - len(kept)
+    schedule.missed += dropped
+    events.append(RunsMissed(schedule=schedule.id, since=first.isoformat(), dropped=dropped, kept=len(kept)))
     return kept
 
 
@@ -313,14 +357,18 @@ def _enqueue(schedule: Schedule, claimed: list[datetime], now: datetime, events:
         if running is not None:
             replace_run(schedule, running, events)
     else:
-        slots = (running is None) + (timing.overlap == "queue")
+        slots = 1 if timing.overlap == "queue" else 0
+        if running is None:  # One more run can start at once.
+            slots += 1
         schedule.waiting = offered[: max(slots, len(schedule.waiting))]
     return len(offered) - len(schedule.waiting)
 
 
 def _startable(schedule: Schedule) -> tuple[datetime, ...]:
     """Return the due times of the runs that may start now."""
-    ready = (*filter(None, [schedule.requested]), *(() if schedule.is_paused else schedule.waiting))
+    ready = () if schedule.is_paused else schedule.waiting
+    if schedule.requested is not None:
+        ready = (schedule.requested, *ready)
     if schedule.definition.timing.overlap == "allow":
         return ready
     return () if unfinished(schedule) else ready[:1]
@@ -337,7 +385,8 @@ def wake_time(schedule: Schedule, now: datetime) -> datetime:
         return schedule.last.submitted + PUBLISH
     if _startable(schedule):
         return now
-    times = [now + timedelta(days=365) if schedule.is_paused else schedule.next_due]
+    run_at = now + PAUSED_WAKE if schedule.is_paused else schedule.next_due
+    times = [run_at]
     if unfinished(schedule):
         times.append(now + CHECK_RESULT)
     if schedule.declared is not None:

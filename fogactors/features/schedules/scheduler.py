@@ -82,6 +82,8 @@ CONCURRENCY: Final = 8
 """The maximum number of schedules that a worker advances concurrently."""
 MAX_COPIES: Final = 1000
 """The maximum number of schedules that a worker can write back after a data loss."""
+MAX_REASON_CHARS: Final = 500
+"""The maximum length of the reason in a mismatch, which is stored with its schedule."""
 GRACE_S: Final = 1.0
 """The maximum time that a worker waits for the scheduler during startup and shutdown, in seconds."""
 
@@ -154,7 +156,8 @@ class Scheduler:
         """
         with suppress(FogError):
             for schedule_id in sorted(self._unstored):
-                await self._advance(schedule_id, await self.client.now(), may_claim=False)
+                now = await self.client.now()
+                await self._advance(schedule_id, now, may_claim=False)
 
     async def tick(self, finished: Collection[str] = ()) -> float:
         """Process the schedules that are due, and return the number of seconds until the next tick.
@@ -169,32 +172,54 @@ class Scheduler:
             self._follow_clock(now)
             limit = PAGE + len(self._unusable)
             upcoming = await ScheduleStore(self.store).upcoming(self.service, now.timestamp() + POLL_S, limit)
-            woken = {each for wake, each in upcoming if wake <= now.timestamp()}
-            # A schedule that is due according to its copy has either been changed or been lost.
-            due = {*finished, *self._unstored, *woken, *(id_ for id_, it in self._copies.items() if it.wake <= now)}
-            due |= await self._list_unchecked()
-            if self._confirmed is None or abs(now - self._confirmed) >= self._confirm_every:
-                await self._refresh_copies()
-                self._confirmed = now
-                due.update(self.declared, self._mismatches)
-            elif due:
-                await self._check_loss()
+            woken = {schedule_id for wake, schedule_id in upcoming if wake <= now.timestamp()}
+            due = await self._find_due({*finished, *woken}, now)
         except StoreError as error:
             self.reset_timeouts()
             self._report(f"{self.service}/*", error)
             return POLL_S
         self._report(f"{self.service}/*", None)
+
         due |= self._lost
         self._unusable &= woken
-        since = self._watching_since = self._watching_since or now
+        if self._watching_since is None:
+            self._watching_since = now
+        wakes = await self._advance_all(due, self._watching_since)
+        wakes += [wake for wake, schedule_id in upcoming if schedule_id not in due]
+
+        if woken - self._unusable:
+            with suppress(StoreError):  # Write a mark, so that a restore that undoes these claims is detected.
+                await self.store.loss.mark()
+        await self.submitter.write_history()
+        now = await self.client.now()
+        waits_s = [wake - now.timestamp() for wake in wakes]
+        return max(0.0, min([POLL_S, *waits_s]))
+
+    async def _find_due(self, woken: set[str], now: datetime) -> set[str]:
+        """Return `woken`, and the IDs of the schedules that this worker must store, check or confirm."""
+        due = woken | self._unstored
+        # A schedule that is due according to its copy has either been changed or been lost.
+        due.update(schedule_id for schedule_id, schedule in self._copies.items() if schedule.wake <= now)
+        due |= await self._list_unchecked()
+        if self._confirmed is None or abs(now - self._confirmed) >= self._confirm_every:
+            await self._refresh_copies()
+            self._confirmed = now
+            due.update(self.declared, self._mismatches)
+        elif due:
+            await self._check_loss()
+        return due
+
+    async def _advance_all(self, due: set[str], since: datetime) -> list[float]:
+        """Advance schedules concurrently, and return the next wake times of those that this worker can run."""
         todo = new_rng().sample(list(due), len(due))  # Shuffle, so that workers compete for different schedules.
-        wakes = [wake for wake, each in upcoming if each not in due]
+        wakes: list[float] = []
 
         async def work() -> None:
             while todo:
                 schedule_id = todo.pop()
                 try:
-                    if schedule := await self._advance(schedule_id, since):
+                    schedule = await self._advance(schedule_id, since)
+                    if schedule is not None:
                         wakes.append(schedule.wake.timestamp())
                     self._report(schedule_id, None)
                 except Exception as error:  # No exception from a corrupt schedule may affect the other schedules.
@@ -206,16 +231,12 @@ class Scheduler:
         async with anyio.create_task_group() as group:
             for _ in range(min(CONCURRENCY, len(todo))):
                 group.start_soon(work)
-        if woken - self._unusable:
-            with suppress(StoreError):  # Write a mark, so that a restore that undoes these claims is detected.
-                await self.store.loss.mark()
-        await self.submitter.write_history()
-        after = (await self.client.now()).timestamp()
-        return max(0.0, min([POLL_S, *(wake - after for wake in wakes)]))
+        return wakes
 
     def _follow_clock(self, now: datetime) -> None:
         """Process all schedules again if the store's clock has been stepped."""
-        if (offset := self.store.clock.offset or 0.0) != self._clock_offset:
+        offset = self.store.clock.offset or 0.0
+        if offset != self._clock_offset:
             self._clock_offset = offset
             self._listed_until = f"{self.service}/"
             self.reset_timeouts()
@@ -226,26 +247,34 @@ class Scheduler:
         """Return the number of seconds until a tick is needed, provided that no other client changes a schedule."""
         if self._confirmed is None or self._failing or self._listed_until is not None:
             return POLL_S
-        until = min([self._confirmed + self._confirm_every, *(each.wake for each in self._copies.values())]).timestamp()
+        wakes = [schedule.wake for schedule in self._copies.values()]
+        until = min([self._confirmed + self._confirm_every, *wakes]).timestamp()
         try:
-            first = await ScheduleStore(self.store).upcoming(self.service, until, 1)
-            rest_s = (first[0][0] if first else until) - (await self.client.now()).timestamp()
+            upcoming = await ScheduleStore(self.store).upcoming(self.service, until, 1)
+            now = await self.client.now()
         except StoreError:
             return POLL_S
-        return min(rest_s, self._confirm_every.total_seconds()) if rest_s > 0 else POLL_S
+        if upcoming:
+            until, _ = upcoming[0]
+        rest_s = until - now.timestamp()
+        if rest_s <= 0:
+            return POLL_S
+        return min(rest_s, self._confirm_every.total_seconds())
 
     async def _list_unchecked(self) -> set[str]:
         """Return `_unchecked`, after adding one page of IDs. Paging keeps a long list from delaying the due runs."""
         if self._listed_until is not None:
             page = await ScheduleStore(self.store).ids(self._listed_until, PAGE)
-            own = [each for each in page if each.startswith(f"{self.service}/") and each > self._listed_until]
+            own = [id_ for id_ in page if id_.startswith(f"{self.service}/") and id_ > self._listed_until]
             self._unchecked.update(own)
             self._listed_until = own[-1] if len(own) == PAGE else None
         return self._unchecked
 
     async def _check_loss(self) -> None:
-        if (loss := await self.store.loss.check()) != self._loss:
-            self._loss, self._lost = loss, set(self._copies)
+        loss = await self.store.loss.check()
+        if loss != self._loss:
+            self._loss = loss
+            self._lost = set(self._copies)
 
     async def _refresh_copies(self) -> None:
         """Update the copies of the schedules that other clients have added, changed or removed."""
@@ -253,15 +282,19 @@ class Scheduler:
         if not (revisions or self._copies or self.declared):
             return
         await self._check_loss()  # Check after reading, so that a lost schedule is not mistaken for a removed one.
-        self._copies = {id_: it for id_, it in self._copies.items() if id_ in revisions or id_ in self._lost}
+        kept = revisions.keys() | self._lost
+        self._copies = {schedule_id: schedule for schedule_id, schedule in self._copies.items() if schedule_id in kept}
         for schedule_id, revision in revisions.items():
-            known = self._copies.get(schedule_id)
-            if schedule_id not in self._lost and (known is None or known.revision != revision):
-                with suppress(WireError):
-                    schedule = await ScheduleStore(self.store).get(schedule_id) or known
-                    self._keep_copy(schedule_id, schedule)
-                    if schedule is not None and self._mismatch(schedule):
-                        self._mismatches.setdefault(schedule_id, "")
+            cached = self._copies.get(schedule_id)
+            is_current = cached is not None and cached.revision == revision
+            if is_current or schedule_id in self._lost:
+                continue
+            with suppress(WireError):
+                stored = await ScheduleStore(self.store).get(schedule_id)
+                schedule = stored or cached
+                self._keep_copy(schedule_id, schedule)
+                if schedule is not None and self._mismatch(schedule):
+                    self._mismatches.setdefault(schedule_id, "")
 
     def _keep_copy(self, schedule_id: str, schedule: Schedule | None) -> None:
         if schedule is None:
@@ -269,22 +302,32 @@ class Scheduler:
         elif schedule_id in self._copies or len(self._copies) < MAX_COPIES:
             self._copies[schedule_id] = schedule
 
+    def _is_behind_copy(self, schedule_id: str, stored: Schedule | None) -> bool:
+        """Return whether the store lacks a schedule, or has an older state than this worker's copy."""
+        cached = self._copies.get(schedule_id)
+        if cached is None:
+            return False
+        return stored is None or stored.next_due < cached.next_due
+
     def _recover(self, schedule_id: str, stored: Schedule | None, events: list[ScheduleEvent]) -> Schedule | None:
         """Return a schedule's state after a data loss, given what is left of it in the store."""
-        known = self._copies.get(schedule_id) if schedule_id in self._lost else None
-        if known is not None and stored is None:
+        cached = self._copies.get(schedule_id)
+        if cached is None or schedule_id not in self._lost:
+            return stored
+        if stored is None:
             events.append(ScheduleChanged(schedule=schedule_id, change="written back after the store lost it"))
-            return copy(known)
-        if known is not None and stored is not None and known.next_due > stored.next_due:
-            stored.next_due = known.next_due
-            stored.last = known.last
+            return copy(cached)
+        if cached.next_due > stored.next_due:
+            stored.next_due = cached.next_due
+            stored.last = cached.last
             stored.outbox = ()
         return stored
 
     def _lost_until(self, now: datetime) -> datetime | None:
         """Return when the last data loss was detected, or `None` if there is none or its time is in the future."""
-        loss = self._loss
-        return loss.detected if loss is not None and loss.detected < now + timedelta(seconds=ON_TIME_S) else None
+        if self._loss is None or self._loss.detected >= now + timedelta(seconds=ON_TIME_S):
+            return None
+        return self._loss.detected
 
     async def _advance(self, schedule_id: str, since: datetime, *, may_claim: bool = True) -> Schedule | None:
         """Bring one schedule up to date and publish its runs.
@@ -299,47 +342,48 @@ class Scheduler:
         """
         events: list[ScheduleEvent] = []
         must_publish = False
-        handled = self._loss
+        handled_loss = self._loss
         mismatch = ""
 
         async def change(schedule: Schedule | None, now: datetime) -> Schedule | None:
-            nonlocal must_publish, handled, mismatch
+            nonlocal must_publish, handled_loss, mismatch
             must_publish = False
             mismatch = ""
             events.clear()
-            known = self._copies.get(schedule_id)
-            if known is not None and (schedule is None or schedule.next_due < known.next_due):
+
+            if self._is_behind_copy(schedule_id, schedule):
                 await self._check_loss()  # The store may have lost data since the start of this tick.
             schedule = self._recover(schedule_id, schedule, events)
-            handled = self._loss
+            handled_loss = self._loss
             if not self.is_draining():
                 schedule = self._reconcile(schedule_id, schedule, now, since, events)
             if schedule is None:
                 return None
-            if (until := self._lost_until(now)) is not None:
-                rules.skip_until(schedule, until, events)  # These due times may have run already.
+
+            lost_until = self._lost_until(now)
+            if lost_until is not None:
+                rules.skip_until(schedule, lost_until, events)  # These due times may have run already.
             await self._check_run(schedule, now, since, events)
-            if may_claim and self._is_mine(schedule):
-                if (mismatch := self._check_task(schedule, now)) and schedule.requested is not None:
-                    if now < schedule.requested + rules.PUBLISH:
-                        return schedule  # During a deploy, a worker with matching code may submit the run.
-                    await self._fail_request(schedule, schedule.requested, mismatch, now)
-                await self._unblock(schedule, now, events)
-                must_publish = rules.advance(schedule, now, events)
-                if schedule.wake <= now:
-                    schedule.wake = rules.wake_time(schedule, now)
+            if not may_claim or not self._is_mine(schedule):
+                return schedule
+
+            mismatch = self._check_task(schedule, now)
+            if mismatch and schedule.requested is not None:
+                if now < schedule.requested + rules.PUBLISH:
+                    return schedule  # During a deploy, a worker with matching code may submit the run.
+                await self._fail_request(schedule, schedule.requested, mismatch, now)
+            await self._unblock(schedule, now, events)
+            must_publish = rules.advance(schedule, now, events)
+            if schedule.wake <= now:
+                schedule.wake = rules.wake_time(schedule, now)
             return schedule
 
         schedule = await self.client.update(schedule_id, change)
-        self._unstored.discard(schedule_id)
-        self._unchecked.discard(schedule_id)
         self._report_mismatch(schedule_id, mismatch)
-        if handled == self._loss:
-            self._lost.discard(schedule_id)
-            self._keep_copy(schedule_id, schedule)
-        (self._unusable.add if schedule is None else self._unusable.discard)(schedule_id)
+        self._mark_processed(schedule_id, schedule, handled_loss)
         for event in events:
             self.emit(event)
+
         if schedule is not None and must_publish:
             schedule = await self._publish(schedule)
             if schedule is not None and schedule_id not in self._lost:
@@ -347,6 +391,18 @@ class Scheduler:
         if schedule is None or (mismatch and schedule.requested):
             return None
         return schedule if self._is_mine(schedule) else None
+
+    def _mark_processed(self, schedule_id: str, schedule: Schedule | None, handled_loss: DataLoss | None) -> None:
+        """Record that a schedule was updated in the store, at a time when `handled_loss` was the latest data loss."""
+        self._unstored.discard(schedule_id)
+        self._unchecked.discard(schedule_id)
+        if handled_loss == self._loss:
+            self._lost.discard(schedule_id)
+            self._keep_copy(schedule_id, schedule)
+        if schedule is None:
+            self._unusable.add(schedule_id)
+        else:
+            self._unusable.discard(schedule_id)
 
     def _is_mine(self, schedule: Schedule) -> bool:
         is_known = schedule.declared is None or schedule.definition == self.declared.get(schedule.id)
@@ -357,7 +413,7 @@ class Scheduler:
     ) -> Schedule | None:
         """Reconcile a stored schedule with this worker's definitions. Return its new state, or `None` to remove it."""
         mine = self.declared.get(schedule_id)
-        declared = stored and stored.declared
+        declared = stored.declared if stored else None
         lifetime = rules.declared_for(stored) if stored else DECLARATION
         is_abandoned = declared is not None and now >= max(declared, since) + lifetime
         if mine is None:
@@ -366,24 +422,32 @@ class Scheduler:
             rules.skip_until(stored, now, events)
             events.append(ScheduleChanged(schedule=schedule_id, change="removed because no worker declares it"))
             return None
+
         applies_since = None
         extension = self._confirm_every - CONFIRM
         if stored is not None and declared is not None:
             if stored.definition == mine:
                 # Skip the write if it would barely extend the declaration, or would shorten another worker's extension.
                 if now + DECLARATION + extension >= declared + lifetime + CONFIRM:
-                    stored.declared, stored.extension_s = now, extension.total_seconds()
+                    stored.declared = now
+                    stored.extension_s = extension.total_seconds()
                 return stored
             if schedule_id not in self._unstored:
                 if not (is_abandoned or self._is_unattended(stored, now)):
                     return stored
                 applies_since = declared  # The other workers may have stopped at any time since then.
-        change = f"{'changed' if stored else 'added'}: {mine.task.name}, {describe(mine.timing)}"
+
+        verb = "changed" if stored else "added"
+        change = f"{verb}: {mine.task.name}, {describe(mine.timing)}"
         events.append(ScheduleChanged(schedule=schedule_id, change=change))
-        if stored is not None and (reason := self._explain(stored.definition.task)):
-            stored.mismatch = ScheduleMismatch(reason, now)  # This marks an unfinished run as stranded.
+        if stored is not None:
+            reason = self._explain(stored.definition.task)
+            if reason:
+                stored.mismatch = ScheduleMismatch(reason, now)  # This marks an unfinished run as stranded.
         schedule = rules.define(stored, schedule_id, mine, now, applies_since)
-        schedule.declared, schedule.extension_s, schedule.mismatch = now, extension.total_seconds(), None
+        schedule.declared = now
+        schedule.extension_s = extension.total_seconds()
+        schedule.mismatch = None
         return schedule
 
     def _is_unattended(self, schedule: Schedule, now: datetime) -> bool:
@@ -392,7 +456,8 @@ class Scheduler:
             return False
         wake, noticed = self._overdue.get(schedule.id, (None, now))
         if wake != schedule.wake:
-            _, noticed = self._overdue[schedule.id] = schedule.wake, now
+            noticed = now
+            self._overdue[schedule.id] = (schedule.wake, noticed)
         return now >= noticed + rules.PUBLISH
 
     def _explain(self, task: ScheduledTask) -> str | None:
@@ -404,17 +469,21 @@ class Scheduler:
 
     def _mismatch(self, schedule: Schedule) -> str:
         """Return an error if a schedule was added at run time and this worker cannot run its task."""
-        reason = self._explain(schedule.definition.task) if schedule.declared is None else None
-        return f"it does not match a worker's code ({reason:.500}); add it again, or remove it" if reason else ""
+        if schedule.declared is not None:
+            return ""
+        reason = self._explain(schedule.definition.task)
+        if not reason:
+            return ""
+        return f"it does not match a worker's code ({reason[:MAX_REASON_CHARS]}); add it again, or remove it"
 
     def _check_task(self, schedule: Schedule, now: datetime) -> str:
         """Store, confirm or clear a schedule's mismatch. Return this worker's error, or an empty string."""
         reason = self._mismatch(schedule)
-        known = schedule.mismatch
+        stored = schedule.mismatch
         if reason:
-            if known is None or now >= known.confirmed + CONFIRM:
+            if stored is None or now >= stored.confirmed + CONFIRM:
                 schedule.mismatch = ScheduleMismatch(reason, now)
-        elif known is not None and (schedule.id in self._unchecked or now >= known.confirmed + DECLARATION):
+        elif stored is not None and (schedule.id in self._unchecked or now >= stored.confirmed + DECLARATION):
             schedule.mismatch = None
         return reason
 
@@ -432,14 +501,16 @@ class Scheduler:
         # A worker that cannot publish the runs could otherwise be the first to retry them every time.
         if schedule.error and schedule.error != self._publish_errors.get(schedule.id):
             rules.retry_now(schedule, now)
-        if (run := rules.blocking_stranded_run(schedule, now)) is not None:
+        run = rules.blocking_stranded_run(schedule, now)
+        if run is not None:
             status = await self.store.statuses.get(run.task_id)
             if status is None or decode(status, HeldTaskStatus).state != "running":
                 rules.replace_run(schedule, run, events)
 
     async def _check_run(self, schedule: Schedule, now: datetime, since: datetime, events: list[ScheduleEvent]) -> None:
         """Update the state of the last run if it has finished or is presumed lost."""
-        if (run := rules.unfinished(schedule)) is None:
+        run = rules.unfinished(schedule)
+        if run is None:
             return
         waited_s = (now - max(run.submitted, since)).total_seconds()
         # Read the result first, because a worker records a stuck thread before it records the result.
@@ -467,19 +538,21 @@ class Scheduler:
         until = self._lost_until(now)
         if until is None or run.due > until or now < until + REPORT_AFTER_LOSS:
             return False
-        return await self.store.statuses.get(run.task_id) is None
+        status = await self.store.statuses.get(run.task_id)
+        return status is None
 
     async def _is_queue_paused(self, task: ScheduledTask) -> bool:
         try:
             queue = self.submitter.queue_for(task.priority, task.tier, task.cpu, task.memory_mb)
         except NoTierFits:  # This error is reported when the next run is published.
             return False
-        return queue in await self.store.members(PAUSED_QUEUES)
+        paused = await self.store.members(PAUSED_QUEUES)
+        return queue in paused
 
     async def _publish(self, claimed: Schedule) -> Schedule | None:
         """Publish the runs in the outbox, record which ones were published, and return the updated schedule."""
         task = claimed.definition.task
-        published = set[datetime]()
+        published: set[datetime] = set()
         failure = ""
         try:
             if claimed.replaced:
@@ -495,7 +568,8 @@ class Scheduler:
                 self.emit(RunSubmitted(schedule=claimed.id, task_id=task_id, due=due.isoformat()))
             self._publish_errors.pop(claimed.id, None)
         except Exception as error:  # Submit middleware may raise any exception.
-            failure = self._publish_errors[claimed.id] = str(error) if isinstance(error, FogError) else repr(error)
+            failure = str(error) if isinstance(error, FogError) else repr(error)
+            self._publish_errors[claimed.id] = failure
             if failure != claimed.error:
                 self.emit(ScheduleFailed(schedule=claimed.id, error=failure))
 
@@ -508,7 +582,8 @@ class Scheduler:
         return await self.client.update(claimed.id, confirm)
 
     async def _cancel(self, task_id: str, name: str) -> None:
-        result = TaskResult(task_id=task_id, name=name, state="cancelled", finished=await self.client.now())
+        now = await self.client.now()
+        result = TaskResult(task_id=task_id, name=name, state="cancelled", finished=now)
         stored = await self.store.cancel(result, ttl_s=self.result_ttl_s)
         if stored is not None and stored.state == "cancelled":
             await broadcast(self.bus, "cancel", task_id=task_id)
@@ -564,11 +639,15 @@ class SchedulerActor(Actor[Any]):
     async def _tick_forever(self) -> None:
         # Record finished runs even during shutdown, because their results may expire before another worker starts.
         while self._finished or not self.ctx.stop_requested:
-            finished, self._finished, self._woken = self._finished, set(), anyio.Event()
+            finished = self._finished
+            self._finished = set()
+            self._woken = anyio.Event()
             wait_s = await self._scheduler.tick(finished)
             if wait_s >= POLL_S and self._is_listening and not self._woken.is_set():
                 wait_s = await self._scheduler.idle_s()
-            with anyio.move_on_after(0 if self.ctx.stop_requested else wait_s):
+            if self.ctx.stop_requested:
+                wait_s = 0
+            with anyio.move_on_after(wait_s):
                 await self._woken.wait()
 
     async def _listen(self) -> None:

@@ -206,6 +206,13 @@ class ScheduleStore(FeatureStore):
         Raises:
             StoreFull: The schedule is new, and schedules have reached their share of the memory.
         """
+        new_revision = None
+        body = None
+        wake = None
+        if new is not None:
+            new_revision = new.revision
+            body = encode(new)
+            wake = new.wake.timestamp() - new.clock_offset
         is_written = await _SWAP.run(
             self.transport,
             "write a schedule",
@@ -215,9 +222,9 @@ class ScheduleStore(FeatureStore):
             failing=_FAILING,
             id=schedule_id,
             old_revision=revision,
-            new_revision=new and new.revision,
-            body=new and encode(new),
-            wake=new and new.wake.timestamp() - new.clock_offset,
+            new_revision=new_revision,
+            body=body,
+            wake=wake,
             is_failing=new is not None and new.is_failing,
             notifies=new is not None and notify,
         )
@@ -226,7 +233,7 @@ class ScheduleStore(FeatureStore):
     async def upcoming(self, service: str, until: float, limit: int) -> list[tuple[float, str]]:
         """Return `(wake, id)` for each schedule in a service that is due by the Unix time `until`, earliest first."""
         offset = self.transport.clock.offset or 0.0
-        found = await _UPCOMING.run(
+        reply = await _UPCOMING.run(
             self.transport,
             "read the due schedules",
             wake_times=_WAKE + service,
@@ -234,7 +241,8 @@ class ScheduleStore(FeatureStore):
             limit=limit,
             durable=False,
         )
-        return [(float(wake) + offset, _text(each)) for each, wake in zip(found[::2], found[1::2], strict=True)]
+        pairs = zip(reply[::2], reply[1::2], strict=True)
+        return [(float(wake) + offset, _text(schedule_id)) for schedule_id, wake in pairs]
 
     async def ids(self, after: str, limit: int) -> list[str]:
         """Return up to `limit` schedule IDs that follow `after`, in alphabetical order."""
@@ -244,16 +252,16 @@ class ScheduleStore(FeatureStore):
         """Return the IDs of up to `limit` failing schedules."""
         return await self._page("list the failing schedules", _FAILING, "", limit)
 
-    async def _page(self, what: str, key: str, after: str, limit: int) -> list[str]:
-        found = await _PAGE.run(self.transport, what, ids=key, after=after, limit=limit, durable=False)
-        return [_text(each) for each in found]
+    async def _page(self, operation: str, key: str, after: str, limit: int) -> list[str]:
+        page = await _PAGE.run(self.transport, operation, ids=key, after=after, limit=limit, durable=False)
+        return [_text(schedule_id) for schedule_id in page]
 
     async def revisions(self, service: str, limit: int) -> dict[str, str]:
         """Return the revisions of a service's first `limit` schedules, by ID."""
-        found = await _REVISIONS.run(
+        pairs = await _REVISIONS.run(
             self.transport, "read the schedule revisions", all_ids=_IDS, service=service, limit=limit, durable=False
         )
-        return {_text(each): _text(revision) for each, revision in found}
+        return {_text(schedule_id): _text(revision) for schedule_id, revision in pairs}
 
     async def keep_thread(self, task_id: str, thread: str, ttl_s: float) -> None:
         """Record that a run has a stuck thread. The record expires `ttl_s` seconds after the last call for that run."""
@@ -267,7 +275,8 @@ class ScheduleStore(FeatureStore):
 
     async def has_thread(self, task_id: str) -> bool:
         """Return whether a run has a stuck thread."""
-        return bool(await self.transport.command("count stuck threads", "SCARD", _THREADS + task_id, durable=False))
+        count = await self.transport.command("count stuck threads", "SCARD", _THREADS + task_id, durable=False)
+        return bool(count)
 
 
 def _text(stored: bytes) -> str:

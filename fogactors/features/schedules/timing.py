@@ -35,6 +35,7 @@ MISSED_LIMIT: Final = 1000
 COUNT_LIMIT: Final = 20_000
 """The maximum number of missed cron runs to count. Counting more would block the event loop for too long."""
 SEARCH_YEARS: Final = 50
+CRON_FIELDS: Final = 5
 
 
 class TimingOptions(TypedDict, total=False):
@@ -53,23 +54,27 @@ class TimingOptions(TypedDict, total=False):
 
 def create_timing(cron: str, options: TimingOptions) -> Timing:
     """Create a `Timing` from a cron expression or an interval. Raises `ScheduleError` if the arguments are invalid."""
-    given: dict[str, Any] = {
-        option: to_seconds(value) if option in ("seconds", "missed_within_s") else value
-        for option, value in options.items()
-    }
-    if unknown := given.keys() - TimingOptions.__optional_keys__:
+    values: dict[str, Any] = dict(options)
+    for option in values.keys() & {"seconds", "missed_within_s"}:
+        values[option] = to_seconds(values[option])
+    if unknown := values.keys() - TimingOptions.__optional_keys__:
         raise ScheduleError(f"unknown schedule option {min(unknown)}; pass task options to the task's decorator")
     if isinstance(cast("object", cron), timedelta):
         raise ScheduleError("pass a timedelta as the `seconds` option, as in seconds=timedelta(minutes=5)")
-    interval = [(given.pop(unit), unit_s) for unit, unit_s in UNITS_S.items() if unit in given]
+
+    interval: list[tuple[Any, int]] = []
+    for unit, unit_s in UNITS_S.items():
+        if unit in values:
+            interval.append((values.pop(unit), unit_s))
     if not isinstance(cron, str) or bool(cron) == bool(interval):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ScheduleError('specify either a cron expression, such as "30 2 * * *", or an interval, such as minutes=5')
     try:
         # Validate the types, because a value of the wrong type could be written to the store but not read back.
-        timing = convert({"cron": " ".join(cron.split()), **given}, Timing)
+        timing = convert({"cron": " ".join(cron.split()), **values}, Timing)
         every_s = round(sum(convert(amount, float) * unit_s for amount, unit_s in interval), 6)
     except ValidationError as error:
-        raise ScheduleError(_policy_error(given) or f"an option has the wrong type: {error}") from None
+        raise ScheduleError(_policy_error(values) or f"an option has the wrong type: {error}") from None
+
     if not 0 < timing.missed_within_s <= LONGEST_S:
         raise ScheduleError(f"missed_within_s must be positive and at most one year, not {timing.missed_within_s:g}")
     if not 1 <= timing.missed_max <= MISSED_LIMIT:
@@ -86,22 +91,24 @@ def create_timing(cron: str, options: TimingOptions) -> Timing:
     return replace(timing, every_s=int(every_s))
 
 
-def _policy_error(given: dict[str, Any]) -> str:
-    for option, known in (("overlap", get_args(Overlap)), ("missed", get_args(Missed))):
-        if option in given and given[option] not in known:
-            return f"{option} must be one of {', '.join(known)}, not {given[option]!r}"
+def _policy_error(values: dict[str, Any]) -> str:
+    for option, choices in (("overlap", get_args(Overlap)), ("missed", get_args(Missed))):
+        if option in values and values[option] not in choices:
+            return f"{option} must be one of {', '.join(choices)}, not {values[option]!r}"
     return ""
 
 
 def _check_cron(timing: Timing) -> None:
     fields = timing.cron.split()
     now = utc_now()
-    if len(fields) != 5:
+    if len(fields) != CRON_FIELDS:
         raise ScheduleError(f"cron expression {timing.cron!r} must have five fields: minute, hour, day, month, weekday")
     try:
         # Validate each field separately. Otherwise, cronsim would report February 30 as an invalid day.
-        for at, field in enumerate(fields):
-            CronSim("* " * at + field + " *" * (4 - at), now)
+        for position, field in enumerate(fields):
+            expression = ["*"] * CRON_FIELDS
+            expression[position] = field
+            CronSim(" ".join(expression), now)
     except CronSimError as error:
         raise ScheduleError(f"invalid cron expression {timing.cron!r}: {str(error).lower()}") from None
     next_due(timing, now)
@@ -113,7 +120,9 @@ def describe(timing: Timing) -> str:
         return f"{timing.cron} {timing.tz}"
     unit = next(unit for unit, unit_s in UNITS_S.items() if timing.every_s % unit_s == 0)
     amount = timing.every_s // UNITS_S[unit]
-    return f"every {unit[:-1]}" if amount == 1 else f"every {amount} {unit}"
+    if amount == 1:
+        return f"every {unit.removesuffix('s')}"
+    return f"every {amount} {unit}"
 
 
 # -- Due times
@@ -136,7 +145,7 @@ def due_since(timing: Timing, first: datetime, now: datetime, max_count: int) ->
     # Search backward from now in a growing window, so that the cost does not depend on the length of an outage.
     start = now
     window = timedelta(minutes=1)
-    latest = deque[datetime]()
+    latest: deque[datetime] = deque()
     while start > first and len(latest) < max_count:
         start = max(first, now - window)
         window = 2 * window
@@ -171,18 +180,23 @@ def _cron_times(cron: str, zone: tzinfo, after: datetime) -> Iterator[datetime]:
     instants = _instants(start, zone)
     # When the clocks go back, an earlier wall-clock time can still be in the future, so start the search earlier.
     start -= instants[-1] - instants[0]
-    found: list[datetime] = []
+    heap: list[datetime] = []
     for wall in CronSim(cron, start):
         if wall.year > after.year + SEARCH_YEARS:  # The expression matches only times skipped by DST changes.
             return
-        while not (instants := _instants(wall, zone)) and has_fixed_time:
-            wall += timedelta(minutes=1)
-        for instant in instants[:1] if has_fixed_time else instants:
-            heapq.heappush(found, instant)
+        instants = _instants(wall, zone)
+        if has_fixed_time:
+            while not instants:  # A skipped time fires at the first minute that exists.
+                wall += timedelta(minutes=1)
+                instants = _instants(wall, zone)
+            instants = instants[:1]
+        for instant in instants:
+            heapq.heappush(heap, instant)
         # When the clocks go back, the same hour occurs twice. Keep times from its second occurrence in the heap until
         # all times from its first occurrence have been yielded.
-        while instants and found and found[0] <= instants[0]:
-            if (due := heapq.heappop(found)) > after:
+        while instants and heap and heap[0] <= instants[0]:
+            due = heapq.heappop(heap)
+            if due > after:
                 after = due
                 yield due
 
@@ -202,7 +216,13 @@ def _zone(name: str) -> tzinfo:
     try:
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
-        known = available_timezones()
-        near = get_close_matches(name, known, n=1)
-        hint = f"did you mean {near[0]}?" if near else "use a name such as Europe/Berlin"
-        raise ScheduleError(f"unknown time zone {name!r}; {hint if known else 'install tzdata'}") from None
+        raise ScheduleError(f"unknown time zone {name!r}; {_zone_hint(name)}") from None
+
+
+def _zone_hint(name: str) -> str:
+    zones = available_timezones()
+    if not zones:
+        return "install tzdata"
+    if similar := get_close_matches(name, zones, n=1):
+        return f"did you mean {similar[0]}?"
+    return "use a name such as Europe/Berlin"
