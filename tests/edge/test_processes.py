@@ -125,6 +125,11 @@ class Edge:
         return cams.task(name="relay", on=SITE)(edge_app.relay.fn)
 
 
+def service_of(task: Any) -> Service:
+    """Return the service that defines a task. The task holds only the service's internals."""
+    return task.service.service
+
+
 @asynccontextmanager
 async def behind_proxy(fog: Fog, center: Services) -> AsyncIterator[Edge]:
     def set_link(is_up: bool) -> None:
@@ -161,7 +166,7 @@ async def survive_outage(edge: Edge, offline_s: float, flaps: int, flap_s: float
         return len(outcomes) == len(confirmed)
 
     first = await edge.start_site()
-    async with open_store(edge.center) as store, record.service:
+    async with open_store(edge.center) as store, service_of(record):
         async with background(submit):
             await eventually(lambda: store.finished(confirmed), "the first results")
             lines, process = len(first.log), psutil.Process(first.process.pid)
@@ -199,7 +204,7 @@ async def test_wrong_site_clock_is_reported_and_corrected(fog, center, skewed, s
     async with behind_proxy(fog, center) as edge:
         with skewed(skew):
             site = await edge.start_site()
-        async with (relay := edge.at_center()).service:
+        async with service_of(relay := edge.at_center()):
             submitted = time.time()
             assert await (await relay.submit(delay_s=3)).result(WAIT_S) > submitted + 2
         assert await site.line("ClockSkewed") == Mentions("NTP")
@@ -212,7 +217,7 @@ async def test_full_disk_rejects_new_tasks_and_forwards_confirmed_ones(fog, cent
         site, handles = await edge.start_site(), []
         limit_files = partial(resource.prlimit, site.process.pid, resource.RLIMIT_FSIZE)
         limit_files((2 * 2**20, resource.RLIM_INFINITY))
-        async with (record := edge.at_site()).service:
+        async with service_of(record := edge.at_site()):
             with suppress(BusError):
                 while len(handles) < 100:
                     handles.append(await record.submit("x" * 100_000))
@@ -251,7 +256,7 @@ async def test_center_shows_a_sites_failure_until_it_is_purged(fog, center):
 async def test_file_flow_call_and_tell_work_with_the_permissions_of_a_gateway(fog, center):
     async with behind_proxy(fog, center) as edge:
         await edge.start_site()
-        cams = edge.at_center().service
+        cams = service_of(edge.at_center())
         async with cams:
             handle = await cams.task(name="tour", on=SITE)(edge_app.tour.fn).submit(File.from_bytes(b"abc", "a"))
             assert (await handle.result(WAIT_S)).path.read_bytes() == f"cba {SITE} 2 4 1".encode()
@@ -269,7 +274,7 @@ async def test_busy_site_offloads_with_the_permissions_of_a_gateway(fog, center)
         await edge.start_site(EXECUTOR__CONCURRENCY="1", NODE__MEMORY_MB="1000", HEARTBEAT__INTERVAL_S="1")
         url, image = f"amqp://up:{PASSWORD}@{edge.address}", File.from_bytes(bytes(100_000), "a.jpg")
         locate = Service("cams", url=url, store=url).task(name="locate", offload=True)(edge_app.locate.fn)
-        async with locate.service:
+        async with service_of(locate):
             assert await (await locate.options(memory_mb=8000).submit(image, 0)).result(WAIT_S) == SITE
             blocker = await locate.options(offload=False).submit(image, WAIT_S)
             handle = await locate.submit(image, 0)
@@ -314,7 +319,7 @@ async def test_second_gateway_takes_over(fog, center):
     async with behind_proxy(fog, center) as edge:
         gateways = [edge.gateway]
         await edge.start_site()
-        async with (record := edge.at_site()).service, (relay := edge.at_center()).service:
+        async with service_of(record := edge.at_site()), service_of(relay := edge.at_center()):
             for _ in range(2):
                 gateways.append(await edge.start_gateway())
                 handles = [await record.submit() for _ in range(100)] + [await relay.submit(delay_s=1)]
@@ -379,7 +384,7 @@ async def test_expired_certificate_is_reported_and_loses_nothing(lossy, skewed):
     await lossy.start_worker()
     with skewed("+3d"):  # The certificates are valid for two days.
         site = await lossy.start_site()
-    async with (record := lossy.at_site()).service:
+    async with service_of(record := lossy.at_site()):
         handle = await record.submit()
         assert await site.line("UplinkProblem") == Mentions("certificate has expired")
         await site.stop()
