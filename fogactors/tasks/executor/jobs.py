@@ -72,9 +72,13 @@ class Jobs:
         self.is_closed = False
 
     def start(self, work: Coroutine[Any, Any, None], name: str | None = None) -> Job:
-        """Start a job that runs a coroutine."""
+        """Start a job that runs a coroutine, in a later iteration of the event loop.
+
+        The loop's task factory is bypassed. With `asyncio.eager_task_factory`, the job would run inside this call,
+        before the caller has finished updating its state.
+        """
         guarded = cast("Coroutine[Any, Any, None]", _GuardedCoroutine(work))
-        job = self.loop.create_task(guarded, name=name, context=self._context.copy())
+        job = asyncio.Task(guarded, loop=self.loop, name=name, context=self._context.copy())
         self._jobs.add(job)
         job.add_done_callback(self._finished)
         return job

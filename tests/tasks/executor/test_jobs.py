@@ -1,6 +1,7 @@
 """The asyncio tasks of an executor and their time limits."""
 
 import asyncio
+import sys
 
 import anyio
 import anyio.lowlevel
@@ -77,3 +78,19 @@ async def test_only_timed_out_job_is_cancelled():
     assert not limits.is_expired(short)
     limits.close()
     long.cancel()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+@pytest.mark.asyncio
+async def test_job_starts_later_even_with_an_eager_task_factory():
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    group = Jobs(lambda error: pytest.fail(repr(error)))
+    started = asyncio.Event()
+
+    async def work() -> None:
+        started.set()
+
+    group.start(work())
+    assert not started.is_set()
+    await group.wait_idle(5)
+    assert started.is_set()
