@@ -1,7 +1,7 @@
 """The `fogactors` command.
 
-Start reading at `main`, which lists the commands and imports each one on demand. `serve` has the commands that run
-processes, and `common` has the shared options and output functions.
+Start reading at `main`, which lists the commands and imports each one on demand. `serve` has the options of the
+commands that run processes, and `startup` runs them. `common` has the shared options and output functions.
 
 Nothing is re-exported here, because the demo's workers import `demo.work` and do not need the command line.
 """

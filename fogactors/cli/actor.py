@@ -17,7 +17,6 @@ from fogactors.cli.common import (
     print_json,
     print_line,
     print_result,
-    print_stderr,
     remote_settings,
     remote_store,
     run_main,
@@ -29,7 +28,7 @@ from fogactors.features.actors.turn import ActorProblem, check_key
 from fogactors.ops import actors
 from fogactors.ops.formats import clock, span
 from fogactors.ops.problems import count_of
-from fogactors.runtime.boot import run_loop
+from fogactors.runtime.boot import print_stderr, run_loop
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.util.entropy import random_hex
 from fogactors.util.text import printable

@@ -11,9 +11,9 @@ from typing import Annotated, Final, Literal
 
 import typer
 
-from fogactors.cli.common import print_stderr
 from fogactors.contrib.celery import OPTIONS
 from fogactors.errors import ConfigError
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.check import Finding
 from fogactors.runtime.config.settings import Settings
 from fogactors.service.loading import importing

@@ -13,7 +13,7 @@ import anyio
 import typer
 from msgspec.structs import replace
 
-from fogactors.cli.common import in_loop, load_settings, print_stderr
+from fogactors.cli.common import in_loop, load_settings
 from fogactors.errors import ConfigError, StoreError
 from fogactors.roles.cluster.config import ClusterConfig, node_name
 from fogactors.roles.cluster.ctl import Ctl, CtlFailed
@@ -22,6 +22,7 @@ from fogactors.roles.cluster.peers import inspect_peers
 from fogactors.roles.cluster.plan import View, recovery_blocker
 from fogactors.roles.cluster.server import environment
 from fogactors.roles.sentinel.actor import blank_lease
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 

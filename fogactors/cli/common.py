@@ -207,11 +207,6 @@ def print_line(text: str) -> None:
     print(printable(text))
 
 
-def print_stderr(text: str) -> None:
-    """Print a message to standard error."""
-    print(f"fogactors: {printable(text)}", file=sys.stderr)
-
-
 def print_json(value: Any) -> None:
     """Print a value as indented JSON."""
     print(printable_json(msgspec.json.format(msgspec.json.encode(value, enc_hook=str)).decode()))

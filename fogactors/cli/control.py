@@ -8,8 +8,9 @@ from typing import Annotated, Final
 import typer
 
 from fogactors.bus.commands import COMMAND_WAIT_S, CommandClient
-from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_result, remote_settings
 from fogactors.errors import ConfigError
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.connect import connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.wire.ids import FLOW

@@ -28,7 +28,6 @@ from fogactors.cli.common import (
     output_file,
     print_json,
     print_result,
-    print_stderr,
     remote_settings,
     remote_store,
     run_main,
@@ -39,7 +38,7 @@ from fogactors.core.scopes import background
 from fogactors.errors import BusError, ConfigError, DeadLetterMissing, FogError, TaskArgumentError, UnknownTask
 from fogactors.features.deadletters.store import DeadLetterEntry
 from fogactors.ops.dlq import Operator, Selection, Tally, edited, find, missing, task_of
-from fogactors.runtime.boot import Stopping, run_loop
+from fogactors.runtime.boot import Stopping, print_stderr, run_loop
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 from fogactors.store import Store

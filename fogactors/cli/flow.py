@@ -7,10 +7,11 @@ from typing import Annotated, Final
 
 import typer
 
-from fogactors.cli.common import Json, in_loop, print_json, print_result, print_stderr, remote_settings, remote_store
+from fogactors.cli.common import Json, in_loop, print_json, print_result, remote_settings, remote_store
 from fogactors.features.flows.reports import FlowReport, UnfinishedFlow, report, unfinished
 from fogactors.ops.dlq import Operator
 from fogactors.ops.formats import clock, number, span
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.connect import connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.wire.calls import brief

@@ -38,10 +38,10 @@ _PANELS: Final = {
     "Control workers": {"pause": "control", "resume": "control", "drain": "control"},
     "Configure": {"check": "check", "doctor": "doctor", "topology": "topology", "access": "access", "site": "site"},
     "Maintain data": {
-        "backup": "serve",
+        "backup": "data",
         "damage": "damage",
         "migrate": "migrate",
-        "forget": "listen",
+        "forget": "data",
         "cluster": "cluster",
     },
 }

@@ -13,11 +13,12 @@ from msgspec.structs import replace
 
 from fogactors import errors
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import Json, in_loop, load_settings, print_result, print_stderr
+from fogactors.cli.common import Json, in_loop, load_settings, print_result
 from fogactors.embedded.journal import NAME, Journal
 from fogactors.errors import ConfigError, FogError, RemoteError
 from fogactors.features.messaging.rpc_client import RPCClient
 from fogactors.ops.migrate import MIGRATION, MigrationProgress, MigrationStep, run_step
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.settings import Settings, updated, with_tls
 from fogactors.runtime.discovery import data_directory, find_for_command, use
 from fogactors.runtime.embedded import embedded_servers

@@ -9,10 +9,11 @@ from typing import Annotated
 
 import typer
 
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, remote_settings
 from fogactors.features.schedules.manage import ScheduleClient, ScheduleStatus, no_schedule
 from fogactors.features.schedules.rules import ON_TIME_S
 from fogactors.features.schedules.store import service_of
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console

@@ -14,20 +14,13 @@ import typer
 from msgspec.structs import replace
 
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import (
-    Json,
-    in_loop,
-    print_json,
-    print_result,
-    print_stderr,
-    remote_settings,
-    remote_store,
-)
+from fogactors.cli.common import Json, in_loop, print_json, print_result, remote_settings, remote_store
 from fogactors.errors import StoreUnavailable
 from fogactors.ops import enrollment
 from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of, read_nodes, shared_names
 from fogactors.ops.problems import backlog_text, offloaded_text
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.token import decode_token
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console

@@ -26,7 +26,6 @@ from fogactors.cli.common import (
     load_settings,
     print_json,
     print_result,
-    print_stderr,
     run_main,
     state,
     task_arguments,
@@ -37,7 +36,7 @@ from fogactors.core import Events
 from fogactors.core.scopes import background, move_on_when
 from fogactors.errors import ConfigError
 from fogactors.roles.registry import WORK
-from fogactors.runtime.boot import Stopping
+from fogactors.runtime.boot import Stopping, print_stderr
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.observe.log import Log, log_to_stderr
 from fogactors.runtime.program import Program

@@ -18,7 +18,7 @@ import typer
 from msgspec import Struct
 
 from fogactors.bus.commands import CommandClient
-from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, print_stderr, remote_settings
+from fogactors.cli.common import Json, in_loop, print_json, print_line, print_result, remote_settings
 from fogactors.edge.client import SiteTracker
 from fogactors.errors import BusError, ConfigError, StoreError, TaskResultError, WireError
 from fogactors.features.client import CLIENT_HOOKS
@@ -26,6 +26,7 @@ from fogactors.ops.activity import activity_of
 from fogactors.ops.formats import described, span
 from fogactors.ops.index import CUT, ROWS, STATES, Index, TaskFilter
 from fogactors.ops.redaction import Redactor
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.connect import Clients, connect
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.store import Store

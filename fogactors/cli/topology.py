@@ -15,11 +15,11 @@ from fogactors.cli.common import (
     output_file,
     print_json,
     print_result,
-    print_stderr,
     remote_settings,
 )
 from fogactors.ops.problems import count_of
 from fogactors.ops.topology import apply_topology, require_management
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.cluster import boot_definitions, topology_definitions
 from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.observe.terminal import PlainTable, create_console

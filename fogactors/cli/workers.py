@@ -7,7 +7,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,27 +21,23 @@ import typer
 from fogactors.bus.connect import sharing_connections
 from fogactors.cli.application import find_service
 from fogactors.cli.celery import TARGET, load_worker, module_of
-from fogactors.cli.common import checked, load_settings, print_stderr, run_main, state
-from fogactors.cli.hangup import ignore_hangups
-from fogactors.cli.reload import DRAIN_S, SourceWatcher
-from fogactors.core import Events
+from fogactors.cli.common import checked, load_settings, run_main, state
 from fogactors.core.scopes import background
-from fogactors.errors import ConfigError, StoppedAtBoot, StoreError, StoreRejected, exit_code
+from fogactors.errors import ConfigError, StoppedAtBoot
 from fogactors.roles import tier_executor
 from fogactors.roles.health import Health
-from fogactors.roles.registry import CONSOLE, ROLES
-from fogactors.runtime.boot import RESTART, Stopping, restart_command, retry_start, with_exit_deadline
-from fogactors.runtime.config.container import available_cores, capacity_of, low_memory_warning, memory_limit_mb
+from fogactors.runtime.boot import RESTART, Stopping, print_stderr, restart_command, retry_start, with_exit_deadline
 from fogactors.runtime.config.settings import Settings, updated
-from fogactors.runtime.connect import wait_for_store
 from fogactors.runtime.discovery import with_instance
-from fogactors.runtime.observe.log import Log, log_to_stderr
+from fogactors.runtime.hangup import ignore_hangups
 from fogactors.runtime.process import hide_memory
-from fogactors.runtime.program import Program, runs_scripts
+from fogactors.runtime.program import Program
+from fogactors.runtime.reload import DRAIN_S, SourceWatcher
+from fogactors.runtime.sizing import plan_processes
+from fogactors.runtime.startup import check_store, start_logging
 from fogactors.runtime.workers.child import ParentLink
 from fogactors.runtime.workers.messages import Manifest
 from fogactors.runtime.workers.parent import EXIT_MARGIN_S, ForkServer, Workers, load
-from fogactors.runtime.workers.shares import count_processes, divide, largest_local
 from fogactors.service.connection import hosting
 from fogactors.service.service import Service
 from fogactors.service.worker import serve
@@ -52,7 +48,6 @@ from fogactors.tasks.process.setup import preload
 from fogactors.tasks.resources import opened
 from fogactors.tasks.slot import output_sink
 from fogactors.tasks.task import default_registry
-from fogactors.tasks.tiers import Amount, Tiers
 from fogactors.util.timings import DEFAULT_TIMINGS
 from fogactors.wire.url import is_redis_url
 
@@ -88,40 +83,26 @@ class WorkerCommand:
                     f"invalid label {label!r}: use at most 63 letters, digits, hyphens and underscores; "
                     "to specify several labels, repeat --label"
                 )
-        options = {**self.options, **(urls or {}), "executor.drain_s": str(DRAIN_S) if self.reloads else None}
+
+        options = {**self.options, **(urls or {})}
+        if self.reloads:
+            options["executor.drain_s"] = str(DRAIN_S)
         settings = checked(load_settings(self.imports, options, is_client=self.name != "up"))
-        return updated(settings, {"node.labels": tuple(sorted({*settings.node.labels, *(self.labels or ())}))})
+        labels = {*settings.node.labels, *(self.labels or ())}
+        return updated(settings, {"node.labels": tuple(sorted(labels))})
 
-    def size(self, settings: Settings) -> str:
-        """Return the largest tier that was given, or "" if there is none. Its workers also serve all smaller tiers."""
+    def check_tiers(self, settings: Settings) -> None:
+        """Raise `ConfigError` if `--tier` names a tier that the settings do not define."""
         names = [tier.name for tier in settings.tiers]
-        if (unknown := next((name for name in self.tiers or () if name not in names), None)) is not None:
-            raise ConfigError(f"unknown tier {unknown!r}; [tiers] defines: {', '.join(names)}")
+        for name in self.tiers or ():
+            if name not in names:
+                raise ConfigError(f"unknown tier {name!r}; [tiers] defines: {', '.join(names)}")
+
+    def largest_tier(self, settings: Settings) -> str:
+        """Return the largest tier that was given, or "" if there is none. Its workers also serve all smaller tiers."""
+        self.check_tiers(settings)
+        names = [tier.name for tier in settings.tiers]
         return max(self.tiers or (), key=names.index, default="")
-
-
-def start_logging(settings: Settings, role: str) -> Events:
-    """Configure logging, and return the dispatcher whose events are logged."""
-    log_to_stderr(settings.log.level, settings.log.format, node=settings.node.name, role=role)
-    Log().attach(events := Events())
-    return events
-
-
-async def check_store(program: Program, roles: tuple[str, ...], stop: Callable[[int], None]) -> None:
-    """Check the store as soon as it is reachable, and call `stop` with an exit code if it cannot be used."""
-    store = program.clients.store
-    is_first = program.context.part.number <= 1
-    try:
-        await wait_for_store(program.settings, store, runs_scripts=runs_scripts(roles))
-    except StoreRejected as error:
-        print_stderr(str(error))
-        # Only an operator should stop a broker, and the console is needed to diagnose the problem.
-        if CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles):
-            stop(exit_code(error))
-        return
-    with suppress(StoreError):
-        if is_first and runs_scripts(roles) and (await store.transport.describe()).get("aof_enabled") == 0:
-            print_stderr("Redis has appendonly no, so a restart loses results, flows and schedules; set appendonly yes")
 
 
 # -- in the parent
@@ -151,18 +132,9 @@ class Application:
         If the block raises `typer.Exit` with the code `RESTART`, the command starts again.
         """
         restart = restart_command()
-        application = cls(command)
-        hint = None
         ignore_hangups()  # There are no processes to replace yet.
         hide_memory(unless=state.debug)
-        with suppress(ConfigError):  # The application may complete the settings by setting environment variables.
-            hint = command.settings()
-        if command.name != "up" or command.services or not hint or hint.tasks.modules:
-            uses_redis = hint is not None and is_redis_url(hint.store.url)
-            for module in (*_SHARED_MODULES, *["fogactors.store.redis"] * uses_redis):
-                with suppress(ImportError):
-                    importlib.import_module(module)
-            application._server = ForkServer(partial(_work, command))
+        application = cls(command, _start_fork_server(command))
         try:
             application._import(data)
             yield application
@@ -172,70 +144,65 @@ class Application:
         else:
             return
         finally:
-            for each in filter(None, (application._watcher, application._first, application._server)):
-                each.close()
+            application._close()
         restart()
 
     def _import(self, data: Path | None) -> None:
-        if (command := self._command).reloads:
-            self._watcher = SourceWatcher([*map(module_of, command.services), *(command.imports or ())], data)
+        command = self._command
+        if command.reloads:
+            modules = [*map(module_of, command.services), *(command.imports or ())]
+            self._watcher = SourceWatcher(modules, data, state.config)
         if self._server is None:
             return
+
         self._first, self.manifest = anyio.run(load, self._server)
         if self.manifest is not None:
             os.environ.update(self.manifest.environment)
         elif command.reloads:
             self.is_broken = True
-            print_stderr(f"{'running without workers, and ' * (command.name == 'up')}waiting for a change")
-        elif (code := self._first.returncode or 1) > 0:
-            raise typer.Exit(code)  # The process has printed the error.
+            if command.name == "up":
+                print_stderr("running without workers, and waiting for a change")
+            else:
+                print_stderr("waiting for a change")
         else:
+            code = self._first.returncode or 1
+            if code > 0:
+                raise typer.Exit(code)  # The process has printed the error.
             raise ConfigError(f"the worker process {self._first.describe_exit()} while importing the application")
+
+    def _close(self) -> None:
+        for resource in (self._watcher, self._first, self._server):
+            if resource is not None:
+                resource.close()
+
+    @property
+    def services(self) -> tuple[str, ...]:
+        """The names of the application's services."""
+        return self.manifest.services if self.manifest else ()
 
     def stop_s(self, settings: Settings) -> float:
         """Return the command's shutdown timeout in seconds."""
-        return self.manifest.stop_s + EXIT_MARGIN_S if self.manifest else settings.shutdown.timeout_s
+        if self.manifest is None:
+            return settings.shutdown.timeout_s
+        return self.manifest.stop_s + EXIT_MARGIN_S
 
     def workers(self, settings: Settings) -> Workers | None:
         """Print the capacity, and return the worker processes, or `None` if there is nothing to run."""
-        manifest = self.manifest
-        command = self._command
-        tier = self._command.size(settings)
-        if not (manifest and self._server and self._first):
+        if self.manifest is None or self._server is None or self._first is None:
             return None
-        tiers = Tiers(settings.tiers)
-        capacity = capacity_of(settings, tier)
-        served = tiers.up_to(tier) if tier else tiers.served_by(capacity.size)
-        slots = capacity.size.count(capacity.need(tiers.get(tier) if tier else tiers.lightest))
-        single = {
-            "for an edge site": settings.uplink.token,
-            "with --tier": tier,
-            "with --reload": command.reloads,
-            "on a metered link": settings.timings.is_metered,
-        }
-        cause = next((f"the default {text}" for text, applies in single.items() if applies), "")
-        usable = Amount(min(capacity.size.cpu, available_cores()), capacity.size.memory_mb)
-        count, reason = count_processes(settings.executor.processes, usable, slots, manifest, cause)
-        if manifest.has_tasks:
-            names = ", ".join(each.name for each in served)
-            print_stderr(f"capacity: {capacity.size}; concurrency: {slots}; tiers: {names}")
-            if settings.node.labels:
-                print_stderr(f"labels: {', '.join(settings.node.labels)}")
-            if tier and (text := low_memory_warning(tier, served[-1].memory_mb, memory_limit_mb())):
-                print_stderr(text)
-        print_stderr(f"worker processes: {count} ({reason})")
-        shares = divide(capacity.size, slots, count)
-        local = largest_local(shares, slots)
-        return Workers(self._server, self._first, manifest, settings, shares, local, reloads=command.reloads)
+        tier = self._command.largest_tier(settings)
+        reloads = self._command.reloads
+        shares, local = plan_processes(settings, self.manifest, tier, reloads=reloads)
+        return Workers(self._server, self._first, self.manifest, settings, shares, local, reloads=reloads)
 
     async def reload(self, workers: Workers | None, stopping: Stopping) -> None:
         """With `--reload`, replace the worker processes whenever a file changes."""
         while self._watcher is not None:
             await self._watcher.wait()
             if workers is None:
-                return stopping.request(RESTART)
+                stopping.request(RESTART)
+                return
             await workers.reload()
-        return None
 
     async def wait_for_fix(self) -> int:
         """Wait for a change to an application that cannot be imported, and return the exit code."""
@@ -243,6 +210,25 @@ class Application:
         async with background(stopping.watch_signals, partial(self.reload, None, stopping)):
             await stopping.event.wait()
         return stopping.finish()
+
+
+def _start_fork_server(command: WorkerCommand) -> ForkServer | None:
+    """Import the shared modules, and fork the server. Return `None` if there is no application to run."""
+    try:
+        settings = command.settings()
+    except ConfigError:  # The application may complete the settings by setting environment variables.
+        settings = None
+
+    modules: list[str] = list(_SHARED_MODULES)
+    if settings is not None:
+        if command.name == "up" and not command.services and not settings.tasks.modules:
+            return None
+        if is_redis_url(settings.store.url):
+            modules.append("fogactors.store.redis")
+    for module in modules:
+        with suppress(ImportError):
+            importlib.import_module(module)
+    return ForkServer(partial(_work, command))
 
 
 # -- in a worker process
@@ -255,56 +241,113 @@ def _work(command: WorkerCommand, parent: socket.socket) -> NoReturn:
     importlib.invalidate_caches()
     if hasattr(sys.stdout, "reconfigure"):  # Output to a file would otherwise be lost if the process is killed.
         cast("io.TextIOWrapper[Any]", sys.stdout).reconfigure(line_buffering=True)
-    targets = command.services
-    if command.name == "tier-executor" and (target := command.settings().tasks.service):
-        targets = (target,)
-    services = [load_worker(command.settings) if each == TARGET else find_service(each) for each in targets]
-    urls = {"bus.url": services[0].url, "store.url": services[0].store} if command.name == "worker" else {}
+
+    targets = _targets(command)
+    services = [_load_service(command, target) for target in targets]
     if command.name == "up":
         _check_services(services)
-    settings = command.settings(urls)
+    settings = _import_tasks(command, targets, services)
+
+    # An executor with no registered tasks would only delay tasks that are meant for other executors.
+    if command.name == "up":
+        has_bare = bool(default_registry.names())
+    else:
+        has_bare = not services
+    manifest = _describe(command, settings, targets, services, has_bare)
+
+    # Child processes repeat these imports, possibly on a busier machine.
+    start_s = settings.tasks.process_start_timeout_s + round(2 * (time.monotonic() - started_at))
+    settings = updated(settings, {"tasks.process_start_timeout_s": start_s})
+    link = ParentLink(parent, manifest)
+    settings = _with_assignment(settings, link)
+    run_main(lambda: with_exit_deadline(_serve(command, settings, services, has_bare, link, manifest.stop_s)))
+
+
+def _targets(command: WorkerCommand) -> tuple[str, ...]:
+    """Return the services to run, each as `MODULE:NAME`."""
+    if command.name == "tier-executor":
+        target = command.settings().tasks.service
+        if target:
+            return (target,)
+    return command.services
+
+
+def _load_service(command: WorkerCommand, target: str) -> Service:
+    if target == TARGET:
+        return load_worker(command.settings)
+    return find_service(target)
+
+
+def _urls(command: WorkerCommand, services: Sequence[Service]) -> dict[str, str | None]:
+    """Return the URLs that the service of `fogactors worker` specifies. Other commands use only the settings."""
+    if command.name != "worker":
+        return {}
+    return {"bus.url": services[0].url, "store.url": services[0].store}
+
+
+def _import_tasks(command: WorkerCommand, targets: Sequence[str], services: Sequence[Service]) -> Settings:
+    """Import the task modules, and return the settings after checking them against the application."""
+    settings = command.settings(_urls(command, services))
     if command.name == "up" or not services:
         default_registry.import_modules(settings.tasks.modules)
     for target in (*targets, *settings.tasks.modules):  # Child processes import the same modules in the same order.
         preload(target.partition(":")[0])
     settings = checked(settings)  # The rules for bare tasks apply only now that those tasks are imported.
-    for each in services:
-        each.schedules.declared(settings.schedules)  # Reject invalid schedules before any task starts.
-    # An executor with no registered tasks would only delay tasks that are meant for other executors.
-    has_bare = bool(default_registry.names()) if command.name == "up" else not services
-    parts = {"resources": "resources", "background jobs": "background_jobs"}
-    exclusive = [text for text, name in parts.items() if any(getattr(each.internals, name) for each in services)]
-    manifest = Manifest(
-        services=tuple(each.name for each in services),
-        urls=urls,
+    for service in services:
+        service.schedules.declared(settings.schedules)  # Reject invalid schedules before any task starts.
+    return settings
+
+
+def _describe(
+    command: WorkerCommand, settings: Settings, targets: Sequence[str], services: Sequence[Service], has_bare: bool
+) -> Manifest:
+    version = ""
+    if targets and settings.uplink.token:
+        version = _version_of(targets[0].partition(":")[0])
+    return Manifest(
+        services=tuple(service.name for service in services),
+        urls=_urls(command, services),
         environment={name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")},
-        has_tasks=has_bare or any(each.internals.registry.names() for each in services),
-        exclusive="Celery tasks" if TARGET in targets else " and ".join(exclusive),
+        has_tasks=has_bare or any(service.internals.registry.names() for service in services),
+        exclusive=_exclusive_parts(targets, services),
         stop_s=_stop_s(settings, services),
         memory_mb=psutil.Process().memory_info().rss >> 20,
-        version=_version_of(targets[0].partition(":")[0]) if targets and settings.uplink.token else "",
+        version=version,
     )
-    # Child processes repeat these imports, possibly on a busier machine.
-    start_s = settings.tasks.process_start_timeout_s + round(2 * (time.monotonic() - started_at))
-    settings = updated(settings, {"tasks.process_start_timeout_s": start_s})
-    link = ParentLink(parent, manifest)
-    if url := link.assignment.url:
-        settings = with_instance(settings, url)
-    if link.assignment.share is not None:  # The machine's size must not change when a process is replaced.
-        size = link.assignment.capacity
+
+
+def _exclusive_parts(targets: Sequence[str], services: Sequence[Service]) -> str:
+    """Name the parts of the application that may not work in several processes, or return an empty string."""
+    if TARGET in targets:
+        return "Celery tasks"
+    parts: list[str] = []
+    if any(service.internals.resources for service in services):
+        parts.append("resources")
+    if any(service.internals.background_jobs for service in services):
+        parts.append("background jobs")
+    return " and ".join(parts)
+
+
+def _with_assignment(settings: Settings, link: ParentLink) -> Settings:
+    """Return the settings with the broker URL and the capacity that the parent has assigned."""
+    assignment = link.assignment
+    if assignment.url:
+        settings = with_instance(settings, assignment.url)
+    if assignment.share is not None:  # The machine's size must not change when a process is replaced.
+        size = assignment.capacity
         settings = updated(settings, {"node.cpu": round(size.cpu, 9), "node.memory_mb": round(size.memory_mb)})
-    run_main(lambda: with_exit_deadline(_serve(command, settings, services, has_bare, link, manifest.stop_s)))
+    return settings
 
 
 def _check_services(services: Sequence[Service]) -> None:
     """Raise `ConfigError` if the services cannot run together on the broker of `fogactors up`."""
-    names = [each.name for each in services]
-    for each in services:
-        if names.count(each.name) > 1:
-            raise ConfigError(f"two services are named {each.name}; they would consume each other's tasks")
-        if each.url is not None:
+    names = [service.name for service in services]
+    for service in services:
+        if names.count(service.name) > 1:
+            raise ConfigError(f"two services are named {service.name}; they would consume each other's tasks")
+        if service.url is not None:
             raise ConfigError(
-                f"service {each.name} specifies a broker with url=; remove that argument, or run `fogactors worker`"
+                f"service {service.name} specifies a broker with url=; remove that argument, or run `fogactors worker`"
             )
 
 
@@ -321,27 +364,52 @@ def _version_of(module: str) -> str:
 
 def _stop_s(settings: Settings, services: Sequence[Service]) -> float:
     """Return the shutdown timeout in seconds, including time to stop background jobs and drain handlers and actors."""
-    jobs_s = max((job.shutdown_s for each in services for job in each.internals.background_jobs.values()), default=0.0)
-    messages_s = DEFAULT_TIMINGS.event_drain_s if any(each.internals.has_messaging for each in services) else 0.0
-    actors_s = DEFAULT_TIMINGS.event_drain_s if any(each.internals.actor_types for each in services) else 0.0
-    return jobs_s + settings.shutdown.timeout_s + messages_s + actors_s
+    jobs_s = max(
+        (job.shutdown_s for service in services for job in service.internals.background_jobs.values()), default=0.0
+    )
+    stop_s = jobs_s + settings.shutdown.timeout_s
+    if any(service.internals.has_messaging for service in services):
+        stop_s += DEFAULT_TIMINGS.event_drain_s
+    if any(service.internals.actor_types for service in services):
+        stop_s += DEFAULT_TIMINGS.event_drain_s
+    return stop_s
 
 
 async def _serve(
     command: WorkerCommand, settings: Settings, services: list[Service], has_bare: bool, link: ParentLink, stop_s: float
 ) -> int:
+    """Run the application until the parent stops this process. `has_bare` is true if it runs `@task` functions."""
     is_up = command.name == "up"
-    tier = command.size(settings)
-    health = Health()
+    tier = command.largest_tier(settings)
+
     # Several services are added after startup, so that a resource that does not open delays only its own service.
-    service, others = (services[0], []) if len(services) == 1 and not has_bare else (None, services)
-    has_executor = bool(service.internals.registry.names()) if service else has_bare
-    roles = ("heartbeat", "tier-executor") if has_executor else ("heartbeat",)
-    name = f"worker-{service.name}" if service and command.name == "worker" else command.name
-    process = tier_executor.name_of(tier, service.name if service else "") if has_executor else name
+    if len(services) == 1 and not has_bare:
+        sole = services[0]
+        sole_name = sole.name
+        registry = sole.internals.registry
+        has_executor = bool(registry.names())
+        added_later = ()
+    else:
+        sole = None
+        sole_name = ""
+        registry = default_registry
+        has_executor = has_bare
+        added_later = tuple(service.name for service in services)
+
+    name = command.name
+    if sole and command.name == "worker":
+        name = f"worker-{sole_name}"
+    if has_executor:
+        roles = ("heartbeat", "tier-executor")
+        process = tier_executor.name_of(tier, sole_name)
+    else:
+        roles = ("heartbeat",)
+        process = name
+
     events = start_logging(settings, name)
     capture_output(output_sink)
     stopping = Stopping(stop_s, events)
+    health = Health()
 
     @asynccontextmanager
     async def start() -> AsyncGenerator[Program]:
@@ -354,60 +422,73 @@ async def _serve(
                 request_stop=link.stop_all,
                 stop=stopping.event,
                 health=health,
-                registry=service.internals.registry if service else default_registry,
-                needs=_needs(service),
-                service=service.name if service else "",
-                has_actors=any(each.internals.actor_types for each in services),
-                added_later=tuple(each.name for each in others),
+                registry=registry,
+                needs=_needs(sole),
+                service=sole_name,
+                has_actors=any(service.internals.actor_types for service in services),
+                added_later=added_later,
                 part=replace(link.part, records_node=not (is_up and settings.uses_up)),
             ) as program,
-            serve(service, program, settings.store.url) if service else nullcontext(),
+            serve(sole, program, settings.store.url) if sole else nullcontext(),
         ):
             yield program
 
     async with background(stopping.obey_parent), link.connected(health), AsyncExitStack() as stack:
         stack.enter_context(sharing_connections(settings.bus.url, f"{settings.node.name}/{process}", settings.timings))
         await stack.enter_async_context(hosting(settings, services, state.config))
-        if service is not None:
-            await stack.enter_async_context(opened(service.internals.resources, retry_open=True, stop=stopping.event))
+        if sole is not None:
+            await stack.enter_async_context(opened(sole.internals.resources, retry_open=True, stop=stopping.event))
         program = await stack.enter_async_context(retry_start(start, settings.bus.boot_wait_s))
-        checks = partial(check_store, program, roles, link.stop_all), partial(link.watch, program, stopping)
-        await stack.enter_async_context(background(*checks))
-
-        async def run(each: Service, started: anyio.Event) -> None:
-            with suppress(StoppedAtBoot):
-                async with AsyncExitStack() as own:
-                    if each is not service:
-                        await own.enter_async_context(
-                            opened(each.internals.resources, retry_open=True, stop=stopping.event)
-                        )
-                        await own.enter_async_context(serve(each, program, settings.store.url))
-                    if (is_up or link.assignment.is_reload) and link.part.number == 1 and not stopping.event.is_set():
-                        print_stderr(f"worker-{each.name} is up")
-                    started.set()
-                    await stopping.event.wait()
-            started.set()
-
-        async with anyio.create_task_group() as running:
-            started = [anyio.Event() for _ in services]
-            for each, event in zip(services, started, strict=True):
-                running.start_soon(run, each, event)
-            for event in started:
-                await event.wait()
-            await program.wait_ready()
-            if not stopping.event.is_set():
-                link.ready()
-            await stopping.event.wait()
+        await stack.enter_async_context(
+            background(partial(check_store, program, roles, link.stop_all), partial(link.watch, program, stopping))
+        )
+        await _run_services(services, sole, program, link, stopping, is_up=is_up)
         await program.drain()
     return stopping.finish()
+
+
+async def _run_services(
+    services: list[Service],
+    sole: Service | None,
+    program: Program,
+    link: ParentLink,
+    stopping: Stopping,
+    *,
+    is_up: bool,
+) -> None:
+    """Start the services concurrently, notify the parent, and wait for a stop. `sole` has already been started."""
+
+    async def run(service: Service, started: anyio.Event) -> None:
+        with suppress(StoppedAtBoot):
+            async with AsyncExitStack() as stack:
+                if service is not sole:
+                    await stack.enter_async_context(
+                        opened(service.internals.resources, retry_open=True, stop=stopping.event)
+                    )
+                    await stack.enter_async_context(serve(service, program, program.settings.store.url))
+                announces = (is_up or link.assignment.is_reload) and link.part.number == 1
+                if announces and not stopping.event.is_set():
+                    print_stderr(f"worker-{service.name} is up")
+                started.set()
+                await stopping.event.wait()
+        started.set()
+
+    async with anyio.create_task_group() as running:
+        events = [anyio.Event() for _ in services]
+        for service, started in zip(services, events, strict=True):
+            running.start_soon(run, service, started)
+        for started in events:
+            await started.wait()
+        await program.wait_ready()
+        if not stopping.event.is_set():
+            link.ready()
+        await stopping.event.wait()
 
 
 def _needs(service: Service | None) -> tuple[str, ...]:
     """Return the `[users]` roles that a service's worker needs. These roles determine which queues must exist."""
     if service is None:
         return ()
-    return (
-        ("heartbeat", "task-worker")
-        if service.internals.registry.names() or service.internals.actor_types
-        else ("heartbeat",)
-    )
+    if service.internals.registry.names() or service.internals.actor_types:
+        return ("heartbeat", "task-worker")
+    return ("heartbeat",)

@@ -3,4 +3,7 @@
 Start reading at `program`, which starts and stops the roles. `config` loads the settings, `discovery` and `connect`
 find the servers, and `boot` handles the event loop, signals and exit codes. `workers` supervises the processes of a
 worker, and `observe` provides logs, metrics and probes.
+
+`startup` has the steps that start the main process of a command. `fogactors up` also uses `storage` for its data
+directory, and `listen` for its port.
 """

@@ -246,6 +246,11 @@ def report(error: BaseException, *, debug: bool) -> int:
     return exit_code(error)
 
 
+def print_stderr(text: str) -> None:
+    """Print a message to standard error."""
+    print(f"fogactors: {printable(text)}", file=sys.stderr)
+
+
 def _call_later(delay_s: float, function: Callable[[], None]) -> None:
     """Call a function after a delay. This uses a thread, because the event loop may be stuck or closed."""
     timer = threading.Timer(delay_s, function)

@@ -110,7 +110,7 @@ class Program:
         for finding in overlong(settings, registry):
             raise ConfigError(finding.text)
         # The console starts without a broker, so that it can report a broker outage.
-        needs_broker = CONSOLE not in roles and not any(ROLES[role].runs_broker for role in roles)
+        needs_broker = CONSOLE not in roles and not runs_broker(roles)
         async with AsyncExitStack() as stack:
             if settings.bus.is_embedded:
                 await stack.enter_async_context(embedded_servers(settings, journal, is_shared=is_shared))
@@ -212,6 +212,11 @@ class Program:
         finally:
             with anyio.CancelScope(shield=True):  # This wait is bounded by the broker link's shutdown timeout.
                 await self.system.stop(link)
+
+
+def runs_broker(roles: tuple[str, ...]) -> bool:
+    """Return whether any of these roles runs a RabbitMQ node."""
+    return any(ROLES[role].runs_broker for role in roles)
 
 
 def runs_scripts(roles: tuple[str, ...]) -> bool:

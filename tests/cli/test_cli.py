@@ -16,10 +16,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from fogactors import task
-from fogactors.cli import serve, workers
+from fogactors.cli import startup, workers
 from fogactors.cli.common import state
 from fogactors.cli.main import main
 from fogactors.errors import ConfigError
+from fogactors.runtime import sizing
 from fogactors.runtime.config import container
 from fogactors.runtime.workers.messages import Manifest
 from fogactors.tasks.task import Registry, default_registry
@@ -256,11 +257,11 @@ def test_options_determine_worker_capacity(fog, monkeypatch, command, config, op
     monkeypatch.setattr(workers, "ForkServer", Mock())
     monkeypatch.setattr(workers, "load", AsyncMock(return_value=(Mock(), manifest)))
     monkeypatch.setattr(workers, "Workers", create_workers)
-    monkeypatch.setattr(workers, "log_to_stderr", lambda *_, **__: None)
+    monkeypatch.setattr("fogactors.runtime.startup.log_to_stderr", lambda *_, **__: None)
     monkeypatch.setattr(container, "_machine_size", lambda: Amount(4, 8192))
-    monkeypatch.setattr(workers, "memory_limit_mb", lambda: None)
+    monkeypatch.setattr(sizing, "memory_limit_mb", lambda: None)
     monkeypatch.setattr(container, "memory_limit_mb", lambda: None)
-    monkeypatch.setattr(serve, "_require_shared_broker", lambda _: None)
+    monkeypatch.setattr(startup, "_require_shared_broker", lambda _: None)
     Path("actors.toml").write_text(config)
 
     _, _, err = fog(*command, *options.split())

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fogactors import Service
-from fogactors.cli.reload import is_source
+from fogactors.runtime.reload import is_source
 from tests.support.fog import Command, Fog, Services
 from tests.support.polling import eventually, have_exited
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from fogactors.cli import serve
+from fogactors.cli import startup
 from fogactors.core import ChildStuck
 from fogactors.runtime import boot
 from fogactors.runtime.boot import EXIT_STUCK
@@ -20,8 +20,8 @@ pytestmark = pytest.mark.asyncio
 @pytest.fixture(autouse=True)
 def skip_store_check(monkeypatch):
     """Skip the startup check and the site gateway, because the fake programs have no store."""
-    monkeypatch.setattr(serve, "check_store", AsyncMock())
-    monkeypatch.setattr(serve, "start_gateway", AsyncMock())
+    monkeypatch.setattr("fogactors.runtime.startup.check_store", AsyncMock())
+    monkeypatch.setattr(startup, "start_gateway", AsyncMock())
 
 
 @pytest.mark.parametrize(("roles", "ends"), [(("heartbeat", "dlq-reaper"), True), (("node-sentinel",), False)])
@@ -33,9 +33,9 @@ async def test_stuck_actor_stops_process_unless_process_hosts_broker(monkeypatch
         request_stop()  # the first stop request takes precedence
         yield SimpleNamespace(settings=settings, services=SimpleNamespace(is_embedded=True))
 
-    monkeypatch.setattr(serve.Program, "start", start)
+    monkeypatch.setattr(startup.Program, "start", start)
     monkeypatch.setattr(boot, "_call_later", lambda *_: None)  # The deadlines would terminate the test process.
-    code = await serve._serve(Settings(), roles, roles[-1])
+    code = await startup._serve_role(Settings(), roles, roles[-1])
 
     assert code == (EXIT_STUCK if ends else 0)
     assert "fogactors/it" in caplog.text

@@ -15,9 +15,9 @@ import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
 
-from fogactors.cli.listen import parse_address
 from fogactors.errors import ConfigError
 from fogactors.features.messaging.session import Session
+from fogactors.runtime.listen import parse_address
 from tests.cli.test_cli import wait_line
 from tests.cli.test_up import SHOP, fog, pids_of, run, running
 from tests.services import ServiceUnavailable, skip_or_fail

@@ -8,11 +8,11 @@ from pathlib import Path
 from uuid import uuid4
 
 from fogactors import Service
-from fogactors.cli.listen import Endpoint, listening
 from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.embedded.journal import Journal
 from fogactors.embedded.store.registry import embedded_store
 from fogactors.runtime.config.settings import Settings, load, with_urls
+from fogactors.runtime.listen import Endpoint, listening
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
 from fogactors.store import Store

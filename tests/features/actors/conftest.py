@@ -12,7 +12,6 @@ from uuid import uuid4
 import pytest
 
 from fogactors import Service
-from fogactors.cli.listen import Endpoint, listening
 from fogactors.core import Events
 from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.embedded.journal import Journal
@@ -21,6 +20,7 @@ from fogactors.features.deadletters.replay import replay_of
 from fogactors.features.messaging import Session
 from fogactors.runtime.config.settings import Settings, load, with_urls
 from fogactors.runtime.embedded import embedded_servers
+from fogactors.runtime.listen import Endpoint, listening
 from fogactors.runtime.program import Program
 from fogactors.service.worker import serve
 from fogactors.store import Store

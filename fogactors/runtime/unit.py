@@ -65,10 +65,11 @@ def unit_file(words: Sequence[str], stop_budget_s: float) -> str:
         words: The command-line arguments, including `--service-file`.
         stop_budget_s: The process's shutdown timeout, in seconds.
     """
-    own = [sys.executable, "-m", "fogactors"]
+    arguments = [word for word in words if word != OPTION]
+    start = [sys.executable, "-m", "fogactors", *arguments]
     return _UNIT.format(
         command=printable(shlex.join(("fogactors", *words))),
-        start=" ".join(map(_quoted, (*own, *(word for word in words if word != OPTION)))),
+        start=" ".join(map(_quoted, start)),
         folder=str(Path.cwd()).replace("%", "%%"),
         stop_s=ceil(stop_budget_s) + MARGIN_S,
     )

@@ -1,4 +1,4 @@
-"""The broker endpoint of `fogactors up`, and the `fogactors forget` command."""
+"""The broker endpoint of `fogactors up`."""
 
 from __future__ import annotations
 
@@ -11,20 +11,17 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Final
+from typing import Final
 from urllib.parse import quote, urlsplit
 
-import typer
-
 from fogactors.bus.hosts import parse_hosts
-from fogactors.cli.common import Json, print_result, print_stderr
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.store.keyspace import Keyspace
 from fogactors.errors import ConfigError, StoreError
 from fogactors.runtime import discovery
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.token import PEM_CERTIFICATE, UP_SERVER_NAME
 from fogactors.runtime.instance import Instance, is_under_pytest, publishing, read_instance
-from fogactors.service.service import Service
 from fogactors.store.sites import CERTIFICATE
 from fogactors.wire.url import join_address
 
@@ -39,6 +36,7 @@ _CREATE_CERTIFICATE: Final = (
     "-addext keyUsage=digitalSignature,keyCertSign"
 )
 LOOPBACK: Final = "127.0.0.1"
+_PASSWORD_BYTES: Final = 24
 _LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104
 
 
@@ -110,15 +108,22 @@ async def _bind(
     from fogactors.embedded.store.server import serve  # Imported late because other commands do not need it.
 
     last = read_instance(endpoint.path)
-    previous = parse_hosts(last.url) if last else None
-    host, port = endpoint.address or (LOOPBACK, previous.hosts[0][1] if previous else 0)
-    password = endpoint.password or (previous.password if previous else secrets.token_urlsafe(24))
+    if last is None:
+        port = 0
+        password = secrets.token_urlsafe(_PASSWORD_BYTES)
+    else:
+        previous = parse_hosts(last.url)
+        port = previous.hosts[0][1]
+        password = previous.password
+    host, port = endpoint.address or (LOOPBACK, port)
+    password = endpoint.password or password
+
     tls = _site_tls(endpoint.path.with_name(CERTIFICATE_FILE), keyspace, creates=endpoint.address is not None)
     try:
         server = serve(broker, keyspace, password=password, host=host, port=port, ssl=tls)
         host, port = await stack.enter_async_context(server)
     except OSError as error:
-        if endpoint.address or not previous:
+        if endpoint.address or last is None:
             raise ConfigError(
                 f"cannot listen on {join_address(host, port)}: {error.strerror}; change --listen"
             ) from error
@@ -127,7 +132,7 @@ async def _bind(
         )
         # Generate a new password, because clients may have sent the old password to whichever program now listens on
         # the old port.
-        password = endpoint.password or secrets.token_urlsafe(24)
+        password = endpoint.password or secrets.token_urlsafe(_PASSWORD_BYTES)
         host, port = await stack.enter_async_context(serve(broker, keyspace, password=password))
     return host, port, password
 
@@ -139,15 +144,7 @@ def _site_tls(path: Path, keyspace: Keyspace, *, creates: bool) -> ssl.SSLContex
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         if not os.path.lexists(path):
-            path.parent.mkdir(0o700, parents=True, exist_ok=True)
-            with TemporaryDirectory(dir=path.parent) as folder, (draft := Path(folder, path.name)).open("wb") as file:
-                command = _CREATE_CERTIFICATE.split()
-                created = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=OPENSSL_S)  # noqa: S603
-                draft.chmod(0o600)
-                file.write(Path(folder, "key").read_bytes() + created.stdout)
-                file.flush()
-                os.fsync(file.fileno())
-                draft.replace(path)
+            _create_certificate(path)
         context.load_cert_chain(path)
         keyspace.execute("SET", CERTIFICATE, "\n".join(PEM_CERTIFICATE.findall(path.read_text())))
     except (OSError, subprocess.SubprocessError, StoreError) as error:
@@ -156,27 +153,29 @@ def _site_tls(path: Path, keyspace: Keyspace, *, creates: bool) -> ssl.SSLContex
     return context
 
 
+def _create_certificate(path: Path) -> None:
+    """Create a key and a self-signed certificate with openssl, and write both to `path` atomically."""
+    path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=path.parent) as folder:
+        draft = Path(folder, path.name)
+        with draft.open("wb") as file:
+            command = _CREATE_CERTIFICATE.split()
+            created = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=OPENSSL_S)  # noqa: S603
+            draft.chmod(0o600)
+            file.write(Path(folder, "key").read_bytes() + created.stdout)
+            file.flush()
+            os.fsync(file.fileno())
+            draft.replace(path)
+
+
 def _raise_descriptor_limit() -> None:
     """Raise the open file limit above the usual 1,024, because each client needs several connections."""
     with suppress(ImportError, OSError, ValueError):
         import resource
 
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS)
+        wanted = DESCRIPTORS
+        if hard != resource.RLIM_INFINITY:
+            wanted = min(hard, wanted)
         if 0 <= soft < wanted:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
-def forget(
-    service: Annotated[
-        str | None, typer.Argument(metavar="[SERVICE]", help="Use this service's instance instead of the project's.")
-    ] = None,
-    json: Json = False,
-) -> None:
-    """Detach services from a stopped `fogactors up`, so that they run in memory again.
-
-    The data directory is not changed."""
-    removed = discovery.forget(Service(service).name if service else "")
-    print_result(json, {"removed": removed}, *(f"removed {link}" for link in removed))
-    if not removed and not json:
-        print_stderr("there are no links to `fogactors up` to remove")

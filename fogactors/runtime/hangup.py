@@ -8,9 +8,8 @@ from functools import partial
 
 import anyio
 
-from fogactors.cli.common import print_stderr
 from fogactors.core.scopes import background
-from fogactors.runtime.boot import Stopping
+from fogactors.runtime.boot import Stopping, print_stderr
 from fogactors.runtime.workers.parent import WorkerExited, Workers
 
 

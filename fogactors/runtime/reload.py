@@ -11,13 +11,12 @@ from contextlib import suppress
 from importlib.machinery import PathFinder
 from importlib.util import cache_from_source
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Final
 
 import anyio
-import typer
 
-from fogactors.cli.common import print_stderr, state
 from fogactors.errors import ConfigError
+from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.settings import DEFAULT_FILE
 
 DRAIN_S: Final = 1.0
@@ -25,11 +24,9 @@ DRAIN_S: Final = 1.0
 TICK_MS: Final = 250
 """The interval at which the configuration file is checked."""
 
+_POLL_S: Final = 0.05
+_SHOWN_FILES: Final = 3
 _INSTALLED: Final = frozenset(("site-packages", "dist-packages", "node_modules"))
-
-Reload = Annotated[
-    bool, typer.Option("--reload", help="Restart when a Python file or the configuration changes; for development.")
-]
 
 
 class SourceWatcher:
@@ -38,14 +35,17 @@ class SourceWatcher:
     Args:
         targets: The application's modules, each as `MODULE` or `MODULE:NAME`.
         data: The data directory, whose changes are ignored.
+        config: The configuration file, or `None` for the default one.
     """
 
-    def __init__(self, targets: Iterable[str], data: Path | None = None) -> None:
+    def __init__(self, targets: Iterable[str], data: Path | None, config: Path | None) -> None:
         roots = _source_directories(targets)
-        config = state.config or Path(DEFAULT_FILE)
+        config = config or Path(DEFAULT_FILE)
         self._stop = threading.Event()
-        self._changed = deque[Path]()
-        changes = _changes(roots, data and data.resolve(), config, self._stop)
+        self._changed: deque[Path] = deque()
+
+        ignored = data.resolve() if data else None
+        changes = _changes(roots, ignored, config, self._stop)
         self._changed += next(changes)
         self._thread = threading.Thread(target=self._collect, args=(changes,), name="fogactors reload", daemon=True)
         self._thread.start()
@@ -54,9 +54,9 @@ class SourceWatcher:
     async def wait(self) -> None:
         """Wait for a file to change."""
         while not self._changed:  # noqa: ASYNC110 - the thread starts before the event loop exists.
-            await anyio.sleep(TICK_MS / 5000)
+            await anyio.sleep(_POLL_S)
         changed = list(dict.fromkeys(self._changed.popleft() for _ in range(len(self._changed))))
-        print_stderr(f"{', '.join(map(os.path.relpath, changed[:3]))} changed; restarting")
+        print_stderr(f"{', '.join(map(os.path.relpath, changed[:_SHOWN_FILES]))} changed; restarting")
         _remove_bytecode(changed)
 
     def close(self) -> None:
@@ -90,7 +90,9 @@ def _changes(roots: Sequence[Path], data: Path | None, config: Path, stop: threa
             changed = [path for path in paths if any(is_source(path, root, data) for root in roots)]
             previous = content
             content = _read(config)
-            yield changed if content == previous else [config, *changed]
+            if content != previous:
+                changed.insert(0, config)
+            yield changed
     except OSError as error:
         raise ConfigError(
             f"--reload cannot watch {', '.join(map(str, roots))}: {error}; set WATCHFILES_FORCE_POLLING=true"
@@ -104,8 +106,8 @@ def is_source(path: Path, root: Path, data: Path | None) -> bool:
     relative = path.relative_to(root)
     if any(part.startswith(".") or part in _INSTALLED for part in relative.parts):
         return False
-    directories = [root / each for each in relative.parents[:-1]]
-    return not any(each == data or _is_environment(each) for each in directories)
+    directories = [root / parent for parent in relative.parents[:-1]]
+    return not any(directory == data or _is_environment(directory) for directory in directories)
 
 
 def _is_environment(directory: Path) -> bool:

@@ -1,0 +1,54 @@
+"""The `fogactors backup` and `forget` commands, which maintain the data directory and the links of `fogactors up`."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fogactors.cli.common import Json, print_result
+from fogactors.embedded.journal import copy
+from fogactors.errors import ConfigError
+from fogactors.runtime import discovery
+from fogactors.runtime.boot import print_stderr
+from fogactors.runtime.instance import INSTANCE_FILE
+from fogactors.runtime.listen import CERTIFICATE_FILE
+from fogactors.service.service import Service
+from fogactors.tasks.payloads.served import FOLDER, backing_up
+
+
+def backup(
+    data: Annotated[Path, typer.Argument(metavar="DIR", help="The data directory of `fogactors up`.")],
+    target: Annotated[Path, typer.Argument(metavar="TARGET", help="A new directory, usable with `up --data`.")],
+    json: Json = False,
+) -> None:
+    """Back up the data of `fogactors up`, even while it is running."""
+    try:
+        with backing_up(data, target):
+            size = copy(data, target)
+    except OSError as error:
+        raise ConfigError(f"the backup in {target} is incomplete; its payloads cannot be copied: {error}") from error
+    size += sum(file.stat().st_size for file in (target / FOLDER).iterdir())
+    for name in (INSTANCE_FILE, CERTIFICATE_FILE):  # A restored instance keeps its URL and its sites' tokens.
+        if (data / name).exists():
+            (target / name).touch(mode=0o600)
+            shutil.copyfile(data / name, target / name)
+    print_result(json, {"target": str(target), "bytes": size}, f"{target}: {size / 2**20:.1f} MiB")
+
+
+def forget(
+    service: Annotated[
+        str | None, typer.Argument(metavar="[SERVICE]", help="Use this service's instance instead of the project's.")
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Detach services from a stopped `fogactors up`, so that they run in memory again.
+
+    The data directory is not changed."""
+    name = Service(service).name if service else ""  # Creating a service validates its name.
+    removed = discovery.forget(name)
+    print_result(json, {"removed": removed}, *(f"removed {link}" for link in removed))
+    if not removed and not json:
+        print_stderr("there are no links to `fogactors up` to remove")
