@@ -28,13 +28,20 @@ def show(json: Json = False) -> None:
         print_json(rows)
         return
     for row in rows:
-        print(f"{row['user']}: {', '.join(row['roles'])}" + ("" if row["password"] else " (no password: not created)"))
-        for key in ("tags", "configure", "write", "read", "redis"):
-            if row[key]:
-                print(f"  {key:<9}  {', '.join(row[key]) if key == 'tags' else row[key]}")
-        binds: dict[str, str] = row["binds"] or {}
-        for exchange, keys in binds.items():
-            print(f"  binds      {exchange} {keys}")
+        _print_row(row)
+
+
+def _print_row(row: dict[str, Any]) -> None:
+    note = "" if row["password"] else " (no password: not created)"
+    print(f"{row['user']}: {', '.join(row['roles'])}{note}")
+    if row["tags"]:
+        print(f"  tags       {', '.join(row['tags'])}")
+    for key in ("configure", "write", "read", "redis"):
+        if row[key]:
+            print(f"  {key:<9}  {row[key]}")
+    binds: dict[str, str] = row["binds"] or {}
+    for exchange, keys in binds.items():
+        print(f"  binds      {exchange} {keys}")
 
 
 @access.command("redis-acl")
@@ -50,16 +57,16 @@ def acl() -> None:
 
 
 def _row(user: User, tiers: list[str]) -> dict[str, Any]:
-    may = permissions(user, tiers) if is_on_broker(user) else None
+    broker: dict[str, Any] = dict.fromkeys(("configure", "write", "read", "binds"))
+    if is_on_broker(user):
+        allowed = permissions(user, tiers)
+        broker = {"configure": allowed.configure, "write": allowed.write, "read": allowed.read, "binds": allowed.binds}
     return {
         "user": user.name,
         "roles": list(user.roles),
         "tiers": list(user.tiers),
         "password": bool(user.sha256),
         "tags": list(tags(user)),
-        "configure": may and may.configure,
-        "write": may and may.write,
-        "read": may and may.read,
-        "binds": may and may.binds,
+        **broker,
         "redis": redis_rules(user).partition(" nocommands ")[2],
     }

@@ -30,6 +30,7 @@ from fogactors.ops.formats import clock, span
 from fogactors.ops.problems import count_of
 from fogactors.runtime.boot import print_stderr, run_loop
 from fogactors.runtime.observe.terminal import PlainTable, create_console
+from fogactors.store import Store
 from fogactors.util.entropy import random_hex
 from fogactors.util.text import printable
 from fogactors.wire.calls import to_json
@@ -60,9 +61,12 @@ async def list_(
                 print_stderr(f"no actor of type {actor_type} has a stored state")
             has_more = len(keys) > limit
         else:
-            found = await actors.summarize(store, limit)
-            (print_json if json else _print_summary)(found)
-            has_more = sum(each.blocked + each.retrying for each in found.types.values()) > limit
+            summary = await actors.summarize(store, limit)
+            if json:
+                print_json(summary)
+            else:
+                _print_summary(summary)
+            has_more = sum(counts.blocked + counts.retrying for counts in summary.types.values()) > limit
     if has_more:
         print_stderr(f"only {limit} of the actors are listed; raise --limit to list more")
 
@@ -76,10 +80,10 @@ async def show(
 ) -> None:
     """Show an actor's state, timers and mailbox, and why it is blocked."""
     async with remote_store("actor") as store:
-        found = await actors.report(store, address, limit)
-    if found is None:
+        report = await actors.report(store, address, limit)
+    if report is None:
         raise ActorError(actors.no_actor(address))
-    print_result(json, found, *(f"{label:<9}{value}" for label, value in _fields(found) if value))
+    print_result(json, report, *(f"{label:<9}{value}" for label, value in _fields(report)))
 
 
 @actor.command()
@@ -112,24 +116,33 @@ async def send(
     if idempotency_key is not None:
         check_key("idempotency key", idempotency_key)
     message = ActorMessage(id=random_hex(12), address=address, method=method, args=encoded)
-    message.timeout_s = timeout * wait
+    message.timeout_s = timeout if wait else 0.0
     message.idempotency_key = idempotency_key
     async with remote_store("actor", settings) as store:
-        name = "/".join(address.split("/")[:2])
-        if address.count("/") > 1 and name not in (await ActorInspection(store).summary())[0]:
-            print_stderr(
-                f"this is the first message for {name}; if it is misspelled, run `fogactors actor delete {name}`"
-            )
+        await _warn_if_new_type(store, address)
         reply = await actors.send(store, message, settings.store.idempotency_ttl_s)
+
     if reply is None:
-        return print_result(json, {"address": address, "id": message.id}, f"sent {method} to {address}")
-    if reply.error is not None:
-        if json:
-            print_json({"error": reply.error})
-        for line in () if json else (reply.error.traceback or "").splitlines():
+        print_result(json, {"address": address, "id": message.id}, f"sent {method} to {address}")
+        return
+    if reply.error is None:
+        print_result(json, reply.value, bytes(reply.value).decode())
+        return
+    if json:
+        print_json({"error": reply.error})
+    else:
+        for line in (reply.error.traceback or "").splitlines():
             print(printable(line), file=sys.stderr)
-        raise RemoteError(reply.error.type, reply.error.message)
-    return print_result(json, reply.value, bytes(reply.value).decode())
+    raise RemoteError(reply.error.type, reply.error.message)
+
+
+async def _warn_if_new_type(store: Store, address: str) -> None:
+    if address.count("/") < 2:
+        return
+    name = "/".join(address.split("/")[:2])
+    types, *_ = await ActorInspection(store).summary()
+    if name not in types:
+        print_stderr(f"this is the first message for {name}; if it is misspelled, run `fogactors actor delete {name}`")
 
 
 @actor.command()
@@ -159,9 +172,9 @@ def _remove(target: str, *, deletes: bool, yes: bool, json: bool) -> None:
         return 0
 
     removal = run_loop(plan)
-    what = (
-        f"{count_of(removal.states, 'state')} and " * deletes + f"{count_of(removal.messages, 'message')} of {target}"
-    )
+    what = f"{count_of(removal.messages, 'message')} of {target}"
+    if deletes:
+        what = f"{count_of(removal.states, 'state')} and {what}"
     if removal.addresses and not yes:
         if not sys.stdin.isatty():
             raise ConfigError(f"cannot ask for confirmation without a terminal; use --yes to remove {what}")
@@ -169,44 +182,60 @@ def _remove(target: str, *, deletes: bool, yes: bool, json: bool) -> None:
     run_main(remove)
 
 
-def _print_summary(found: actors.ActorSummary) -> None:
-    if not found.types:
+def _print_summary(summary: actors.ActorSummary) -> None:
+    if not summary.types:
         print_stderr("no actors found; an actor type appears once it has received a message")
         return
-    counts = ("stored", "ready", "blocked", "retrying")
-    table = PlainTable("type", *counts, numbers=counts)
-    for name, each in found.types.items():
-        table.add_row(name, *(f"{getattr(each, count):,}" for count in counts))
+    columns = ("stored", "ready", "blocked", "retrying")
+    table = PlainTable("type", *columns, numbers=columns)
+    for name, counts in summary.types.items():
+        table.add_row(name, *(f"{getattr(counts, column):,}" for column in columns))
     create_console().print(table)
-    for name in found.stalled:
+    for name in summary.stalled:
         print_line(f"{name}: no worker claims the ready actors; start a worker for the service")
-    for service in found.overdue:
+    for service in summary.overdue:
         print_line(f"{service}: timers or retries are overdue; check that a worker runs and the store is not full")
-    for address, wait_s in found.slow.values():
+    for address, wait_s in summary.slow.values():
         print_line(f"{address}: a message has waited {span(wait_s)} for its turn")
-    for address, problem in found.problems.items():
+    for address, problem in summary.problems.items():
         print_line(f"{address}: {_describe(problem)}")
 
 
 def _describe(problem: ActorProblem) -> str:
-    state = f"blocked for about {span(problem.waited_s)}" if problem.waited_s else f"attempt {problem.attempts} failed"
-    return f"{state}{' (skip requested)' if problem.skip else ''}: {problem.error}"
+    if problem.waited_s:
+        state = f"blocked for about {span(problem.waited_s)}"
+    else:
+        state = f"attempt {problem.attempts} failed"
+    if problem.skip:
+        state += " (skip requested)"
+    return f"{state}: {problem.error}"
 
 
-def _fields(found: actors.ActorReport) -> Iterator[tuple[str, str]]:
-    yield "actor", found.address
-    yield "version", str(found.version) if found.version is not None else found.state and "(undecodable record)"
-    yield "state", found.state or "(not stored)"
-    for each in found.timers:
-        call = f"{each.name!r}: " * (each.name not in ("", each.method)) + f"{each.method} {each.args}"
-        period = f", every {span(each.period_s)}" if each.period_s else ""
-        yield (
-            ("awaits", f"{each.awaits}, for {call}")
-            if each.awaits
-            else ("timer", f"{call}, due {clock(each.due or 0)} UTC{period}")
-        )
-    yield "problem", _describe(found.problem) if found.problem else ""
-    yield "crashes", str(found.crashes or "")
-    yield "mailbox", f"{found.mailbox:,}"
-    for each in found.messages:
-        yield "message", f"{each.method or '(undecodable)'} {'(a timer is due)' if each.name else each.args}"
+def _fields(report: actors.ActorReport) -> Iterator[tuple[str, str]]:
+    yield "actor", report.address
+    if report.version is not None:
+        yield "version", str(report.version)
+    elif report.state:
+        yield "version", "(undecodable record)"
+    yield "state", report.state or "(not stored)"
+    yield from map(_timer_field, report.timers)
+    if report.problem:
+        yield "problem", _describe(report.problem)
+    if report.crashes:
+        yield "crashes", str(report.crashes)
+    yield "mailbox", f"{report.mailbox:,}"
+    for message in report.messages:
+        arguments = "(a timer is due)" if message.name else message.args
+        yield "message", f"{message.method or '(undecodable)'} {arguments}"
+
+
+def _timer_field(timer: actors.ActorCall) -> tuple[str, str]:
+    call = f"{timer.method} {timer.args}"
+    if timer.name not in ("", timer.method):
+        call = f"{timer.name!r}: {call}"
+    if timer.awaits:
+        return "awaits", f"{timer.awaits}, for {call}"
+    text = f"{call}, due {clock(timer.due or 0)} UTC"
+    if timer.period_s:
+        text += f", every {span(timer.period_s)}"
+    return "timer", text

@@ -42,7 +42,8 @@ def _import_application(name: str) -> ModuleType:
 
 def _uses_django() -> bool:
     # It is not enough that Django has been imported, because libraries such as the Sentry SDK import it if they can.
-    if (conf := sys.modules.get("django.conf")) is not None and conf.settings.configured:
+    conf = sys.modules.get("django.conf")
+    if conf is not None and conf.settings.configured:
         return True
     return bool(os.environ.get("DJANGO_SETTINGS_MODULE")) and find_spec("django") is not None
 

@@ -40,38 +40,50 @@ def with_celery(
     services: Sequence[str] | None, app: str | None, queues: list[str] | None, pool: str | None, no_beat: bool
 ) -> tuple[str, ...]:
     """Return the services to run, and pass the Celery options to the processes that will import the application."""
-    if app is None and (queues or pool or no_beat):
-        raise ConfigError("--queues, --pool and --no-beat require --celery")
+    targets = list(services or ())
     if app is not None:
-        if find_spec("celery") is None:
-            raise ConfigError("--celery requires the [celery] extra: pip install 'path/to/fogactors[celery]'")
-        names = [name for each in ",".join(queues or ()).split(",") if (name := each.strip())]
-        options = {"target": app, "queues": names, "pool": pool, "has_beat": not no_beat}
-        environment = {name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")}
-        os.environ[OPTIONS] = json.dumps(options | {"environment": environment})
-    return tuple(dict.fromkeys([*(services or ()), *[TARGET] * (app is not None)]))
+        _export_options(app, queues or (), pool, has_beat=not no_beat)
+        targets.append(TARGET)
+    elif queues or pool or no_beat:
+        raise ConfigError("--queues, --pool and --no-beat require --celery")
+    return tuple(dict.fromkeys(targets))
+
+
+def _export_options(app: str, queues: Sequence[str] = (), pool: str | None = None, *, has_beat: bool = True) -> None:
+    """Put the Celery options in the environment. Raises `ConfigError` if Celery is not installed."""
+    if find_spec("celery") is None:
+        raise ConfigError("--celery requires the [celery] extra: pip install 'path/to/fogactors[celery]'")
+    names = [name.strip() for name in ",".join(queues).split(",") if name.strip()]
+    environment = {name: value for name, value in os.environ.items() if name.startswith("FOGACTORS_")}
+    options = {"target": app, "queues": names, "pool": pool, "has_beat": has_beat, "environment": environment}
+    os.environ[OPTIONS] = json.dumps(options)
 
 
 def module_of(target: str) -> str:
     """Return the value of `--celery` if `target` is `TARGET`. Otherwise, return `target` unchanged."""
-    return json.loads(os.environ[OPTIONS])["target"] if target == TARGET else target
+    if target == TARGET:
+        return json.loads(os.environ[OPTIONS])["target"]
+    return target
 
 
 def load_worker(settings: Callable[[], Settings]) -> Service:
     """Import the Celery application, and return its service. Raises `ConfigError` if it cannot run."""
     with importing(module_of(TARGET)):
         worker = import_module(TARGET.partition(":")[0]).worker
-    findings = import_module("fogactors.contrib.celery.check").find_problems(worker, loaded := settings())
-    for each in findings:
-        print_stderr(f"{each.level}: {each.key}: {each.text}")
-    if any(each.level == "error" for each in findings):
+    from fogactors.contrib.celery.check import find_problems
+
+    loaded = settings()
+    findings = find_problems(worker, loaded)
+    for finding in findings:
+        print_stderr(f"{finding.level}: {finding.key}: {finding.text}")
+    if any(finding.level == "error" for finding in findings):
         raise ConfigError(f"the Celery application {worker.target} cannot run; fix the errors above")
     return worker.prepare(loaded)
 
 
 def check_celery(app: str, settings: Settings) -> list[Finding]:
     """Return the problems and behavior differences that affect a Celery application on fogactors."""
-    with_celery((), app, None, None, False)
+    _export_options(app)
     from fogactors.contrib.celery.check import find_differences, find_problems
     from fogactors.contrib.celery.worker import Worker
 

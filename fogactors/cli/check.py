@@ -16,6 +16,7 @@ from fogactors.core import ChildSpec, SupervisorSpec
 from fogactors.errors import ConfigError
 from fogactors.ops.trees import trees_by_process
 from fogactors.roles.registry import ROLES, UP, up_tree
+from fogactors.runtime.config.check import Finding
 from fogactors.runtime.config.check import check as find
 from fogactors.runtime.config.load import SECRET_KEYS, masked
 from fogactors.runtime.connect import connect, tiers_of
@@ -44,9 +45,11 @@ def check(
     """Check for conflicting settings and for tasks, handlers, calls and schedules that can never run."""
     settings = load_settings(imports)
     findings = find(settings)
-    findings += unrunnable(settings, tiers_of(settings), [find_service(each) for each in services or ()])
-    findings += check_celery(celery, settings) if celery else []
+    findings += unrunnable(settings, tiers_of(settings), [find_service(target) for target in services or ()])
+    if celery:
+        findings += check_celery(celery, settings)
     findings.sort(key=lambda finding: finding.level)
+
     failed = any(finding.level == "error" for finding in findings)
     rows: list[dict[str, Any]] = [
         {"key": key, "value": _shown(key, value), "source": settings.source(key)} for key, value in settings.items()
@@ -55,17 +58,25 @@ def check(
         print_json({"ok": not failed, "findings": findings, "values": rows})
     else:
         if values:
-            table = PlainTable("key", "value", "from")
-            for row in rows:
-                table.add_row(row["key"], str(row["value"]), row["source"])
-            create_console().print(table)
-        for finding in findings:
-            print_line(f"{finding.level}: {finding.key}: {finding.text}")
-        if not findings:
-            print_line(f"ok: {len(rows)} settings, no conflicts")
-            for each in services or ():
-                print_line(f"ok: all tasks, handlers, calls and schedules of {each} can run")
+            _print_values(rows)
+        _print_findings(findings, len(rows), services or [])
     raise typer.Exit(EXIT_CONFIG if failed else 0)
+
+
+def _print_values(rows: list[dict[str, Any]]) -> None:
+    table = PlainTable("key", "value", "from")
+    for row in rows:
+        table.add_row(row["key"], str(row["value"]), row["source"])
+    create_console().print(table)
+
+
+def _print_findings(findings: list[Finding], setting_count: int, services: list[str]) -> None:
+    for finding in findings:
+        print_line(f"{finding.level}: {finding.key}: {finding.text}")
+    if not findings:
+        print_line(f"ok: {setting_count} settings, no conflicts")
+        for service in services:
+            print_line(f"ok: all tasks, handlers, calls and schedules of {service} can run")
 
 
 @in_loop
@@ -83,7 +94,8 @@ async def tree(
         return await _live(node, role, wait, json)
     async with connect(load_settings(), "tree") as clients:  # The tree is not started, so no connection is opened.
         context = role_context(clients)
-        spec = up_tree(context, UP if role is None else (role,), ("",))
+        roles = UP if role is None else (role,)
+        spec = up_tree(context, roles, ("",))
     if json:
         print_json(_as_data(spec))
     else:
@@ -95,11 +107,16 @@ async def _live(node: str | None, role: str | None, wait: float, json: bool) -> 
     replies = await ask_roles("tree", node, role, wait)
     if json or not replies:
         print_replies(replies, json=json)
+        return 0 if replies else 1
+
     console = create_console()
-    for process in () if json else trees_by_process(replies):
+    for process in trees_by_process(replies):
         console.print(Text(printable(f"{process.node} ({', '.join(process.roles)})"), style="bold"))
-        console.print(Text(printable(process.error)) if process.error else tree_live(process.roots))
-    return 0 if replies else 1
+        if process.error:
+            console.print(Text(printable(process.error)))
+        else:
+            console.print(tree_live(process.roots))
+    return 0
 
 
 def _as_data(spec: ChildSpec | SupervisorSpec) -> dict[str, Any]:

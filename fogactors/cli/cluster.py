@@ -52,20 +52,23 @@ async def recover(
         raise ConfigError(
             "[cluster] nodes does not include this node; run this command in the surviving broker's container"
         )
-    abandoned = frozenset(node_name(each) for each in lost or ())
+    abandoned = frozenset(node_name(name) for name in lost or ())
     if unknown := sorted(abandoned - {*config.peers}):
         raise ConfigError(f"--lost must name another node of the cluster ({', '.join(config.peers)}); got {unknown[0]}")
+
     data = DataDir(Path(config.data_dir), config.node)
     view = await _read_view(settings, config, data, abandoned)
     reason = recovery_blocker(view)
     if reason:
         print_stderr(f"cannot recover: {reason}")
         return EXIT_REJECTED
+
     others = ", ".join(config.peers)
     print(f"{config.node} will form a new cluster from its current data; {others} will join it as blank nodes.")
     print("Messages stored only on those nodes will be lost, including confirmed ones that had not reached this node.")
     if not yes and not typer.confirm("Recover?"):
         return EXIT_REJECTED
+
     data.mark("recover", *sorted(abandoned))
     with anyio.move_on_after(DONE_S):
         while data.marked("recover"):  # noqa: ASYNC110 - The sentinel runs in another process.
@@ -79,11 +82,15 @@ async def recover(
 async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, abandoned: frozenset[str]) -> View:
     """Return the cluster state that `recovery_blocker` checks. The sentinel repeats that check before recovery."""
     ctl = Ctl(config.node, config.command, environment(config, os.environ))
+    members: frozenset[str]
     try:
-        members = (await ctl.status()).members
+        status = await ctl.status()
+        members = status.members
     except CtlFailed:  # The broker may not respond if the cluster has lost quorum.
-        members = frozenset[str]()
+        members = frozenset()
     peers = await inspect_peers(ctl.status, config.peers, config.epmd_port)
+
+    blank: set[str]
     try:
         async with connect(settings, "recover") as clients:
             store = await clients.open_store()
@@ -91,7 +98,7 @@ async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, a
     except StoreError:
         # Redis may also be down. In that case, the operator must use --lost to name the nodes that have lost their
         # data.
-        blank = set[str]()
+        blank = set()
     return View(
         node=config.node,
         nodes=config.nodes,

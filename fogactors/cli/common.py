@@ -82,7 +82,8 @@ def remote_settings(
         BusUnavailable: The project's `fogactors up` is stopped.
     """
     settings = load_settings(imports, options)
-    if settings.is_unconfigured and (link := find_for_command(service)):
+    link = _find_instance(settings, service)
+    if link is not None:
         return with_instance(settings, use(link).url)
     if settings.bus.is_embedded:
         raise ConfigError(
@@ -90,6 +91,13 @@ def remote_settings(
             "[bus] url to a RabbitMQ URL (amqp://...)"
         )
     return settings
+
+
+def _find_instance(settings: Settings, service: str) -> Path | None:
+    """Return the link to the `fogactors up` instance to use, unless the settings specify a broker."""
+    if settings.is_unconfigured:
+        return find_for_command(service)
+    return None
 
 
 @asynccontextmanager
@@ -104,10 +112,12 @@ async def remote_store(name: str, settings: Settings | None = None) -> AsyncGene
 def checked(settings: Settings) -> Settings:
     """Return the settings, or raise `ConfigError` if `fogactors check` would report an error."""
     errors = [finding for finding in check(settings) if finding.level == "error"]
-    if errors:
-        more = f" (and {len(errors) - 1} more; see `fogactors check`)" if len(errors) > 1 else ""
-        raise ConfigError(f"{errors[0].key}: {errors[0].text}{more}")
-    return settings
+    if not errors:
+        return settings
+    text = f"{errors[0].key}: {errors[0].text}"
+    if len(errors) > 1:
+        text += f" (and {len(errors) - 1} more; see `fogactors check`)"
+    raise ConfigError(text)
 
 
 def with_discovered(settings: Settings, service: str = "") -> Settings:
@@ -118,8 +128,10 @@ def with_discovered(settings: Settings, service: str = "") -> Settings:
     Raises:
         BusUnavailable: The `fogactors up` instance for this project or `service` is not running.
     """
-    if settings.is_unconfigured and (link := find_for_command(service)):
-        return with_instance(settings, anyio.run(attach, link, service, settings.bus.boot_wait_s).url)
+    link = _find_instance(settings, service)
+    if link is not None:
+        instance = anyio.run(attach, link, service, settings.bus.boot_wait_s)
+        return with_instance(settings, instance.url)
     if service:
         remember(service, settings.bus.url)
     return settings
@@ -154,6 +166,7 @@ def task_arguments(pairs: list[str] | None, whole: str | None) -> dict[str, Any]
             raise ConfigError('--args must be a JSON object, e.g. \'{"path": "a.bin"}\'') from None
         except msgspec.DecodeError as error:
             raise ConfigError(f"--args is not valid JSON: {error}") from error
+
     values: dict[str, Any] = {}
     for pair in pairs or ():
         key, separator, text = pair.partition("=")
@@ -172,10 +185,11 @@ def advising_json(pairs: list[str] | None) -> Generator[None]:
     try:
         yield
     except TaskArgumentError as error:
-        keys = [pair.partition("=")[0] for pair in pairs or ()]
-        if key := next((each for each in keys if f"argument {each!r}: Expected" in str(error)), None):
-            advice = f"""values are parsed as JSON if possible, e.g. {key}='[4, 9]' or {key}='"12"'"""
-            raise TaskArgumentError(f"{error}; {advice}") from error
+        for pair in pairs or ():
+            key = pair.partition("=")[0]
+            if f"argument {key!r}: Expected" in str(error):
+                advice = f"""values are parsed as JSON if possible, e.g. {key}='[4, 9]' or {key}='"12"'"""
+                raise TaskArgumentError(f"{error}; {advice}") from error
         raise
 
 

@@ -6,6 +6,7 @@ import typer
 
 from fogactors.cli.common import Json, in_loop, print_result, remote_store
 from fogactors.ops.problems import count_of, damaged_classes_text
+from fogactors.store.damage import DamageReport
 
 damage = typer.Typer()
 
@@ -22,12 +23,19 @@ def list_by_default(context: typer.Context, json: Json = False) -> None:
 @in_loop
 async def _list(json: bool) -> int:
     async with remote_store("damage") as store:
-        found = await store.damage.read()
-    lines = [f"{f'{it.at:%Y-%m-%d %H:%M:%S} UTC ' if it.at else ''}{it.subject}: {it.detail}" for it in found.reports]
-    if found.classes:
-        lines.append(damaged_classes_text(found.classes))
-    print_result(json, found, *lines or ["no damage found"])
-    return 1 if found else 0
+        losses = await store.damage.read()
+    lines = [_describe(report) for report in losses.reports]
+    if losses.classes:
+        lines.append(damaged_classes_text(losses.classes))
+    print_result(json, losses, *lines or ["no damage found"])
+    return 1 if losses else 0
+
+
+def _describe(report: DamageReport) -> str:
+    line = f"{report.subject}: {report.detail}"
+    if report.at:
+        return f"{report.at:%Y-%m-%d %H:%M:%S} UTC {line}"
+    return line
 
 
 @damage.command()
@@ -37,7 +45,9 @@ async def acknowledge(json: Json = False) -> None:
 
     Actors that may have lost their states then start from their defaults."""
     async with remote_store("damage") as store:
-        found = await store.damage.read()
+        losses = await store.damage.read()
         await store.damage.acknowledge()
-    resumed = "; actors without a state now start from their defaults" if found.classes else ""
-    print_result(json, found, f"acknowledged {count_of(len(found.reports), 'report')}{resumed}")
+    text = f"acknowledged {count_of(len(losses.reports), 'report')}"
+    if losses.classes:
+        text += "; actors without a state now start from their defaults"
+    print_result(json, losses, text)

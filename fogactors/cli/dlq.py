@@ -96,12 +96,13 @@ async def list_(
     chosen = select("list", None, None, reason, task, queue, older_than, newer_than, state=state, limit=limit)
     async with connect(remote_settings(), "dlq") as clients:
         store = await clients.open_store()
-        found = await _print_found(store, chosen, json)
-        if not found and not json:
+        count = await _print_found(store, chosen, json)
+        if not count and not json:
             print_stderr("no dead letters found")
         try:
             with anyio.fail_after(LAG_S):
-                await _warn_of_lag(Operator(await clients.open_bus(), store))
+                bus = await clients.open_bus()
+                await _warn_of_lag(Operator(bus, store))
         except (BusError, TimeoutError) as error:  # The list was printed, but the newest entries may be missing.
             print_stderr(
                 f"cannot check with the broker whether dlq-reaper is updating this list: {str(error) or 'no response'}"
@@ -133,7 +134,10 @@ async def show(
         if dead_letter is not None and raw:
             sys.stdout.buffer.write(dead_letter.body)
             return 0
-        past = await operator.read_history(entry) if history else None
+
+        past = None
+        if history:
+            past = await operator.read_history(entry)
         if json:
             print_json(as_json(entry, dead_letter, past))
         else:
@@ -169,7 +173,11 @@ def replay(
     settings = remote_settings()
     if dry_run:
         run_main(lambda: _dry_run(settings, chosen, "replayed", json))
-    run_main(lambda: _act(settings, chosen, "replayed", lambda o: o.replay(chosen, rate=rate, again=again), json))
+
+    async def act(operator: Operator) -> Tally:
+        return await operator.replay(chosen, rate=rate, again=again)
+
+    run_main(lambda: _act(settings, chosen, "replayed", act, json))
 
 
 @dlq.command()
@@ -197,26 +205,21 @@ def edit(
     from fogactors.service.loading import services_in
 
     values = task_arguments(arguments, args)
-    if args is not None:
-        if unset:
-            raise ConfigError("dlq edit: --args replaces all arguments, so it cannot be combined with --unset")
-        change: Change = lambda task: msgspec.json.encode(values)  # noqa: E731
-    elif values or files or unset:
-        change = lambda task: merged(task, values, unset or ())  # noqa: E731
-    elif sys.stdin.isatty() and sys.stdout.isatty():
-        change = in_editor
+    change = _choose_change(values, unset or (), replaces_all=args is not None, has_files=bool(files))
+    if service:
+        owner = find_service(service)
+        settings = remote_settings(imports, {"bus.url": owner.url, "store.url": owner.store}, owner.name)
     else:
-        raise ConfigError("dlq edit: cannot open an editor without a terminal; use KEY=VALUE or --args")
-    found = find_service(service) if service else None
-    urls = {"bus.url": found.url, "store.url": found.store} if found else None
-    settings = remote_settings(imports, urls, found.name if found else "")
+        owner = None
+        settings = remote_settings(imports)
     default_registry.import_modules(settings.tasks.modules)
+
     entry, dead_letter = run_loop(lambda: _read(settings, id))
-    registries = {
-        each.name: each.internals.registry for each in ([found] if found else services_in(settings.tasks.modules))
-    }
+    candidates = [owner] if owner else services_in(settings.tasks.modules)
+    registries = {candidate.name: candidate.internals.registry for candidate in candidates}
     definition = definition_of(dead_letter, registries)
     values |= file_arguments(files or (), definition)
+
     # Run the editor outside the event loop, which it would otherwise block. A thread is not suitable either, because
     # waiting for the thread would ignore Ctrl-C.
     new = _changed(dead_letter, definition, change)
@@ -301,16 +304,22 @@ def select(
     Args:
         everything: The value of `--all`. If `None`, all dead letters are selected unless IDs or filters are given.
     """
-    for each in reasons or ():
-        if each not in get_args(Reason):
-            raise ConfigError(f"--reason must be one of {', '.join(get_args(Reason))}; got {each!r}")
-    filtered = any((reasons, task, queue, older_than, newer_than))
-    given = [bool(ids), not (ids or filtered) if everything is None else everything, filtered]
-    if sum(given) != 1:
-        what = "these options are mutually exclusive" if any(given) else "nothing is selected"
-        raise ConfigError(f"dlq {verb}: specify IDs, filters such as --reason, or --all; {what}")
+    for reason in reasons or ():
+        if reason not in get_args(Reason):
+            raise ConfigError(f"--reason must be one of {', '.join(get_args(Reason))}; got {reason!r}")
+
+    has_filters = any((reasons, task, queue, older_than, newer_than))
+    if everything is None:
+        everything = not (ids or has_filters)
+    selectors = [bool(ids), everything, has_filters].count(True)
+    usage = f"dlq {verb}: specify IDs, filters such as --reason, or --all"
+    if selectors == 0:
+        raise ConfigError(f"{usage}; nothing is selected")
+    if selectors > 1:
+        raise ConfigError(f"{usage}; these options are mutually exclusive")
     if ids and limit is not None:
         raise ConfigError(f"dlq {verb}: --limit applies to filters and --all, and cannot be used with IDs")
+
     states: tuple[DeadLetterState, ...] = ("parked", "replayed") if state == "all" else (state,)
     return Selection(
         ids=tuple(ids or ()),
@@ -327,10 +336,10 @@ def select(
 def _age_s(option: str, text: str | None) -> float | None:
     if text is None:
         return None
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
-    if found is None:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
+    if match is None:
         raise ConfigError(f"{option} must be a number followed by s, m, h or d, such as 30s or 2h; got {text!r}")
-    return float(found[1]) * _UNITS[found[2]]
+    return float(match[1]) * _UNITS[match[2]]
 
 
 @asynccontextmanager
@@ -356,7 +365,9 @@ async def _warn_of_lag(operator: Operator) -> None:
 
 async def _print_found(store: Store, chosen: Selection, json: bool) -> int:
     batches = find(store, chosen)
-    return await (print_json_array(batches) if json else print_table(batches, store.clock.now()))
+    if json:
+        return await print_json_array(batches)
+    return await print_table(batches, store.clock.now())
 
 
 async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes], None]) -> int:
@@ -370,11 +381,11 @@ async def _export(settings: Settings, chosen: Selection, write: Callable[[bytes]
 
 async def _dry_run(settings: Settings, chosen: Selection, verb: str, json: bool) -> int:
     async with remote_store("dlq", settings) as store:
-        found = await _print_found(store, chosen, json)
+        count = await _print_found(store, chosen, json)
         unknown = await missing(store, chosen)
     for error in unknown.values():
         print_stderr(error)
-    print_stderr(f"{found} would be {verb}; nothing was changed")
+    print_stderr(f"{count} would be {verb}; nothing was changed")
     return EXIT_FAILED if unknown else 0
 
 
@@ -394,12 +405,16 @@ async def _act(
             except BaseException:
                 print_stderr(f"{operator.tally.done} of {total} were {verb}; run the same command again to continue")
                 raise
+
     left = max(0, total - tally.seen)
     row = {verb: tally.done, "skipped": tally.skipped, "failed": tally.failed, "left": left, "stopped": tally.stopped}
     parts = [f"{verb} {tally.done}"]
-    parts += [f"skipped {tally.skipped}"] if tally.skipped else []
-    parts += [f"failed {len(tally.failed)}"] if tally.failed else []
-    parts += [f"{left} remaining; run the same command again to continue"] if left else []
+    if tally.skipped:
+        parts.append(f"skipped {tally.skipped}")
+    if tally.failed:
+        parts.append(f"failed {len(tally.failed)}")
+    if left:
+        parts.append(f"{left} remaining; run the same command again to continue")
     print_result(json, row, ", ".join(parts))
     return EXIT_FAILED if tally.failed or tally.stopped else 0
 
@@ -434,6 +449,19 @@ def _progress(total: int) -> Generator[tuple[Callable[[str], None], Callable[[Ta
 
 Change = Callable[[TaskMessage], bytes]
 """A function that returns a task's new arguments as a JSON object."""
+
+
+def _choose_change(values: dict[str, Any], unset: Collection[str], *, replaces_all: bool, has_files: bool) -> Change:
+    """Return the change that the options of `edit` request. It uses any files that are added to `values` later."""
+    if replaces_all:
+        if unset:
+            raise ConfigError("dlq edit: --args replaces all arguments, so it cannot be combined with --unset")
+        return lambda task: msgspec.json.encode(values)
+    if values or has_files or unset:
+        return lambda task: merged(task, values, unset)
+    if sys.stdin.isatty() and sys.stdout.isatty():
+        return in_editor
+    raise ConfigError("dlq edit: cannot open an editor without a terminal; use KEY=VALUE or --args")
 
 
 async def _read(settings: Settings, id_: str) -> tuple[DeadLetterEntry, DeadLetter]:
@@ -481,8 +509,8 @@ def _changed(dead_letter: DeadLetter, definition: TaskDef[..., Any], change: Cha
             return edited(dead_letter, text, definition)
         except TaskArgumentError as error:
             if change is not in_editor:
-                known = ", ".join(definition.parameters) or "(none)"
-                text = f"its parameters are: {known}; nothing was changed (--unset KEY removes an old argument)"
+                parameters = ", ".join(definition.parameters) or "(none)"
+                text = f"its parameters are: {parameters}; nothing was changed (--unset KEY removes an old argument)"
                 raise TaskArgumentError(f"{error}; {text}") from error
             print_stderr(str(error))
             typer.confirm("Edit again?", default=True, abort=True)
@@ -496,11 +524,11 @@ async def _store(
         if has_references(added):
             await _upload(settings, operator.store, entry, added)
         await operator.save(entry, new, replay=replay)
-    print_result(
-        json,
-        {"id": new.id, "revision": new.revision, "args": task_of(new).args, "replayed": replay},
-        f"edited {new.id}, revision {new.revision}{', replayed' if replay else ''}",
-    )
+
+    text = f"edited {new.id}, revision {new.revision}"
+    if replay:
+        text += ", replayed"
+    print_result(json, {"id": new.id, "revision": new.revision, "args": task_of(new).args, "replayed": replay}, text)
     return 0
 
 
@@ -530,7 +558,8 @@ def _replaced(raw: bytes, path: str, value: bytes | None, action: str) -> bytes:
     name, _, rest = path.partition(".")
     members = {str(key): msgspec.Raw(part) for key, part in split_json(raw).items()}
     is_object = raw.lstrip().startswith(b"{")
-    if name not in members and (rest or value is None or not is_object):
+    can_add = is_object and not rest and value is not None
+    if name not in members and not can_add:
         raise ConfigError(
             f"{action}: {name!r} does not exist; the available keys are: {', '.join(members) or '(none)'}"
         )
@@ -540,7 +569,9 @@ def _replaced(raw: bytes, path: str, value: bytes | None, action: str) -> bytes:
         del members[name]
     else:
         members[name] = msgspec.Raw(value)
-    return msgspec.json.encode(members if is_object else list(members.values()))
+    if is_object:
+        return msgspec.json.encode(members)
+    return msgspec.json.encode(list(members.values()))
 
 
 def in_editor(task: TaskMessage) -> bytes:

@@ -35,7 +35,7 @@ async def print_table(batches: AsyncIterable[list[DeadLetterEntry]], now: dateti
     """
     columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
     count = 0
-    widths = list[int]()
+    widths: list[int] = []
     async for entries in batches:
         rows = [_row(entry, now) for entry in entries]
         if not count:
@@ -57,7 +57,9 @@ def _line(row: tuple[str, ...], widths: list[int], columns: int) -> str:
     *cells, error = row
     start = "".join(text.ljust(width) + "  " for text, width in zip(cells, widths, strict=False))
     available = max(columns - len(start), MIN_ERROR)
-    return (start + error).rstrip() if len(error) <= available else f"{start}{error[: available - 1]}…"
+    if len(error) > available:
+        return f"{start}{error[: available - 1]}…"
+    return (start + error).rstrip()
 
 
 async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int:
@@ -66,7 +68,8 @@ async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int
     async for entries in batches:
         # Use `asdict` because the struct's own encoding omits fields with default values, such as the state.
         lines = b",\n".join([msgspec.json.encode(asdict(entry)) for entry in entries])
-        print("," if count else "[", printable_json(lines.decode()), sep="\n", end="")
+        separator = "," if count else "["
+        print(separator, printable_json(lines.decode()), sep="\n", end="")
         count += len(entries)
     print("\n]" if count else "[]", flush=True)
     return count
@@ -92,8 +95,11 @@ def as_json(
     The `letter` key holds the record with a base64-encoded body. The `body` key holds the body decoded from JSON or
     MessagePack.
     """
-    row = {**asdict(entry), "letter": dead_letter, "body": None if dead_letter is None else _decoded(dead_letter)}
-    return row if history is None else {**row, "history": history}
+    body = None if dead_letter is None else _decoded(dead_letter)
+    row = {**asdict(entry), "letter": dead_letter, "body": body}
+    if history is not None:
+        row["history"] = history
+    return row
 
 
 def print_dead_letter(
@@ -106,19 +112,31 @@ def print_dead_letter(
     if dead_letter is not None and dead_letter.error is not None and dead_letter.error.traceback:
         _block("traceback", dead_letter.error.traceback.rstrip())
     if history is not None:
-        lines = [f"{_at(each.at)}  generation {each.generation}  {each.what}  {each.detail}" for each in history]
+        lines = [f"{_at(item.at)}  generation {item.generation}  {item.what}  {item.detail}" for item in history]
         _block("history", "\n".join(lines))
     if dead_letter is not None:
         _block("body", _body(dead_letter))
 
 
 def _fields(entry: DeadLetterEntry, dead_letter: DeadLetter | None, now: datetime) -> Iterable[tuple[str, str]]:
-    touched = f" {_at(entry.since)} by {entry.by or 'an unknown user'}" if entry.since else ""
-    times = "once" if entry.revision == 1 else f"{entry.revision} times"
-    error = brief(dead_letter.error) if dead_letter is not None else entry.error
-    content_type = f", {dead_letter.content_type}" if dead_letter is not None else ""
+    state = entry.state
+    if entry.since:
+        state += f" {_at(entry.since)} by {entry.by or 'an unknown user'}"
+
+    generation = str(entry.generation)
+    if entry.revision == 1:
+        generation += ", edited once"
+    elif entry.revision:
+        generation += f", edited {entry.revision} times"
+
+    error = entry.error
+    size = f"{entry.size} bytes"
+    if dead_letter is not None:
+        error = brief(dead_letter.error)
+        size += f", {dead_letter.content_type}"
+
     yield "id", entry.id
-    yield "state", f"{entry.state}{touched}"
+    yield "state", state
     yield "reason", entry.reason
     yield "error", error
     yield "task", entry.name or ""
@@ -127,10 +145,10 @@ def _fields(entry: DeadLetterEntry, dead_letter: DeadLetter | None, now: datetim
     yield "worker", entry.worker or ""
     yield "first", _at(entry.first)
     yield "last", f"{_at(entry.last)}, {age(entry.last, now)} ago"
-    yield "generation", f"{entry.generation}{f', edited {times}' if entry.revision else ''}"
+    yield "generation", generation
     yield "correlation", entry.correlation_id or ""
     yield "trace", entry.traceparent or ""
-    yield "size", f"{entry.size} bytes{content_type}, at offset {entry.offset}"
+    yield "size", f"{size}, at offset {entry.offset}"
 
 
 def _at(at: datetime) -> str:
@@ -143,7 +161,10 @@ def _block(title: str, text: str) -> None:
 
 
 def _decoded(dead_letter: DeadLetter) -> Any:
-    for codec in (msgspec.json, msgspec.msgpack) if "msgpack" in dead_letter.content_type else (msgspec.json,):
+    codecs: list[Any] = [msgspec.json]
+    if "msgpack" in dead_letter.content_type:
+        codecs.append(msgspec.msgpack)
+    for codec in codecs:
         try:
             return codec.decode(dead_letter.body)
         except (msgspec.MsgspecError, UnicodeError, RecursionError):
@@ -155,10 +176,14 @@ def _body(dead_letter: DeadLetter) -> str:
     """Format the body for display as indented JSON, text or hexadecimal. A long body is truncated."""
     if not dead_letter.body:
         return "(empty)"
-    is_json = "json" in dead_letter.content_type
-    value = _decoded(msgspec.structs.replace(dead_letter, body=describe(dead_letter.body)) if is_json else dead_letter)
-    text = None if value is None else msgspec.json.format(msgspec.json.encode(value, enc_hook=str)).decode()
-    if text is None:
+    if "json" in dead_letter.content_type:
+        value = _decoded(msgspec.structs.replace(dead_letter, body=describe(dead_letter.body)))
+    else:
+        value = _decoded(dead_letter)
+
+    if value is not None:
+        text = msgspec.json.format(msgspec.json.encode(value, enc_hook=str)).decode()
+    else:
         try:
             text = dead_letter.body.decode()
         except UnicodeError:
@@ -167,7 +192,9 @@ def _body(dead_letter: DeadLetter) -> str:
 
 
 def _bounded(text: str, more: int) -> str:
-    return f"{text}\n... and {more} more; use --raw to print the whole body" if more > 0 else text
+    if more > 0:
+        return f"{text}\n... and {more} more; use --raw to print the whole body"
+    return text
 
 
 def _hex(body: bytes) -> str:

@@ -22,7 +22,7 @@ from fogactors.wire.calls import from_json, is_json, to_json
 
 def file_arguments(pairs: Iterable[str], task: TaskDef[..., Any] | None) -> dict[str, Raw]:
     """Encode `KEY=PATH` pairs as the task expects them: as a `File`, as `bytes`, or as a list of either."""
-    files = defaultdict[str, list[File]](list)
+    files: defaultdict[str, list[File]] = defaultdict(list)
     for pair in pairs:
         key, _, path = pair.partition("=")
         if not key or not path:
@@ -32,14 +32,25 @@ def file_arguments(pairs: Iterable[str], task: TaskDef[..., Any] | None) -> dict
         except OSError as error:
             raise ConfigError(f"--file {pair} cannot be read: {error.strerror or error}") from error
 
-    def encoded(key: str, given: list[File]) -> Raw:
-        kind = task.parameters[key].type if task and key in task.parameters else Any
-        # An empty string is valid Base64, but it is not a reference to a file.
-        is_bytes = kind is not Any and (is_json(b'""', kind) or is_json(b'[""]', kind))
-        values = [each.path.read_bytes() for each in given] if is_bytes else given
-        return Raw(to_json(values if len(given) > 1 or (kind is not Any and is_json(b"[]", kind)) else values[0]))
+    arguments: dict[str, Raw] = {}
+    for key, group in files.items():
+        kind: Any = Any
+        if task and key in task.parameters:
+            kind = task.parameters[key].type
+        arguments[key] = _encode_files(group, kind)
+    return arguments
 
-    return {key: encoded(key, given) for key, given in files.items()}
+
+def _encode_files(files: list[File], kind: Any) -> Raw:
+    """Encode the files of one argument, whose type is `kind`."""
+    is_typed = kind is not Any
+    # An empty string is valid Base64, but it is not a reference to a file.
+    is_bytes = is_typed and (is_json(b'""', kind) or is_json(b'[""]', kind))
+    values = [file.path.read_bytes() for file in files] if is_bytes else files
+    is_list = len(files) > 1 or (is_typed and is_json(b"[]", kind))
+    if is_list:
+        return Raw(to_json(values))
+    return Raw(to_json(values[0]))
 
 
 def save_result(value: bytes, kind: Any, destination: str) -> bytes:
@@ -49,19 +60,29 @@ def save_result(value: bytes, kind: Any, destination: str) -> bytes:
     binary data for `bytes`, the NPY format for an array, and otherwise JSON.
     """
     if not find_references(value):
-        is_binary = binary_type(kind) and value.startswith(b'"')
-        name = {"bytes": "result.bin", "ndarray": "result.npy"}[binary_type(kind)] if is_binary else "result.json"
-        value = to_json(File.from_bytes(from_json(value, bytes) if is_binary else value, name))
+        value = to_json(_as_file(value, kind))
+
     paths: dict[Reference, Path] = {}
-    for each in find_references(value):
-        target = Path(destination, each.name)
+    for reference in find_references(value):
+        target = Path(destination, reference.name)
         if target in paths.values():
             target = target.with_stem(f"{target.stem}-{len(paths) + 1}")
+        is_whole_result = value == reference.encode()
         try:
-            paths[each] = from_json(each.encode(), File).save(destination if value == each.encode() else target)
+            file = from_json(reference.encode(), File)
+            paths[reference] = file.save(destination if is_whole_result else target)
         except OSError as error:
             raise ConfigError(f"--save: cannot write to {destination}: {error.strerror or error}") from error
-    return substitute(value, lambda each: json.encode(str(paths[each])))
+    return substitute(value, lambda reference: json.encode(str(paths[reference])))
+
+
+def _as_file(value: bytes, kind: Any) -> File:
+    """Convert a result that contains no files to a file."""
+    binary = binary_type(kind)
+    if binary and value.startswith(b'"'):
+        name = {"bytes": "result.bin", "ndarray": "result.npy"}[binary]
+        return File.from_bytes(from_json(value, bytes), name)
+    return File.from_bytes(value, "result.json")
 
 
 @contextmanager
@@ -77,13 +98,14 @@ def progress_bars() -> Generator[None]:
 
     columns = (*Progress.get_default_columns(), DownloadColumn(binary_units=True), TransferSpeedColumn())
     bars = Progress(*columns, console=create_console(stderr=True), transient=True)
-    rows = dict[str, TaskID]()
+    rows: dict[str, TaskID] = {}
 
-    def report(each: Transfer) -> None:
-        if (key := each.direction + each.id) not in rows:
+    def report(transfer: Transfer) -> None:
+        key = transfer.direction + transfer.id
+        if key not in rows:
             bars.start()
-            rows[key] = bars.add_task(escape(f"{each.direction} {each.name}"), total=each.size)
-        bars.update(rows[key], completed=each.done)
+            rows[key] = bars.add_task(escape(f"{transfer.direction} {transfer.name}"), total=transfer.size)
+        bars.update(rows[key], completed=transfer.done)
 
     try:
         with track_transfers(report):

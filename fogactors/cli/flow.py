@@ -41,15 +41,15 @@ async def list_(
 ) -> None:
     """List the unfinished flows, largest first. To cancel one, run `fogactors task cancel ID`."""
     async with remote_store("flow") as store:
-        found = await unfinished(store, limit + 1)
+        flows = await unfinished(store, limit + 1)
         now = store.clock.now()
     if json:
-        print_json(found[:limit])
-    elif found:
-        _print_table(found[:limit], now)
+        print_json(flows[:limit])
+    elif flows:
+        _print_table(flows[:limit], now)
     else:
         print_stderr("no unfinished flows; to find the steps of failed flows, run `fogactors dlq list`")
-    if len(found) > limit:
+    if len(flows) > limit:
         print_stderr(f"there are more than {limit} unfinished flows; raise --limit to list more")
 
 
@@ -62,9 +62,9 @@ async def show(
 ) -> None:
     """Show a flow's state, the number of steps in each state, and the errors of its failed steps."""
     async with remote_store("flow") as store:
-        found = await report(store, flow_id, limit)
-    print_result(json, found, *_lines(found))
-    if found.state == "failed" and found.failed and not json:
+        flow_report = await report(store, flow_id, limit)
+    print_result(json, flow_report, *_lines(flow_report))
+    if flow_report.state == "failed" and flow_report.failed and not json:
         print_stderr(f"after fixing the cause, run `fogactors flow resume {flow_id}`")
 
 
@@ -79,30 +79,35 @@ async def resume(flow_id: Id, json: Json = False) -> int:
         store = await clients.open_store()
         bus = await clients.open_bus()
         is_resumed = await Operator(bus, store, result_ttl_s=settings.store.result_ttl_s).resume_flow(flow_id)
-    outcome = "was resumed" if is_resumed else "was not resumed, because it is running, has succeeded or was cancelled"
-    print_result(json, {"id": flow_id, "resumed": is_resumed}, f"{flow_id} {outcome}")
-    return 0 if is_resumed else EXIT_NOT_RESUMED
+    if not is_resumed:
+        text = f"{flow_id} was not resumed, because it is running, has succeeded or was cancelled"
+        print_result(json, {"id": flow_id, "resumed": False}, text)
+        return EXIT_NOT_RESUMED
+    print_result(json, {"id": flow_id, "resumed": True}, f"{flow_id} was resumed")
+    return 0
 
 
-def _print_table(found: list[UnfinishedFlow], now: datetime) -> None:
+def _print_table(flows: list[UnfinishedFlow], now: datetime) -> None:
     table = PlainTable("flow", "name", "age", "finished", "KiB", numbers=("age", "finished", "KiB"), wrapped=("name",))
-    for each in found:
-        known = ("(corrupt)", "", "")
-        if each.created:
-            known = (each.name, span((now - each.created).total_seconds()), f"{each.finished}/{each.steps}")
-        table.add_row(each.id, *known, number(each.bytes / 1024))
+    for item in flows:
+        cells = ("(corrupt)", "", "")
+        if item.created:
+            cells = (item.name, span((now - item.created).total_seconds()), f"{item.finished}/{item.steps}")
+        table.add_row(item.id, *cells, number(item.bytes / 1024))
     create_console().print(table)
 
 
-def _lines(found: FlowReport) -> list[str]:
+def _lines(flow_report: FlowReport) -> list[str]:
     fields = {
-        "flow": found.id,
-        "name": found.name,
-        "state": found.state,
-        "created": f"{clock(found.created)} UTC" if found.created else "",
-        "steps": ", ".join(f"{count} {state}" for state, count in found.counts.items()),
-        "error": brief(found.error),
+        "flow": flow_report.id,
+        "name": flow_report.name,
+        "state": flow_report.state,
+        "created": f"{clock(flow_report.created)} UTC" if flow_report.created else "",
+        "steps": ", ".join(f"{count} {state}" for state, count in flow_report.counts.items()),
+        "error": brief(flow_report.error),
     }
     lines = [f"{label:<9}{value}" for label, value in fields.items() if value]
-    steps = [f"{each.task_id} ({each.name}) {each.state}: {brief(each.error)}" for each in found.failed]
-    return [*lines, "", *steps] if steps else lines
+    steps = [f"{step.task_id} ({step.name}) {step.state}: {brief(step.error)}" for step in flow_report.failed]
+    if steps:
+        lines += ["", *steps]
+    return lines

@@ -159,7 +159,8 @@ def _failed_command(error: typer.TyperException) -> str:
 
 def main(program: typer.Typer = app) -> None:
     """Run a command, and convert any error into a one-line message and an exit code."""
-    if reconfigure := getattr(sys.stdout, "reconfigure", None):  # The locale's encoding may lack some characters.
+    reconfigure = getattr(sys.stdout, "reconfigure", None)
+    if reconfigure:  # The locale's encoding may lack some characters.
         reconfigure(encoding="utf-8", errors="backslashreplace")
     try:
         code = program(standalone_mode=False)

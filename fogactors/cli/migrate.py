@@ -53,23 +53,36 @@ async def migrate(
         store = with_tls(store, settings.tls)
         if not is_redis_url(store):
             raise ConfigError("--store must be a Redis URL, such as redis://user:password@host/0")
-    counts = Counter[str]()
-    final = dict[str, MigrationProgress]()
+
+    counts: Counter[str] = Counter()
     async with _source(settings, to, data) as run:
-        for step in (MigrationStep(part=part, to=to, store=store) for part in ("store", "queues", "letters")):
-            moved = await run(step)
-            counts.update(moved.counts)
-            while moved.left and moved.counts:
-                print_stderr(f"{counts.total():,} moved, at least {moved.left:,} remaining")
-                moved = await run(replace(step, after=moved.after))
-                counts.update(moved.counts)
-            final[step.part] = moved
-    copied = final["store"]
-    last = final["queues"]
+        copied = await _run_to_end(run, MigrationStep(part="store", to=to, store=store), counts)
+        last = await _run_to_end(run, MigrationStep(part="queues", to=to, store=store), counts)
+        await _run_to_end(run, MigrationStep(part="letters", to=to, store=store), counts)
+
     lines = [f"{count:>9,}  {name}" for name, count in counts.items() if count]
     omitted = {"conflicts": copied.conflicts, "payload_bytes": copied.payload_bytes}
     remaining = {key: value for key, value in omitted.items() if value}
     print_result(json, {"moved": counts, "left": last.left, "held": last.held, **remaining}, *lines)
+    _explain_omissions(copied, last, has_store=store is not None)
+    if last.left or last.held or remaining:
+        return EXIT_INCOMPLETE
+    return 0
+
+
+async def _run_to_end(run: RunStep, step: MigrationStep, counts: Counter[str]) -> MigrationProgress:
+    """Repeat a step while it makes progress, add what it moves to `counts`, and return its last result."""
+    moved = await run(step)
+    counts.update(moved.counts)
+    while moved.left and moved.counts:
+        print_stderr(f"{counts.total():,} moved, at least {moved.left:,} remaining")
+        moved = await run(replace(step, after=moved.after))
+        counts.update(moved.counts)
+    return moved
+
+
+def _explain_omissions(copied: MigrationProgress, last: MigrationProgress, *, has_store: bool) -> None:
+    """Explain what was not moved, given the last results for the store and for the queues."""
     if copied.conflicts:
         print_stderr(
             f"{copied.conflict_count:,} of the actors were not copied, because they already exist in the new store or "
@@ -81,7 +94,7 @@ async def migrate(
             f"{format_size(copied.payload_bytes)} of large values and files were not copied; before you start workers, "
             "copy the data directory's `payloads` folder to a shared folder, and set [payloads] url to its file:/// URL"
         )
-    if store is None:
+    if not has_store:
         print_stderr(
             "actors, schedules, results, cancellations, steps and idempotency keys were not copied; use --store"
         )
@@ -89,8 +102,6 @@ async def migrate(
         print_stderr(f"{queue} is full on the new broker; start workers there")
     if last.left or last.held:
         print_stderr(f"{last.left + last.held:,} messages remain ({last.held:,} held by workers); retry later")
-        return EXIT_INCOMPLETE
-    return EXIT_INCOMPLETE if remaining else 0
 
 
 @asynccontextmanager
@@ -100,8 +111,8 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
     If `fogactors up` is running, the step runs in that process. Otherwise, it runs directly on the data directory.
     """
     link = find_for_command() if data is None else None
-    running = use(link) if link and running_instance(link) else None
-    if running is not None:
+    if link and running_instance(link):
+        running = use(link)
         if parse_hosts(to).hosts == parse_hosts(running.url).hosts:
             raise ConfigError(
                 "--to is the URL of the running `fogactors up`; specify the URL of the broker to migrate to"
@@ -119,7 +130,11 @@ async def _source(settings: Settings, to: str, data: Path | None) -> AsyncGenera
 
             yield call
         return
-    directory = data or (link.resolve().parent if link else data_directory())
+
+    if link:
+        directory = link.resolve().parent
+    else:
+        directory = data or data_directory()
     if not (directory / NAME).is_file():
         raise ConfigError(
             f"`fogactors up` is not running and {directory} has no journal; specify the data directory with --data DIR"

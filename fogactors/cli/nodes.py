@@ -43,8 +43,10 @@ async def _list(json: bool) -> int:
     async with remote_store("nodes") as store:
         beats = await store.heartbeats()
         now = store.clock.now()
-        if not json and (states := await read_nodes(store, beats)):
-            create_console().print(node_table(states, now), "")
+        if not json:
+            states = await read_nodes(store, beats)
+            if states:
+                create_console().print(node_table(states, now), "")
     if json:
         print_json(list(map(asdict, beats)))  # Include the fields that have their default values.
     elif beats:
@@ -67,7 +69,8 @@ async def forget(
     if bool(names) == everything:
         raise ConfigError("specify either the names of lost nodes or --all")
     async with remote_store("nodes") as store:
-        forgotten = await forget_nodes(store, names or await lost_nodes(store))
+        selected = names or await lost_nodes(store)
+        forgotten = await forget_nodes(store, selected)
     print_result(json, {"forgotten": forgotten}, f"forgot {count_of(len(forgotten), 'lost node')}")
     skipped = [name for name in names or () if name not in forgotten]
     for name in skipped:
@@ -87,18 +90,30 @@ def node_table(states: Sequence[NodeState], now: datetime) -> PlainTable:
 
 def _node_cells(node: NodeState, now: datetime) -> dict[str, str | Text]:
     condition = condition_of(node)
-    ago_s = int((now - node.at).total_seconds())
+    state: str | Text = condition
+    if condition != "up":
+        state = Text(condition.upper(), style="bold red")
     return {
         "node": node.name,
-        "state": condition if condition == "up" else Text(condition.upper(), style="bold red"),
-        "contact": f"{span(ago_s)} ago" if ago_s > 0 else "just now",
+        "state": state,
+        "contact": ago(node.at, now),
         "round trip": span(node.round_trip_s),
-        "cpu": "" if node.cpu_percent is None else f"{node.cpu_percent}%",
-        "memory": "" if node.memory_percent is None else f"{node.memory_percent}%",
+        "cpu": _percent(node.cpu_percent),
+        "memory": _percent(node.memory_percent),
         "labels": ",".join(node.labels),
         "backlog": backlog_text(node.uplink) if node.uplink else "",
         "offloaded": offloaded_text(node.uplink),
     }
+
+
+def ago(at: datetime, now: datetime) -> str:
+    """Return the time since `at`, such as `2 min ago` or `just now`."""
+    seconds = int((now - at).total_seconds())
+    return f"{span(seconds)} ago" if seconds > 0 else "just now"
+
+
+def _percent(value: float | None) -> str:
+    return "" if value is None else f"{value}%"
 
 
 def print_heartbeats(beats: list[Heartbeat], now: datetime) -> None:
@@ -121,10 +136,10 @@ def heartbeat_table(beats: Sequence[Heartbeat], now: datetime) -> PlainTable:
     table = PlainTable(*headers, numbers=("running", "processes"))
     for beat in beats:
         ago_s = max(0.0, (now - beat.at).total_seconds())
-        cpu = f"{beat.cpu_used:g}/{beat.cpu:g}" if beat.cpu else ""
-        memory = f"{beat.memory_used_mb}/{beat.memory_mb} MiB" if beat.cpu else ""
-        running = str(beat.running) if beat.cpu else ""
-        load = (cpu, memory, running, str(beat.process or ""), ",".join(beat.labels))
-        cells = (beat.node, beat.role, f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s", *load)
+        load = ("", "", "")
+        if beat.cpu:
+            load = (f"{beat.cpu_used:g}/{beat.cpu:g}", f"{beat.memory_used_mb}/{beat.memory_mb} MiB", str(beat.running))
+        timing = (f"{ago_s:.0f} s ago", f"{beat.lag_s:g} s")
+        cells = (beat.node, beat.role, *timing, *load, str(beat.process or ""), ",".join(beat.labels))
         table.add_row(*cells[: len(headers)])
     return table

@@ -32,22 +32,23 @@ async def queues(
 
     Without names, also shows how many tasks are waiting for each limit. Exits 1 if no queue matches the given names."""
     async with connect(remote_settings(), "queues") as clients:
-        found = await read_queues(clients, names or ())
+        report = await read_queues(clients, names or ())
     if json:
-        listed = [{**asdict(each), "backlog_s": each.backlog_s} for each in found.queues]
-        print_json({"queues": listed, "delayed": found.delayed, "limits": found.limits, "note": found.note})
+        listed = [{**asdict(queue), "backlog_s": queue.backlog_s} for queue in report.queues]
+        print_json({"queues": listed, "delayed": report.delayed, "limits": report.limits, "note": report.note})
     else:
-        shown = found.queues if everything or names else unfolded(found.queues)
-        create_console().print(queue_table(shown, found.delayed))
+        shown = report.queues if everything or names else unfolded(report.queues)
+        create_console().print(queue_table(shown, report.delayed))
         for line in consumer_lines(shown):
             print_line(line)
-        if found.limits:
-            create_console().print("", limit_table(found.limits))
-        if hidden := len(found.queues) - len(shown):
+        if report.limits:
+            create_console().print("", limit_table(report.limits))
+        hidden = len(report.queues) - len(shown)
+        if hidden:
             print_stderr(f"{hidden} idle queues are hidden; use --all to show them")
-    if found.note:
-        print_stderr(found.note)
-    if names and not found.queues:
+    if report.note:
+        print_stderr(report.note)
+    if names and not report.queues:
         print_stderr(f"the broker has no queue {' or '.join(names)}")
         return EXIT_NONE
     return 0
@@ -56,17 +57,17 @@ async def queues(
 def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
     """Return a table with a row for each queue, plus one row for the shared delay queues."""
     table = PlainTable("queue", *COLUMNS, numbers=COLUMNS)
-    for each in queues:
+    for queue in queues:
         table.add_row(
-            each.name,
-            f"{each.ready:,}",
-            number(each.held),
-            f"{each.delayed:,}" if each.delayed else "",
-            str(each.consumers),
-            number(each.in_per_s),
-            number(each.out_per_s),
-            span(each.oldest_s),
-            _done_in(each),
+            queue.name,
+            f"{queue.ready:,}",
+            number(queue.held),
+            f"{queue.delayed:,}" if queue.delayed else "",
+            str(queue.consumers),
+            number(queue.in_per_s),
+            number(queue.out_per_s),
+            span(queue.oldest_s),
+            _done_in(queue),
         )
     if delayed:
         table.add_row("(delays and retries)", "", "", f"{delayed:,}")
@@ -76,9 +77,11 @@ def queue_table(queues: Sequence[QueueState], delayed: int) -> PlainTable:
 def limit_table(backlogs: Sequence[LimitBacklog]) -> PlainTable:
     """Return a table with a row for each limit that has waiting tasks."""
     table = PlainTable("limited task", "service", "limit", "waiting", "done in", numbers=("waiting", "done in"))
-    for each in backlogs:
-        waiting = f"{each.waiting:,}{'+' if each.is_partial else ''}"
-        table.add_row(each.task, each.service, limit_text(each), waiting, span(each.wait_s) or "?")
+    for backlog in backlogs:
+        waiting = f"{backlog.waiting:,}"
+        if backlog.is_partial:
+            waiting += "+"
+        table.add_row(backlog.task, backlog.service, limit_text(backlog), waiting, span(backlog.wait_s) or "?")
     return table
 
 
@@ -88,11 +91,12 @@ def consumer_lines(queues: Sequence[QueueState]) -> list[str]:
     Consumers are listed separately, because their names are too long to fit in the queue table.
     """
     by_consumers: dict[tuple[str, ...], list[str]] = {}
-    for each in queues:
-        if each.consumed_by:
-            by_consumers.setdefault(each.consumed_by, []).append(each.name)
+    for queue in queues:
+        if queue.consumed_by:
+            by_consumers.setdefault(queue.consumed_by, []).append(queue.name)
     lines = [f"consumers of {', '.join(names)}: {', '.join(consumers)}" for consumers, names in by_consumers.items()]
-    if full := [each.name for each in queues if each.has_full_workers]:
+    full = [queue.name for queue in queues if queue.has_full_workers]
+    if full:
         lines.append(f"the workers of {', '.join(full)} are full; they take more tasks when they have capacity")
     return lines
 
@@ -101,7 +105,8 @@ def _done_in(queue: QueueState) -> str:
     seconds = queue.backlog_s
     if queue.is_paused:
         return "paused"
-    if not queue.ready or queue.is_feed or (seconds is None and queue.out_per_s is None):
+    is_unmeasured = seconds is None and queue.out_per_s is None
+    if not queue.ready or queue.is_feed or is_unmeasured:
         return ""
     if seconds is None:
         # If tasks are slow, the measured rate can be zero for minutes even though the queue has workers.

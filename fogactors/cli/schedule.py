@@ -32,16 +32,17 @@ async def list_(
     """List the schedules with their next and last runs."""
     settings = remote_settings()
     async with _connected(settings) as client:
-        found = await client.list(service)
+        statuses = await client.list(service)
         now = await client.now()
     if json:
-        print_json(found)
-    elif found:
-        _print_table(found, now)
+        print_json(statuses)
+    elif statuses:
+        _print_table(statuses, now)
     else:
         print_stderr("no schedules found; schedules in code or settings appear once a worker of their service starts")
-    for name in sorted({table.name for table in settings.schedules} - {each.id for each in found}):
-        if service in ("", owner := service_of(name)):
+    for name in sorted({table.name for table in settings.schedules} - {status.id for status in statuses}):
+        owner = service_of(name)
+        if service in ("", owner):
             print_stderr(f'no worker has loaded [schedules."{name}"]; start one for service {owner}, or fix the name')
 
 
@@ -85,22 +86,25 @@ async def remove(schedule_id: Id, json: Json = False) -> None:
 @asynccontextmanager
 async def _connected(settings: Settings) -> AsyncGenerator[ScheduleClient]:
     async with connect(settings, "schedule") as clients:
-        yield ScheduleClient(await clients.open_store())
+        store = await clients.open_store()
+        yield ScheduleClient(store)
 
 
-def _print_table(found: list[ScheduleStatus], now: datetime) -> None:
+def _print_table(statuses: list[ScheduleStatus], now: datetime) -> None:
     counts = ("missed", "skipped")
     table = PlainTable("schedule", "when", "next (UTC)", "last (UTC)", "state", *counts, numbers=counts)
-    for each in found:
-        last = (_time(each.last_run.due), each.last_run.state) if each.last_run else ("", "")
-        upcoming = "paused" if each.is_paused else _time(each.next_run)
-        table.add_row(each.id, each.when, upcoming, *last, str(each.missed), str(each.skipped))
+    for status in statuses:
+        last = ("", "")
+        if status.last_run:
+            last = (_time(status.last_run.due), status.last_run.state)
+        upcoming = "paused" if status.is_paused else _time(status.next_run)
+        table.add_row(status.id, status.when, upcoming, *last, str(status.missed), str(status.skipped))
     create_console().print(table)
-    for each in found:
-        if each.error:
-            print_line(f"{each.id}: {each.error}")
-        elif each.next_run and (now - each.next_run).total_seconds() > ON_TIME_S:
-            print_line(f"{each.id}: the next run is overdue; start a worker for its service")
+    for status in statuses:
+        if status.error:
+            print_line(f"{status.id}: {status.error}")
+        elif status.next_run and (now - status.next_run).total_seconds() > ON_TIME_S:
+            print_line(f"{status.id}: the next run is overdue; start a worker for its service")
 
 
 def _time(at: datetime | None) -> str:

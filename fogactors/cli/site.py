@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from fogactors.bus.hosts import parse_hosts
 from fogactors.cli.common import Json, in_loop, print_json, print_result, remote_settings, remote_store
+from fogactors.cli.nodes import ago
 from fogactors.errors import StoreUnavailable
 from fogactors.ops import enrollment
-from fogactors.ops.formats import span
 from fogactors.ops.nodes import condition_of, read_nodes, shared_names
 from fogactors.ops.problems import backlog_text, offloaded_text
 from fogactors.runtime.boot import print_stderr
@@ -60,7 +60,8 @@ async def add(
     """Enroll a site, and print its token for `fogactors up --join`."""
     grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
     async with _connected() as clients:
-        _print_token(name, await enrollment.add_site(clients, name, addresses or (), **grants), json)
+        token = await enrollment.add_site(clients, name, addresses or (), **grants)
+        _print_token(name, token, json)
     if not (runs or submits or publishes):
         print_stderr("the site cannot use any service yet; see `fogactors site update --help`")
 
@@ -81,9 +82,11 @@ async def update(
     grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
     async with _connected() as clients:
         previous = await enrollment.find_site(clients, name)
-        await clients.store.sites.write(updated := enrollment.checked(replace(previous, **grants)))
+        updated = enrollment.checked(replace(previous, **grants))
+        await clients.store.sites.write(updated)
     for key, values in grants.items():
-        if removed := [each for each in getattr(previous, key) if each not in values]:
+        removed = [value for value in getattr(previous, key) if value not in values]
+        if removed:
             print_stderr(f"removed from {key}: {', '.join(removed)}; to keep a value, repeat it in the command")
     print_result(json, {"name": name, **_granted(updated)}, *_grant_lines(updated))
 
@@ -93,8 +96,9 @@ async def update(
 async def rotate(name: Name, addresses: Addresses = None, json: Json = False) -> None:
     """Print a new token for a site. The old token is revoked immediately."""
     async with _connected() as clients:
-        found = await enrollment.find_site(clients, name)
-        _print_token(name, await enrollment.issue_token(clients, found, addresses or ()), json)
+        enrolled = await enrollment.find_site(clients, name)
+        token = await enrollment.issue_token(clients, enrolled, addresses or ())
+        _print_token(name, token, json)
 
 
 @site.command()
@@ -114,11 +118,11 @@ async def list_sites(json: Json = False) -> None:
     """List the sites with their versions, backlogs and problems."""
     sites, now = await _read_sites()
     if json:
-        print_json([_as_json(*each) for each in sites.values()])
+        print_json([_as_json(enrolled, node, report) for enrolled, node, report in sites.values()])
     elif not sites:
         print_stderr("no edge site is enrolled; add one with `fogactors site add NAME`")
     else:
-        rows = [_cells(*each, now) for each in sites.values()]
+        rows = [_cells(enrolled, node, report, now) for enrolled, node, report in sites.values()]
         table = PlainTable(*rows[0], wrapped=("backlog", "problems"))
         for row in rows:
             table.add_row(*row.values())
@@ -133,17 +137,20 @@ async def show(name: Name, json: Json = False) -> None:
         await enrollment.find_site(clients, name)
     sites, now = await _read_sites()
     enrolled, node, report = sites[name]
+    uplink = node.uplink if node else None
+
     lines = [f"{label:<9} {text}" for label, text in _cells(enrolled, node, report, now).items()]
     lines += _grant_lines(enrolled)
-    if offloaded := offloaded_text(node and node.uplink):
+    if offloaded := offloaded_text(uplink):
         lines.append(f"offloaded {offloaded} tasks")
-    if node and node.uplink and node.uplink.error:
-        lines += ["", node.uplink.error]
-    for problem in report.problems if report else ():
-        lines += ["", f"{problem.code}: {problem.summary}", f"  {problem.impact}"]
-    for failure in report.failures if report else ():
-        lines += ["", f"{failure.name} ({failure.id}) failed {_ago(failure.at, now)}: {failure.error}"]
-        lines += [f"  {line}" for line in failure.traceback.splitlines()]
+    if uplink and uplink.error:
+        lines += ["", uplink.error]
+    if report:
+        for problem in report.problems:
+            lines += ["", f"{problem.code}: {problem.summary}", f"  {problem.impact}"]
+        for failure in report.failures:
+            lines += ["", f"{failure.name} ({failure.id}) failed {ago(failure.at, now)}: {failure.error}"]
+            lines += [f"  {line}" for line in failure.traceback.splitlines()]
     print_result(json, _as_json(enrolled, node, report), *lines)
 
 
@@ -181,9 +188,10 @@ def _print_token(name: str, token: str, json: bool) -> None:
         print_json({"name": name, "token": token})
     else:
         print(token)
-    address = ", ".join(join_address(*each) for each in broker.hosts)
+    address = ", ".join(join_address(*host) for host in broker.hosts)
+    encryption = "with TLS" if broker.scheme == "amqps" else "WITHOUT TLS"
     print_stderr("keep this token secret, and start the site with `fogactors up MODULE:NAME --join TOKEN`")
-    print_stderr(f"the site connects to {address} {'with' if broker.scheme == 'amqps' else 'WITHOUT'} TLS")
+    print_stderr(f"the site connects to {address} {encryption}")
     if broker.hosts[0][0] in ("127.0.0.1", "::1", "localhost"):
         fix = f"fogactors site rotate {name} --address HOST:PORT"
         print_stderr(f"this address works only on this machine; if the site is on another machine, run `{fix}`")
@@ -200,33 +208,45 @@ async def _read_sites() -> tuple[dict[str, tuple[Enrollment, NodeState | None, S
         reports = await store.nodes.reports(list(nodes))
         for name, count in shared_names(beats).items():
             print_stderr(f"{count} running machines have the token of {name}; run `fogactors site add` for each")
-        return {name: (it, nodes.get(name), reports.get(name)) for name, it in enrolled.items()}, store.clock.now()
+        sites = {name: (record, nodes.get(name), reports.get(name)) for name, record in enrolled.items()}
+        return sites, store.clock.now()
 
 
 def _cells(enrolled: Enrollment, node: NodeState | None, report: SiteReport | None, now: datetime) -> dict[str, str]:
-    codes = [*dict.fromkeys(each.code for each in report.problems)] if report else ["no report"]
-    if node and node.uplink and node.uplink.error:
-        codes.insert(0, "forwarding paused")
+    contact = "unknown"
+    backlog = "unknown"
+    version = "unknown"
+    problems: list[str] = []
+    if node:
+        contact = ago(node.at, now)
+    if node and node.uplink:
+        backlog = backlog_text(node.uplink)
+        if node.uplink.error:
+            problems.append("forwarding paused")
+    if report:
+        version = report.version or version
+        problems += dict.fromkeys(problem.code for problem in report.problems)
+    else:
+        problems.append("no report")
     return {
         "site": enrolled.name,
         "state": _state(node),
-        "contact": _ago(node.at, now) if node else "unknown",
-        "version": (report and report.version) or "unknown",
-        "backlog": backlog_text(node.uplink) if node and node.uplink else "unknown",
-        "problems": ", ".join(codes) or "none",
+        "contact": contact,
+        "version": version,
+        "backlog": backlog,
+        "problems": ", ".join(problems) or "none",
     }
 
 
 def _as_json(enrolled: Enrollment, node: NodeState | None, report: SiteReport | None) -> dict[str, Any]:
-    found = {name: report and getattr(report, name) for name in ("version", "problems", "failures")}
-    state = {"state": _state(node), "contact": node and node.at, "uplink": node and node.uplink}
-    return {"name": enrolled.name, **state, **found, **_granted(enrolled)}
+    row: dict[str, Any] = {"name": enrolled.name, "state": _state(node)}
+    row |= dict.fromkeys(("contact", "uplink", "version", "problems", "failures"))
+    if node:
+        row |= {"contact": node.at, "uplink": node.uplink}
+    if report:
+        row |= {"version": report.version, "problems": report.problems, "failures": report.failures}
+    return row | _granted(enrolled)
 
 
 def _state(node: NodeState | None) -> str:
     return condition_of(node) if node else "stopped"
-
-
-def _ago(at: datetime, now: datetime) -> str:
-    seconds = int((now - at).total_seconds())
-    return f"{span(seconds)} ago" if seconds > 0 else "just now"

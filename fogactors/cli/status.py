@@ -45,6 +45,7 @@ async def status(
                 display.update(view(snapshot), refresh=True)
                 await anyio.sleep(WATCH_S)
                 snapshot = await read_status(settings, snapshot)
+
     while True:
         problems = problems_of(snapshot)
         if json:
@@ -91,11 +92,16 @@ def problem_lines(problems: Sequence[Problem]) -> Iterator[Text]:
 def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
     yield "broker", _broker(snapshot.broker)
     if len(snapshot.broker.nodes) > 1:
-        yield "cluster", _list(f"{node.name} {'up' if node.running else 'DOWN'}" for node in snapshot.broker.nodes)
+        yield "cluster", _list(_condition(node.name, node.running) for node in snapshot.broker.nodes)
     yield "store", _store(snapshot.store)
-    if replication := snapshot.replication:
-        yield "primary", _members([replication.primary]) if replication.primary else "unknown"
-        yield "replicas", _members(replication.replicas) or ("none" if replication.primary else "unknown")
+    replication = snapshot.replication
+    if replication:
+        if replication.primary:
+            yield "primary", _members([replication.primary])
+            yield "replicas", _members(replication.replicas) or "none"
+        else:
+            yield "primary", "unknown"
+            yield "replicas", _members(replication.replicas) or "unknown"
         yield "failover", f"Redis Sentinel at {_members(replication.sentinels)}"
     if snapshot.store.memory:
         yield "memory", memory_text(snapshot.store.memory)
@@ -103,10 +109,14 @@ def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:
         yield "payloads", size_text(snapshot.store.payloads.size)
     if snapshot.letters:
         last = snapshot.letters.last
-        count = count_of(snapshot.letters.count, "dead letter")
-        yield "dlq", f"{count}, most recent {age(last.last, snapshot.at)} ago" if last else "no dead letters"
-        for each in snapshot.letters.errors:
-            yield "error", f"{age(each.last, snapshot.at)} ago, {each.name or each.queue}: {each.error or each.reason}"
+        if last:
+            count = count_of(snapshot.letters.count, "dead letter")
+            yield "dlq", f"{count}, most recent {age(last.last, snapshot.at)} ago"
+        else:
+            yield "dlq", "no dead letters"
+        for entry in snapshot.letters.errors:
+            subject = entry.name or entry.queue
+            yield "error", f"{age(entry.last, snapshot.at)} ago, {subject}: {entry.error or entry.reason}"
     if snapshot.processes is not None and not snapshot.processes:
         yield "workers", "no heartbeats found"
 
@@ -115,8 +125,9 @@ def _broker(broker: BrokerStatus) -> str:
     if broker.error:
         return f"{broker.address}: unavailable"
     alarms = [f"{alarm} alarm on {node.name}" for node in broker.nodes for alarm in node.alarms]
-    state = _list(alarms) or ("no alarms" if broker.nodes else "")
-    return _list((f"{broker.kind} at {broker.address}", state))
+    if broker.nodes and not alarms:
+        alarms = ["no alarms"]
+    return _list((f"{broker.kind} at {broker.address}", *alarms))
 
 
 def _store(store: StoreStatus) -> str:
@@ -127,7 +138,11 @@ def _store(store: StoreStatus) -> str:
 
 
 def _members(members: Iterable[Member]) -> str:
-    return _list(f"{member.address} {'up' if member.is_up else 'DOWN'}" for member in members)
+    return _list(_condition(member.address, member.is_up) for member in members)
+
+
+def _condition(name: str, is_up: bool) -> str:
+    return f"{name} up" if is_up else f"{name} DOWN"
 
 
 def _list(parts: Iterable[str]) -> str:

@@ -48,8 +48,8 @@ from fogactors.tasks.client.handle import TaskClient
 from fogactors.tasks.client.submitter import Handle, Submitter
 from fogactors.tasks.payloads.references import describe, find_references, has_references
 from fogactors.tasks.payloads.values import inflate
-from fogactors.tasks.task import Registry, TaskCall, default_registry
-from fogactors.wire.messages import Priority
+from fogactors.tasks.task import Registry, TaskCall, TaskDef, default_registry
+from fogactors.wire.messages import Priority, TaskResult
 
 EXIT_FAILED = 1
 
@@ -81,11 +81,14 @@ def submit(
     """Submit a task and print its result.
 
     Exits 1 if the task fails."""
-    found = find_service(service) if service else _imported_service(name, imports, is_raw=tier is not None)
-    if on is not None and found is None:
+    if service:
+        owner = find_service(service)
+    else:
+        owner = _imported_service(name, imports, is_raw=tier is not None)
+    if on is not None and owner is None:
         raise ConfigError("--on requires --service, because only the tasks of a service can have a label")
-    settings = checked(load_settings(imports, {"bus.url": found.url, "store.url": found.store} if found else None))
-    settings = anyio.run(discover, found, settings) if found else with_discovered(settings)
+
+    settings = _settings_for(owner, imports)
     if no_wait and settings.bus.is_embedded:
         raise ConfigError(
             "[bus] url is memory://, so the task would be lost when this command exits; --no-wait requires "
@@ -93,30 +96,55 @@ def submit(
         )
     if no_wait and save:
         raise ConfigError("--save needs the result, so it cannot be combined with --no-wait")
+
     values = task_arguments(arguments, args)
     default_registry.import_modules(settings.tasks.modules)
-    given = {"priority": priority, "tier": tier, "on": on, "idempotency_key": key}
-    options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
-    definition = None
-    if found is not None:
-        definition = found.internals.registry.get(_full_name(found.internals.registry, name)).options(**options)
-    elif name in default_registry.names() or settings.bus.is_embedded or (tier is None and settings.tasks.modules):
-        definition = default_registry.get(_full_name(default_registry, name)).options(**options)
-    elif tier is None:
+    overrides = {"priority": priority, "tier": tier, "on": on, "idempotency_key": key}
+    options: dict[str, Any] = {option: value for option, value in overrides.items() if value is not None}
+    definition = _find_task(name, owner, settings, options)
+    raw = Raw(msgspec.json.encode(values | file_arguments(files or (), definition)))
+    wait_s = None if no_wait else timeout
+
+    if definition is None:
+        output = _Output(wait_s, json, save, Any)
+        run_main(lambda: _submit(settings, lambda submitter: submitter.submit_raw(name, raw, **options), output))
+
+    with advising_json(arguments):
+        positional, named = definition.decode_args(raw)  # Reject invalid arguments before submitting the task.
+    call = definition.call(*positional, **named)
+    output = _Output(wait_s, json, save, definition.returns)
+    if owner is None:
+        run_main(lambda: _submit(settings, lambda submitter: submitter.submit(call), output))
+    run_main(lambda: _submit_to(settings, owner, call, output))
+
+
+def _settings_for(service: Service | None, imports: list[str] | None) -> Settings:
+    """Load the settings, and find the broker of a service or of the project."""
+    if service is None:
+        return with_discovered(checked(load_settings(imports)))
+    settings = checked(load_settings(imports, {"bus.url": service.url, "store.url": service.store}))
+    return anyio.run(discover, service, settings)
+
+
+def _find_task(
+    name: str, service: Service | None, settings: Settings, options: dict[str, Any]
+) -> TaskDef[..., Any] | None:
+    """Return a task with `options` applied, or `None` if it is not imported but can be submitted by name."""
+    has_tier = "tier" in options
+    if service is not None:
+        registry = service.internals.registry
+    elif name in default_registry.names() or settings.bus.is_embedded:
+        registry = default_registry
+    elif has_tier:
+        return None
+    elif settings.tasks.modules:
+        registry = default_registry
+    else:
         # The task's tier cannot be determined without importing its module.
         raise ConfigError(
             f"task {name} is not imported; use --service MODULE:NAME or --import MODULE, or specify its --tier"
         )
-    output = _Output(None if no_wait else timeout, json, save, definition.returns if definition else Any)
-    raw = Raw(msgspec.json.encode(values | file_arguments(files or (), definition)))
-    if definition is None:
-        return run_main(lambda: _submit(settings, lambda to: to.submit_raw(name, raw, **options), output))
-    with advising_json(arguments):
-        positional, named = definition.decode_args(raw)  # Reject invalid arguments before submitting the task.
-    call = definition.call(*positional, **named)
-    if found is None:
-        return run_main(lambda: _submit(settings, lambda to: to.submit(call), output))
-    return run_main(lambda: _submit_to(settings, found, call, output))
+    return registry.get(_full_name(registry, name)).options(**options)
 
 
 class _Output(NamedTuple):
@@ -138,23 +166,36 @@ def _imported_service(name: str, imports: list[str] | None, *, is_raw: bool) -> 
     default_registry.import_modules(modules)
     if name in default_registry.names():
         return None
+
     services = list(services_in(modules))
-    owners = [each for each in services if _full_name(each.internals.registry, name) in each.internals.registry.names()]
-    return next(iter(owners or ([] if is_raw or default_registry.names() else services)), None)
+    owners: list[Service] = []
+    for service in services:
+        registry = service.internals.registry
+        if _full_name(registry, name) in registry.names():
+            owners.append(service)
+    if owners:
+        return owners[0]
+    if services and not is_raw and not default_registry.names():
+        return services[0]
+    return None
 
 
 def _full_name(registry: Registry, name: str) -> str:
     """Return a task's fully qualified name. The user may have omitted the module."""
-    if name in (names := registry.names()):
+    names = registry.names()
+    if name in names:
         return name
-    matches = [each for each in names if each.endswith(f".{name}")]
+    matches = [full_name for full_name in names if full_name.endswith(f".{name}")]
     if len(matches) > 1:
         raise ConfigError(f"several tasks are named {name}; specify one of {', '.join(matches)}")
     return next(iter(matches), name)
 
 
 async def _submit_to(settings: Settings, service: Service, call: TaskCall[Any], output: _Output) -> int:
-    host = nullcontext() if settings.bus.is_embedded else hosting(settings, [service], state.config)
+    if settings.bus.is_embedded:
+        host = nullcontext()
+    else:
+        host = hosting(settings, [service], state.config)
     async with host, service:
         return await _report(service.submit(call), service.internals, output)
 
@@ -186,7 +227,9 @@ async def _report(submitting: Awaitable[Handle[Any]], client: TaskClient, output
         return 0
     result = await handle.outcome(output.wait_s)
     if result.value is not None and (output.save or has_references(result.value)):
-        result.value = Raw(await _complete(result.value, client, output))
+        value = await _complete(result.value, client, output)
+        result.value = Raw(value)
+
     if output.json:
         print_json(result)
     elif result.note is not None:
@@ -194,21 +237,30 @@ async def _report(submitting: Awaitable[Handle[Any]], client: TaskClient, output
     elif result.state == "succeeded":
         print_json(Raw(bytes(result.value or b"null")))
     else:
-        error = f"{result.error.type}: {result.error.message}" if result.error else "no reason given"
-        attempts = "1 attempt" if result.attempts == 1 else f"{result.attempts} attempts"
-        # If a task was cancelled by ID, its result does not include the task name.
-        name = result.name or result.task_id
-        print_stderr(f"{name} {result.state} after {attempts}: {error}")
+        print_stderr(_describe_failure(result))
     return 0 if result.state == "succeeded" else EXIT_FAILED
+
+
+def _describe_failure(result: TaskResult) -> str:
+    # If a task was cancelled by ID, its result does not include the task name.
+    name = result.name or result.task_id
+    attempts = "1 attempt" if result.attempts == 1 else f"{result.attempts} attempts"
+    reason = "no reason given"
+    if result.error:
+        reason = f"{result.error.type}: {result.error.message}"
+    return f"{name} {result.state} after {attempts}: {reason}"
 
 
 async def _complete(value: Raw, client: TaskClient, output: _Output) -> bytes:
     """Download a result's large values. Save the result if there is a destination, and otherwise describe its files."""
-    wanted = b"".join(each.encode() for each in find_references(value) if output.save or each.kind != "file")
+    wanted = b"".join(
+        reference.encode() for reference in find_references(value) if output.save or reference.kind != "file"
+    )
     with progress_bars():
         _pins = await client.fetch(Raw(wanted))
     if output.save:
         return save_result(inflate(value), output.returns, output.save)
-    if has_references(complete := inflate(value)):
+    complete = inflate(value)
+    if has_references(complete):
         print_stderr("the result contains files; use --save PATH to save them")
     return describe(complete)

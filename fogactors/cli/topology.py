@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
@@ -25,6 +26,7 @@ from fogactors.runtime.config.topology import topology_of
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.wire import Topology
 from fogactors.wire.definitions import definitions, policy_definition
+from fogactors.wire.topology import Binding, Queue
 
 EXIT_DIFFERENT = 2
 
@@ -41,25 +43,41 @@ def show(json: Json = False) -> None:
         print_json(definitions(wanted, "/fog"))
         return
     console = create_console()
+    queues = [*wanted.queues, *(family.queue for family in wanted.families)]
+    console.print(_exchange_table(wanted), "")
+    console.print(_queue_table(queues, wanted.bindings), "")
+    console.print(_policy_table(queues))
+
+
+def _exchange_table(wanted: Topology) -> PlainTable:
     table = PlainTable("exchange", "type")
     for exchange in wanted.exchanges:
         table.add_row(exchange.name, exchange.type)
-    console.print(table, "")
+    return table
+
+
+def _queue_table(queues: Sequence[Queue], bindings: Sequence[Binding]) -> PlainTable:
     table = PlainTable("queue", "type", "bound to")
-    policies: dict[str, list[str]] = {}
-    for queue in (*wanted.queues, *(family.queue for family in wanted.families)):
-        bound = ", ".join(f"{each.exchange} {each.key}".strip() for each in wanted.bindings if each.queue == queue.name)
-        table.add_row(queue.name, queue.type, bound)
-        policy = "\n".join(
-            f"{key} {'(default)' if value == '' else value}" for key, value in policy_definition(queue).items()
-        )
-        policies.setdefault(policy, []).append(queue.name)
-    console.print(table, "")
+    for queue in queues:
+        bound = [f"{binding.exchange} {binding.key}".strip() for binding in bindings if binding.queue == queue.name]
+        table.add_row(queue.name, queue.type, ", ".join(bound))
+    return table
+
+
+def _policy_table(queues: Sequence[Queue]) -> PlainTable:
+    names_by_policy: dict[str, list[str]] = {}
+    for queue in queues:
+        lines: list[str] = []
+        for key, value in policy_definition(queue).items():
+            shown = "(default)" if value == "" else value
+            lines.append(f"{key} {shown}")
+        names_by_policy.setdefault("\n".join(lines), []).append(queue.name)
+
     # Allow wrapping, because the names of a queue and its delay queue may not fit on one 80-column line.
     table = PlainTable("policy", "applies to", wrapped=("policy", "applies to"))
-    for policy, queues in policies.items():
-        table.add_row(policy + "\n", "\n".join(queues) + "\n")
-    console.print(table)
+    for policy, names in names_by_policy.items():
+        table.add_row(policy + "\n", "\n".join(names) + "\n")
+    return table
 
 
 @topology.command()
@@ -72,8 +90,12 @@ async def apply(
 
     The command is safe to repeat. Exits 2 if differences remain."""
     done = await apply_topology(remote_settings(), create_vhost=create_vhost)
-    applied = f"{count_of(done.applied, 'change')} applied" if done.applied or done.left else "already up to date"
-    left = [f"not applied: {each}" for each in done.left]  # RabbitMQ operator policies override fogactors policies.
+    if done.applied or done.left:
+        applied = f"{count_of(done.applied, 'change')} applied"
+    else:
+        applied = "already up to date"
+    # RabbitMQ operator policies override fogactors policies.
+    left = [f"not applied: {difference}" for difference in done.left]
     print_result(json, {"mended": done.applied, "left": done.left}, f"{_count(done.topology)}: {applied}", *left)
     return EXIT_DIFFERENT if done.left else 0
 
@@ -87,10 +109,10 @@ async def diff(json: Json = False) -> int:
     settings = remote_settings()
     wanted = topology_of(settings)
     async with require_management(settings) as management:
-        found = await management.diff(wanted)
-    lines = [str(each) for each in found] or [f"{_count(wanted)}: no differences"]
-    print_result(json, found, *lines)
-    return EXIT_DIFFERENT if found else 0
+        differences = await management.diff(wanted)
+    lines = [str(difference) for difference in differences] or [f"{_count(wanted)}: no differences"]
+    print_result(json, differences, *lines)
+    return EXIT_DIFFERENT if differences else 0
 
 
 def _count(wanted: Topology) -> str:
@@ -106,12 +128,16 @@ def export(
 ) -> None:
     """Print a definitions.json file for the broker to load. By default, it includes users and password hashes."""
     settings = load_settings()
-    found, added = (topology_definitions(settings), ()) if no_users else boot_definitions(settings)
+    if no_users:
+        document = topology_definitions(settings)
+        added = []
+    else:
+        document, added = boot_definitions(settings)
     if added:
         print_stderr(
             f"[users] has no passwords, so the logins in [bus] are exported as administrators: {', '.join(added)}"
         )
-    text = msgspec.json.format(msgspec.json.encode(found))
+    text = msgspec.json.format(msgspec.json.encode(document))
     if out is None:
         print(text.decode())
         return

@@ -20,7 +20,7 @@ from fogactors.cli.demo.ledger import Row
 from fogactors.cli.demo.narrator import Narrator
 from fogactors.cli.demo.report import print_report
 from fogactors.cli.demo.run import Demo
-from fogactors.cli.demo.view import View
+from fogactors.cli.demo.view import ProgressView
 from fogactors.errors import ConfigError
 from fogactors.runtime.observe.terminal import create_console
 
@@ -115,7 +115,8 @@ def run_demo(
     json: bool,
 ) -> NoReturn:
     """Run the demo on a deployment, and exit. `make demo-cluster` also calls this function."""
-    with nullcontext() if out is None else output_file(out) as write:
+    output = nullcontext() if out is None else output_file(out)
+    with output as write:
 
         def write_row(row: Row) -> None:
             if write is not None:
@@ -125,7 +126,7 @@ def run_demo(
             inputs=inputs,
             deploy=deploy,
             faults=() if no_faults else faults,
-            view=View(create_console(stderr=True), plain=no_live),
+            view=ProgressView(create_console(stderr=True), plain=no_live),
             on_row=write_row,
             on_report=print_json if json else partial(print_report, create_console()),
             keep=keep,

@@ -20,7 +20,7 @@ import anyio
 
 from fogactors.cli.demo import work
 from fogactors.cli.demo.narrator import Narrator
-from fogactors.cli.demo.processes import Command, CommandFailed
+from fogactors.cli.demo.processes import CommandFailed, SupervisedCommand
 from fogactors.core import ActorSystem
 from fogactors.runtime.config.load import override
 from fogactors.runtime.config.settings import Settings, load
@@ -64,8 +64,8 @@ class Deployment:
     """
 
     settings: Settings
-    nodes: Sequence[Command] = ()
-    servers: Command | None = None
+    nodes: Sequence[SupervisedCommand] = ()
+    servers: SupervisedCommand | None = None
     links: dict[str, str] = field(default_factory=dict[str, str])
     config: Path | None = None
 
@@ -130,26 +130,28 @@ class _Commands:
         values = {"bus.url": urls.bus, "bus.management_url": urls.management, "store.url": urls.store}
         self.config.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items()))
 
-    def servers(self) -> Command:
+    def servers(self) -> SupervisedCommand:
         # The console runs separately, so that it can show the outage when the servers are killed.
         settings = {"node.name": SERVERS, "console.port": "0"}
         return self._create(SERVERS, ("up", "--data", "data"), settings, SERVERS_RESTART_S)
 
-    def node(self, tier: str) -> Command:
+    def node(self, tier: str) -> SupervisedCommand:
         name = f"node-{tier}"
         args = ("--config", str(self.config), "run", "tier-executor", "--tier", tier, "--import", work.__name__)
         return self._create(name, args, {"node.name": name, "log.level": "debug"}, NODE_RESTART_S)
 
-    def role(self, role: str, settings: Mapping[str, str]) -> Command:
+    def role(self, role: str, settings: Mapping[str, str]) -> SupervisedCommand:
         args = ("--config", str(self.config), "run", role)
         return self._create(role, args, {"node.name": MANAGER, **settings}, NODE_RESTART_S)
 
-    def _create(self, name: str, args: tuple[str, ...], settings: Mapping[str, str], restart_s: float) -> Command:
+    def _create(
+        self, name: str, args: tuple[str, ...], settings: Mapping[str, str], restart_s: float
+    ) -> SupervisedCommand:
         env = {variable: value for variable, value in os.environ.items() if not variable.startswith("FOGACTORS_")}
         env["FOGACTORS_RUNTIME_DIR"] = str(self._directory / "links")
         env["XDG_CACHE_HOME"] = str(self._directory / "cache")
         env["TMPDIR"] = str(self._directory)
-        return Command(
+        return SupervisedCommand(
             name=name,
             args=args,
             env=override(env, {**_SETTINGS, **settings}),
@@ -160,7 +162,7 @@ class _Commands:
 
 
 @asynccontextmanager
-async def _supervising(commands: Sequence[Command]) -> AsyncGenerator[None]:
+async def _supervising(commands: Sequence[SupervisedCommand]) -> AsyncGenerator[None]:
     """Keep commands running until the block exits, and then stop them concurrently."""
     async with ActorSystem() as system:
         trees = [await system.start(command.tree()) for command in commands]
@@ -174,7 +176,7 @@ async def _supervising(commands: Sequence[Command]) -> AsyncGenerator[None]:
 
 
 @asynccontextmanager
-async def _started(command: Command) -> AsyncGenerator[None]:
+async def _started(command: SupervisedCommand) -> AsyncGenerator[None]:
     async with _supervising([command]):
         await command.wait_started()
         yield

@@ -13,7 +13,7 @@ from msgspec import Struct
 from fogactors.cli.demo import work
 from fogactors.cli.demo.deployment import Deployment
 from fogactors.cli.demo.job import Job
-from fogactors.cli.demo.monitor import Monitor
+from fogactors.cli.demo.monitor import DeploymentMonitor
 from fogactors.cli.demo.narrator import Narrator
 from fogactors.errors import StoreError
 from fogactors.features.deadletters.store import DeadLetterIndex
@@ -54,7 +54,7 @@ class FaultContext:
 
     deployment: Deployment
     job: Job
-    monitor: Monitor
+    monitor: DeploymentMonitor
     narrator: Narrator
     store: Store
 

@@ -36,14 +36,18 @@ RESULT_TIMEOUT_S: Final = 86_400.0
 
 def kinds_of(file: InputFile) -> tuple[str, ...]:
     """Return the kinds of tasks to run on a file."""
-    return tuple(TASKS) if file.path.endswith(".py") else ("digest", "compression")
+    if file.path.endswith(".py"):
+        return tuple(TASKS)
+    return ("digest", "compression")
 
 
 def priority_of(file: InputFile) -> Priority:
     """Return the priority of a file's tasks. Small files run first, so that fast tasks do not wait for slow ones."""
     if file.size < SMALL_BYTES:
         return "high"
-    return "normal" if file.size < LARGE_BYTES else "low"
+    if file.size < LARGE_BYTES:
+        return "normal"
+    return "low"
 
 
 class Job:
@@ -116,10 +120,11 @@ class Job:
             return replace(row, error=ErrorInfo(type=type(error).__name__, message=str(error)))
         self.ledger.confirmed += 1
         result = await handle.outcome(RESULT_TIMEOUT_S)
+        check = await verify(file, _checksum_of(task, result))
         return replace(
             row,
             state=result.state,
-            check=await verify(file, _checksum_of(task, result)),
+            check=check,
             attempts=result.attempts,
             worker=result.worker,
             wait_s=_seconds(result.created, result.started),
@@ -130,7 +135,9 @@ class Job:
 
 
 def _checksum_of(task: TaskDef[..., Any], result: TaskResult) -> str | None:
-    return None if result.value is None else task.decode_result(result.value).sha256
+    if result.value is None:
+        return None
+    return task.decode_result(result.value).sha256
 
 
 def _seconds(since: datetime | None, until: datetime | None) -> float | None:

@@ -16,7 +16,7 @@ INTERVAL_S: Final = 0.35
 TIMEOUT_S: Final = 2.0
 
 
-class Monitor:
+class DeploymentMonitor:
     """The latest state of the deployment, according to its servers.
 
     Attributes:
@@ -41,7 +41,8 @@ class Monitor:
             nodes = dict.fromkeys(self.nodes, "unknown")
             with anyio.move_on_after(TIMEOUT_S), suppress(StoreError):
                 heartbeats = await store.heartbeats(prune=False)
-                nodes |= {node.name: condition_of(node) for node in await read_nodes(store, heartbeats)}
+                states = await read_nodes(store, heartbeats)
+                nodes |= {node.name: condition_of(node) for node in states}
             self.heartbeats = heartbeats
             self.nodes = nodes
             await anyio.sleep(INTERVAL_S)

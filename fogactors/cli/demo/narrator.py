@@ -46,13 +46,13 @@ class Narrator:
 
     def __init__(self, report: Callable[[Tone, str, str], None]) -> None:
         self.report = report
-        self.started = Counter[str]()
-        self.finished = Counter[str]()
-        self.connections = Counter[str]()
+        self.started: Counter[str] = Counter()
+        self.finished: Counter[str] = Counter()
+        self.connections: Counter[str] = Counter()
         self.disconnected: set[str] = set()
-        self._runs = Counter[str]()
-        self._failed_deliveries = Counter[str]()
-        self._new_redeliveries = Counter[str]()
+        self._runs: Counter[str] = Counter()
+        self._failed_deliveries: Counter[str] = Counter()
+        self._new_redeliveries: Counter[str] = Counter()
         self._has_dead_letter = False
 
     @property

@@ -34,7 +34,7 @@ class CommandFailed(FogError):
 
 
 @dataclass(eq=False, kw_only=True)
-class Command:
+class SupervisedCommand:
     """A long-running `fogactors` command, and the state of its current process.
 
     Attributes:
@@ -71,9 +71,11 @@ class Command:
         with anyio.move_on_after(START_S):
             while not (self.is_up or self._has_exited):  # noqa: ASYNC110
                 await anyio.sleep(POLL_S)
-        if not self.is_up:
-            reason = self.last_message if self._has_exited else f"timed out after {START_S:g} s"
-            raise CommandFailed(f"{self.name} did not start: {reason}")
+        if self.is_up:
+            return
+        if self._has_exited:
+            raise CommandFailed(f"{self.name} did not start: {self.last_message}")
+        raise CommandFailed(f"{self.name} did not start: timed out after {START_S:g} s")
 
     def kill(self) -> None:
         """Send SIGKILL to the process and all its descendants."""
@@ -115,7 +117,8 @@ class Command:
         output = BufferedByteReceiveStream(process.stdout)
         with suppress(anyio.IncompleteRead):
             while True:
-                self._read_line(await output.receive_until(b"\n", MAX_LINE_BYTES))
+                line = await output.receive_until(b"\n", MAX_LINE_BYTES)
+                self._read_line(line)
         self._has_exited = True
 
     def _read_line(self, line: bytes) -> None:
@@ -131,7 +134,7 @@ class Command:
 class CommandActor(Actor[Any]):
     """An actor that owns one process of a command, and fails if that process exits."""
 
-    def __init__(self, command: Command) -> None:
+    def __init__(self, command: SupervisedCommand) -> None:
         self._command = command
 
     async def run(self) -> None:

@@ -19,7 +19,7 @@ from fogactors.util.text import printable
 from fogactors.wire.messages import PRIORITIES, Priority
 
 
-class Wait(Struct, frozen=True, kw_only=True):
+class PriorityWait(Struct, frozen=True, kw_only=True):
     """The time in seconds from submission to start, for the tasks of one priority. It includes any outage."""
 
     priority: Priority
@@ -28,7 +28,7 @@ class Wait(Struct, frozen=True, kw_only=True):
     p95_s: float
 
 
-class Report(Struct, kw_only=True):
+class DemoReport(Struct, kw_only=True):
     """The outcome of the demo. docs/reference/demo.md defines the counts.
 
     Attributes:
@@ -50,19 +50,21 @@ class Report(Struct, kw_only=True):
     verified: int
     mismatched: int
     unverified: int
-    waits: list[Wait]
+    waits: list[PriorityWait]
     recoveries: list[Recovery]
     examples: list[Row]
     unreadable_directories: tuple[str, ...]
     problems: list[str]
 
 
-def create_report(demo: FaultContext, recoveries: list[Recovery], problems: Sequence[str], seconds: float) -> Report:
+def create_report(
+    demo: FaultContext, recoveries: list[Recovery], problems: Sequence[str], seconds: float
+) -> DemoReport:
     """Summarize a job. Lost tasks and mismatches are added to the given `problems`."""
     inputs = demo.job.inputs
     ledger = demo.job.ledger
     has_logs = bool(demo.deployment.nodes)
-    report = Report(
+    report = DemoReport(
         path=path_text(inputs.root),
         files=len(inputs.files),
         bytes=sum(file.size for file in inputs.files),
@@ -95,20 +97,22 @@ def create_report(demo: FaultContext, recoveries: list[Recovery], problems: Sequ
     return report
 
 
-def _wait(priority: Priority, waits_s: list[float]) -> Wait:
+def _wait(priority: Priority, waits_s: list[float]) -> PriorityWait:
     ordered = sorted(waits_s)
     count = len(ordered)
-    return Wait(priority=priority, tasks=count, p50_s=ordered[count // 2], p95_s=ordered[count * 95 // 100])
+    return PriorityWait(priority=priority, tasks=count, p50_s=ordered[count // 2], p95_s=ordered[count * 95 // 100])
 
 
-def print_report(console: Console, report: Report) -> None:
+def print_report(console: Console, report: DemoReport) -> None:
     """Print the report. Errors for individual files come first, so that the summary stays on the screen."""
     console.print()
     for error in report.unreadable_directories:
         console.print(printable(f"cannot list {error}"), style="yellow", soft_wrap=True)
     for row in report.examples:
-        error = f": {row.error.type}: {row.error.message}" if row.error else ""
-        console.print(printable(f"{row.check}: {row.kind} of {row.path}{error}"), style="yellow", soft_wrap=True)
+        text = f"{row.check}: {row.kind} of {row.path}"
+        if row.error:
+            text += f": {row.error.type}: {row.error.message}"
+        console.print(printable(text), style="yellow", soft_wrap=True)
     console.print(f"{count_of(report.files, 'file')}, {decimal(report.bytes)}, {report.seconds:.1f} s", style="bold")
     for table in (_counts_table(report), _waits_table(report), _recoveries_table(report)):
         if table.row_count:
@@ -123,7 +127,7 @@ def print_report(console: Console, report: Report) -> None:
         console.print("PASSED: every confirmed task has a result, and every checksum matches", style="bold green")
 
 
-def _counts_table(report: Report) -> Table:
+def _counts_table(report: DemoReport) -> Table:
     table = PlainTable("name", "count", "meaning", numbers=("count",), wrapped=("meaning",))
     table.show_header = False
     rows = (
@@ -142,7 +146,7 @@ def _counts_table(report: Report) -> Table:
     return table
 
 
-def _waits_table(report: Report) -> Table:
+def _waits_table(report: DemoReport) -> Table:
     numbers = ("tasks", "median wait", "p95 wait")
     table = PlainTable("priority", *numbers, numbers=numbers)
     for wait in report.waits:
@@ -150,7 +154,7 @@ def _waits_table(report: Report) -> Table:
     return table
 
 
-def _recoveries_table(report: Report) -> Table:
+def _recoveries_table(report: DemoReport) -> Table:
     table = PlainTable("fault", "recovery", wrapped=("recovery",))
     for recovery in report.recoveries:
         steps = [f"{step} after {seconds:.1f} s" for step, seconds in recovery.steps.items()]

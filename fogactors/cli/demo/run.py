@@ -20,10 +20,10 @@ from fogactors.cli.demo.faults import Fault, FaultContext, Recovery
 from fogactors.cli.demo.inputs import InputFile, Inputs
 from fogactors.cli.demo.job import Job
 from fogactors.cli.demo.ledger import Row
-from fogactors.cli.demo.monitor import Monitor
+from fogactors.cli.demo.monitor import DeploymentMonitor
 from fogactors.cli.demo.narrator import Narrator
-from fogactors.cli.demo.report import Report, create_report
-from fogactors.cli.demo.view import View
+from fogactors.cli.demo.report import DemoReport, create_report
+from fogactors.cli.demo.view import ProgressView
 from fogactors.core.scopes import background, move_on_when
 from fogactors.ops.problems import count_of
 from fogactors.runtime.connect import connect
@@ -52,9 +52,9 @@ class Demo:
     inputs: Inputs
     deploy: Callable[[Narrator], AbstractAsyncContextManager[Deployment]]
     faults: Sequence[Fault]
-    view: View
+    view: ProgressView
     on_row: Callable[[Row], None]
-    on_report: Callable[[Report], None]
+    on_report: Callable[[DemoReport], None]
     keep: bool = False
     _exit_code: int | None = None
 
@@ -91,13 +91,13 @@ class Demo:
                 self.view.print_links(links | {"Stop": "press Ctrl-C"})
                 await anyio.sleep_forever()
 
-    async def _run_job(self, deployment: Deployment, narrator: Narrator) -> Report:
+    async def _run_job(self, deployment: Deployment, narrator: Narrator) -> DemoReport:
         async with (
             Program.start(deployment.settings, roles=()) as program,
             program.submitter() as submitter,
             connect(deployment.settings, "monitor") as clients,
         ):
-            monitor = Monitor(clients)
+            monitor = DeploymentMonitor(clients)
             job = Job(self.inputs, submitter, monitor.tiers, self.on_row)
             tasks = count_of(job.ledger.expected, "task")
             files = count_of(len(self.inputs.files), "file")
@@ -108,7 +108,7 @@ class Demo:
                 return await _run_with_faults(context, self.faults)
 
 
-async def _run_with_faults(demo: FaultContext, faults: Sequence[Fault]) -> Report:
+async def _run_with_faults(demo: FaultContext, faults: Sequence[Fault]) -> DemoReport:
     """Run the job, and inject each fault during an equal part of it."""
     files = demo.job.inputs.files
     recoveries: list[Recovery] = []
@@ -117,8 +117,11 @@ async def _run_with_faults(demo: FaultContext, faults: Sequence[Fault]) -> Repor
 
     async def detect_stall() -> None:
         await _wait_for_stall(demo)
-        queued = sum(sum(lengths) for lengths in demo.monitor.queues.values())
-        state = f"{queued:,} still queued" if demo.monitor.queues else "the broker is unavailable"
+        if demo.monitor.queues:
+            queued = sum(sum(lengths) for lengths in demo.monitor.queues.values())
+            state = f"{queued:,} still queued"
+        else:
+            state = "the broker is unavailable"
         problems.append(f"no progress for {STALL_S} s ({state})")
 
     async def inject(fault: Fault) -> None:
@@ -158,4 +161,7 @@ async def _wait_for_stall(demo: FaultContext) -> None:
         await anyio.sleep(1)
         is_waiting = demo.job.in_flight > 0 and demo.job.ledger.recorded == recorded
         is_working = any(beat.running for beat in demo.monitor.heartbeats)
-        idle_s = idle_s + 1 if is_waiting and not is_working else 0
+        if is_waiting and not is_working:
+            idle_s += 1
+        else:
+            idle_s = 0

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from fogactors.cli.demo.ledger import Ledger
-from fogactors.cli.demo.monitor import Monitor
+from fogactors.cli.demo.monitor import DeploymentMonitor
 from fogactors.cli.demo.narrator import Narrator, Tone
 from fogactors.runtime.observe.terminal import PlainTable
 from fogactors.util.text import printable
@@ -26,7 +26,7 @@ _TONE_STYLES: Final[dict[Tone, str]] = {"info": "", "fault": "bold red", "warnin
 _CONDITION_STYLES: Final = {"up": "green", "lost": "bold red"}
 
 
-class View:
+class ProgressView:
     """The demo's progress display. With `plain`, it prints only lines, even on a terminal."""
 
     def __init__(self, console: Console, *, plain: bool = False) -> None:
@@ -53,7 +53,7 @@ class View:
             self._console.print(Text.assemble((f"{label:<9}", "bold"), (address, "cyan")), soft_wrap=True)
         self._console.print()
 
-    async def follow(self, ledger: Ledger, monitor: Monitor, narrator: Narrator) -> None:
+    async def follow(self, ledger: Ledger, monitor: DeploymentMonitor, narrator: Narrator) -> None:
         """Display the job's progress. Run this method in the background."""
         if self._is_live:
             with Live(console=self._console, auto_refresh=False, transient=True) as live:
@@ -66,7 +66,7 @@ class View:
             self.narrate("info", "job", _progress_text(ledger))
 
 
-def _dashboard(ledger: Ledger, monitor: Monitor, narrator: Narrator) -> RenderableType:
+def _dashboard(ledger: Ledger, monitor: DeploymentMonitor, narrator: Narrator) -> RenderableType:
     tables = Table.grid(padding=(0, 5))
     tables.add_row(_nodes_table(monitor, narrator), _queues_table(monitor))
     progress = Table.grid(padding=(0, 2))
@@ -75,7 +75,7 @@ def _dashboard(ledger: Ledger, monitor: Monitor, narrator: Narrator) -> Renderab
     return Group("", tables, "", progress)
 
 
-def _nodes_table(monitor: Monitor, narrator: Narrator) -> Table:
+def _nodes_table(monitor: DeploymentMonitor, narrator: Narrator) -> Table:
     table = PlainTable("node", "heartbeat", "running", "finished", numbers=("running", "finished"))
     for name, condition in sorted(monitor.nodes.items()):
         loads = [beat.running for beat in monitor.heartbeats if beat.node == name and beat.tier]
@@ -88,7 +88,7 @@ def _nodes_table(monitor: Monitor, narrator: Narrator) -> Table:
     return table
 
 
-def _queues_table(monitor: Monitor) -> Table:
+def _queues_table(monitor: DeploymentMonitor) -> Table:
     table = PlainTable("queue", *PRIORITIES, numbers=PRIORITIES)
     for tier in monitor.tiers:
         if tier in monitor.queues:

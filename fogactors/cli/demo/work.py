@@ -82,7 +82,9 @@ def compression(path: Path) -> Compression:
     checksum = hashlib.sha256()
     deflate = zlib.compressobj()
     burrows_wheeler = bz2.BZ2Compressor()
-    size = by_zlib = by_bz2 = 0
+    size = 0
+    by_zlib = 0
+    by_bz2 = 0
     with path.open("rb") as file:
         while chunk := file.read(CHUNK_BYTES):
             size += len(chunk)
@@ -115,7 +117,7 @@ def tokens(path: Path) -> Tokens | Unparsable:
 
 
 def _count_tokens(path: Path, sha256: str) -> Tokens:
-    kinds = Counter[int]()
+    kinds: Counter[int] = Counter()
     code: set[int] = set()
     last = 0
     with tokenize.open(path) as file:
