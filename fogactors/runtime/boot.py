@@ -79,7 +79,8 @@ class Stopping:
         with receiving_signals() as signals:
             async for number in signals:
                 if self.code == RESTART:  # The process is already draining, and must now exit instead.
-                    self.code, self._requested_at = 0, loop_time()
+                    self.code = 0
+                    self._requested_at = loop_time()
                 elif self.event.is_set():
                     if loop_time() - self._requested_at < REPEAT_S:
                         continue
@@ -139,7 +140,7 @@ async def with_exit_deadline(main: Awaitable[int]) -> int:
     code = await main
 
     def abandon_threads() -> None:
-        if any(not each.daemon and each is not threading.main_thread() for each in threading.enumerate()):
+        if any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()):
             _exit_now(code, f"stopped, and abandoned threads that were still running after {THREAD_WAIT_S:g} s")
 
     _call_later(THREAD_WAIT_S, abandon_threads)
@@ -195,7 +196,7 @@ def run_loop(main: Callable[[], Awaitable[T]], *, debug: bool = False) -> T:
                 try:
                     base.run_until_complete(self, future)
                 except SystemExit as error:
-                    if not any(each.f_code.co_flags & CO_COROUTINE for each, _ in walk_tb(error.__traceback__)):
+                    if not any(frame.f_code.co_flags & CO_COROUTINE for frame, _ in walk_tb(error.__traceback__)):
                         raise  # A callback, such as a signal handler, has requested the exit.
             return future.result()
 
@@ -208,9 +209,13 @@ def run_loop(main: Callable[[], Awaitable[T]], *, debug: bool = False) -> T:
 
 def notify_ready() -> None:
     """Notify systemd that this process is ready, if its unit expects a notification."""
-    if address := os.environ.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, suppress(OSError):
-            systemd.sendto(b"READY=1", address.replace("@", "\0", 1) if address.startswith("@") else address)
+    address = os.environ.get("NOTIFY_SOCKET")
+    if not address:
+        return
+    if address.startswith("@"):  # The socket is in Linux's abstract namespace.
+        address = "\0" + address[1:]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, suppress(OSError):
+        systemd.sendto(b"READY=1", address)
 
 
 def _on_stray_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -235,15 +240,19 @@ def report(error: BaseException, *, debug: bool) -> int:
         return EXIT_PIPE
     if debug:
         print(printable("".join(format_exception(error)), keep="\n\t"), file=sys.stderr, end="")
-    # Any error other than a `FogError` is a bug, so include its type.
-    lines = [
-        str(each) if isinstance(each, FogError) and str(each) else f"{type(each).__name__}: {each}" for each in causes
-    ]
-    for line in dict.fromkeys(lines):  # Print each message only once, because many tasks may fail for the same reason.
-        print(f"fogactors: {printable(line)}", file=sys.stderr)
+
+    # Print each message only once, because many tasks may fail for the same reason.
+    for line in dict.fromkeys(map(_describe, causes)):
+        print_stderr(line)
     if not debug and any(not isinstance(cause, FogError) for cause in causes):
-        print("fogactors: this is a bug; use --debug to show the traceback", file=sys.stderr)
+        print_stderr("this is a bug; use --debug to show the traceback")
     return exit_code(error)
+
+
+def _describe(error: BaseException) -> str:
+    if isinstance(error, FogError) and str(error):
+        return str(error)
+    return f"{type(error).__name__}: {error}"  # Any other error is a bug, so include its type.
 
 
 def print_stderr(text: str) -> None:

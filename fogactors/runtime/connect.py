@@ -52,6 +52,8 @@ if TYPE_CHECKING:
     from fogactors.features.messaging.session import Session
 
 _BOOT_BACKOFF: Final = Backoff(first_s=0.2, max_s=2.0, jitter=0.2)
+_STORE_CHECK_S: Final = 2.0
+"""The longest time for which an unavailable store delays startup, in seconds, not counting network latency."""
 
 
 @asynccontextmanager
@@ -100,7 +102,8 @@ class Clients:
     def create_bus(self, name: str) -> Bus:
         """Return an additional broker client, which the caller opens and closes."""
         bus = self.settings.bus
-        name = name if bus.is_embedded else f"{self.settings.node.name}/{name}"
+        if not bus.is_embedded:
+            name = f"{self.settings.node.name}/{name}"
         return create_bus(bus.url, name, bus.max_body_bytes, self.settings.timings)
 
     async def open_bus(self, timeout: float | None = None) -> Bus:
@@ -113,8 +116,10 @@ class Clients:
             BusUnavailable: The broker is unreachable.
             AccessRefused: The broker rejected the login.
         """
+        if timeout is None:
+            timeout = self.settings.bus.boot_wait_s
         try:
-            await self.bus.open(timeout=max(1.0, self.settings.bus.boot_wait_s if timeout is None else timeout))
+            await self.bus.open(timeout=max(1.0, timeout))
         except (BusUnavailable, AccessRefused) as error:
             if isinstance(error, BrokerUnsupported):
                 raise
@@ -146,8 +151,10 @@ class Clients:
             if url.primary_name:  # The message already names the server that failed.
                 raise StoreUnavailable(f"{text} ([store] url)") from error
             # redis-py reports the cause only in its message, along with class names and an errno.
-            rejected = "refused" in text or "Connect call failed" in text
-            cause = "refused the connection" if rejected else f"cannot be reached: {text.rpartition('Error: ')[2]}"
+            if "refused" in text or "Connect call failed" in text:
+                cause = "refused the connection"
+            else:
+                cause = f"cannot be reached: {text.rpartition('Error: ')[2]}"
             raise StoreUnavailable(f"Redis at {url} {cause} ([store] url)") from error
         return self.store
 
@@ -222,7 +229,8 @@ async def _poll_servers(clients: Clients, required: Topology, runs_scripts: bool
             bus = await clients.open_bus(min(CONNECT_TIMEOUT_S, started + boot_wait_s - loop_time()))
             await _check_topology(bus, required)
             with suppress(StoreUnavailable):
-                await clients.store.check(2.0 + TIMEOUT_ROUND_TRIPS * bus.round_trip_s, runs_scripts=runs_scripts)
+                timeout_s = _STORE_CHECK_S + TIMEOUT_ROUND_TRIPS * bus.round_trip_s
+                await clients.store.check(timeout_s, runs_scripts=runs_scripts)
             return
         except BusUnavailable as error:
             if loop_time() >= started + boot_wait_s:
@@ -259,9 +267,13 @@ class _TopologyIncomplete(TopologyMismatch):
 
 
 async def _check_topology(bus: Bus, required: Topology) -> None:
-    if missing := await bus.check(required):
-        more = f" (and {len(missing) - 1} more; `fogactors topology diff` lists them)" if len(missing) > 1 else ""
-        raise _TopologyIncomplete(f"{missing[0]}{more}; run `fogactors topology apply`")
+    missing = await bus.check(required)
+    if missing:
+        text = str(missing[0])
+        if len(missing) > 1:
+            text += f" (and {len(missing) - 1} more; `fogactors topology diff` lists them)"
+        raise _TopologyIncomplete(f"{text}; run `fogactors topology apply`")
+
     try:
         # Everything already exists, so this call creates nothing. It is needed because a passive declare does not
         # verify queue and exchange types.

@@ -60,18 +60,24 @@ def find(service: str = "", origin: Path = Path()) -> Path | None:
         service: The name of the service, or an empty string for the project's instance.
         origin: The directory of the module that defines the service.
     """
-    # For code installed outside its project, locate the project from the main script and the working directory.
-    own = _project_directories(origin)
-    others = _project_directories(*map(Path, sys.path[:1]), Path()) if service else []
-    links = [link for each in own for link in (*_service_links([each], service), each / INSTANCE_FILE)]
-    links += _service_links([*others, *_user_directories()], service)
-    links += [each / INSTANCE_FILE for each in others]
+    links: list[Path] = []
+    for directory in _project_directories(origin):
+        links += _service_links([directory], service)
+        links.append(directory / INSTANCE_FILE)
+    if service:
+        # For code installed outside its project, locate the project from the main script and the working directory.
+        others = _project_directories(*map(Path, sys.path[:1]), Path())
+        links += _service_links([*others, *_user_directories()], service)
+        links += [directory / INSTANCE_FILE for directory in others]
     return next(filter(_exists, links), None)
 
 
 def find_for_command(service: str = "") -> Path | None:
     """Return the instance link for a command or worker. Outside a project, fall back to the user's running instance."""
-    return find(service) or next(filter(_is_running, (each / INSTANCE_FILE for each in _user_directories())), None)
+    if link := find(service):
+        return link
+    user_links = [directory / INSTANCE_FILE for directory in _user_directories()]
+    return next(filter(_is_running, user_links), None)
 
 
 async def attach(link: Path, service: str, wait_s: float, origin: Path = Path()) -> Instance:
@@ -89,9 +95,10 @@ def use(link: Path, service: str = "", origin: Path = Path()) -> Instance:
         BusUnavailable: The instance is not running.
         ConfigError: The instance belongs to another user.
     """
-    if (instance := running_instance(link)) is None:
+    instance = running_instance(link)
+    if instance is None:
         raise BusUnavailable(_not_running(link, service))
-    if not _override() and not any(_target(each).is_relative_to(instance.project) for each in (origin, Path())):
+    if not _override() and not any(_target(path).is_relative_to(instance.project) for path in (origin, Path())):
         _log.warning(
             "using the `fogactors up` instance started in another directory: %s; "
             "to use a different broker, run `fogactors up --data DIR` here or set FOGACTORS_URL",
@@ -105,19 +112,26 @@ def remember(service: str, url: str) -> None:
     """Link a service to the local instance at `url`, so that clients without a configured URL can find it."""
     with suppress(ConfigError):
         link = find_for_command(service)
-        if link and (instance := running_instance(link)) and instance.url == url:
+        if link is None:
+            return
+        instance = running_instance(link)
+        if instance and instance.url == url:
             _link_service(service, _target(link), instance)
 
 
 def _not_running(link: Path, service: str = "") -> str:
     """Return the error message for a link whose instance is stopped."""
-    where = f" in {project}" if (project := _project_of(link)) else ""
-    subject = f"service {service}" if service else "this project"
+    project = _project_of(link)
+    where = f" in {project}" if project else ""
     command = f"forget {service}" if link.name == service else "forget"
     return (
-        f"{subject} uses `fogactors up`, which is not running (data directory: {_target(link).parent}); "
+        f"{_subject(service)} uses `fogactors up`, which is not running (data directory: {_target(link).parent}); "
         f"start it{where}, or run `fogactors {command}` in the project to stop using it"
     )
+
+
+def _subject(service: str) -> str:
+    return f"service {service}" if service else "this project"
 
 
 def with_instance(settings: Settings, url: str) -> Settings:
@@ -143,21 +157,28 @@ def data_directory(services: Sequence[str] = ()) -> Path:
     for link in _service_links(user, *services):
         # A stopped instance that ran this service is assumed to be an earlier release of this project. A running
         # instance belongs to another project.
-        if (last := read_instance(link)) and link.name in last.services and not _is_running(link):
+        last = read_instance(link)
+        if last and link.name in last.services and not _is_running(link):
             links.append(link)
     for link in filter(_is_own, links):
         if _is_durable(link):
             return _target(link).parent
+
     base = _xdg("XDG_DATA_HOME", ".local/share")
+    durable = project / "durable"
     # Users may delete a default directory to reset it, but a missing custom directory may be on an unmounted volume.
-    if _is_own(last := project / "durable") and not (base and _target(last).is_relative_to(_target(base))):
-        raise ConfigError(f"the data of this project is missing from {_target(last).parent}; restore or mount it")
+    is_default = base is not None and _target(durable).is_relative_to(_target(base))
+    if _is_own(durable) and not is_default:
+        raise ConfigError(f"the data of this project is missing from {_target(durable).parent}; restore or mount it")
     if base is None:
         raise ConfigError("the current user has no home directory")
+
     first = read_instance(base / "up" / INSTANCE_FILE)
     separate = base / f"up-{_project_id()}"
     is_taken = first is not None and first.project != str(Path.cwd())
-    return separate if is_taken or _exists(separate) else base / "up"
+    if is_taken or _exists(separate):
+        return separate
+    return base / "up"
 
 
 def memory_directory() -> Path:
@@ -180,7 +201,11 @@ def register(path: Path, services: Sequence[str]) -> list[str]:
     path = _target(path)
     directories = _link_directories(Path.cwd())
     services = services or [link.name for link in _all_service_links(directories[0])]
-    before = {name: _target(link) for name in services or [""] if (link := find(name))}
+    before: dict[str, Path] = {}
+    for name in services or [""]:
+        if link := find(name):
+            before[name] = _target(link)
+
     warnings: list[str] = []
     for directory in directories:
         links = [*_service_links([directory], *services), directory / INSTANCE_FILE]
@@ -195,9 +220,11 @@ def register(path: Path, services: Sequence[str]) -> list[str]:
                     _write_link(directory, link, path)
         except OSError as error:
             warnings.append(f"cannot write to {directory} ({error.strerror}); set FOGACTORS_URL for clients")
+
     for name, previous in before.items():
-        subject = f"service {name}" if name else "this project"
-        if (link := find(name)) and _target(link) != path:
+        subject = _subject(name)
+        link = find(name)
+        if link and _target(link) != path:
             warnings.append(f"clients of {subject} still use the instance in {previous.parent}")
         elif previous != path and _is_durable(previous):
             warnings.append(_moved(subject, previous))
@@ -210,18 +237,22 @@ def forget(service: str = "") -> list[Path]:
     Raises:
         ConfigError: The service is unknown, the instance is running, or a link cannot be removed.
     """
-    if (found := find(service)) is None:
+    current = find(service)
+    if current is None:
         return []
-    if service and found.name != service:
+    if service and current.name != service:
         raise ConfigError(
             f"no service named {service} has used `fogactors up`; omit the name to forget this project's instance, "
             "or run `fogactors nodes forget` to forget a lost node"
         )
-    if running := running_instance(found):
+    if running := running_instance(current):
         raise ConfigError(f"`fogactors up` is still running as process {running.pid}; stop it first", code="in_use")
-    directories = {*_project_directories(Path()), *_link_directories(_target(Path(_project_of(found))))}
-    links = (link for each in directories for link in (each / INSTANCE_FILE, *_all_service_links(each)))
-    removed = sorted(link for link in links if link.is_symlink() and _target(link) == _target(found))
+
+    links: list[Path] = []
+    project = _target(Path(_project_of(current)))
+    for directory in {*_project_directories(Path()), *_link_directories(project)}:
+        links += [directory / INSTANCE_FILE, *_all_service_links(directory)]
+    removed = sorted(link for link in links if link.is_symlink() and _target(link) == _target(current))
     for link in removed:
         try:
             link.unlink()
@@ -244,17 +275,21 @@ def _link_directories(project: Path) -> list[Path]:
 
 
 def _user_directories() -> list[Path]:
-    return _override() or list(filter(None, [_xdg("XDG_STATE_HOME", ".local/state")]))
+    if override := _override():
+        return override
+    directory = _xdg("XDG_STATE_HOME", ".local/state")
+    return [directory] if directory else []
 
 
 def _project_directories(*starts: Path) -> list[Path]:
     """Return the link directories found in each of `starts` and in its parent directories, nearest first."""
-    found: list[Path] = []
+    candidates: list[Path] = []
     for start in starts:
         with suppress(OSError):  # The working directory may be inaccessible or may have been deleted.
             start = start.resolve()
-            found += [each / PROJECT_LINKS for each in (start, *start.parents) if each == start or not _is_shared(each)]
-    return _override() or list(filter(_exists, dict.fromkeys(found)))
+            parents = [parent for parent in start.parents if not _is_shared(parent)]
+            candidates += [directory / PROJECT_LINKS for directory in (start, *parents)]
+    return _override() or list(filter(_exists, dict.fromkeys(candidates)))
 
 
 def _is_shared(directory: Path) -> bool:
@@ -265,7 +300,8 @@ def _is_shared(directory: Path) -> bool:
 
 def _xdg(variable: str, default: str) -> Path | None:
     """Return the fogactors subdirectory of an XDG base directory. `default` is relative to the home directory."""
-    if (base := Path(os.environ.get(variable, ""))).is_absolute():
+    base = Path(os.environ.get(variable, ""))
+    if base.is_absolute():
         return base / "fogactors"
     with suppress(RuntimeError):
         return Path.home() / default / "fogactors"
@@ -281,8 +317,13 @@ def _project_id() -> str:
 
 
 def _service_links(directories: Iterable[Path], *services: str) -> list[Path]:
-    links = (directory / "services" / name for directory in directories for name in services if name)
-    return [link for link in links if link.name != CELERY or link.parents[1].name == PROJECT_LINKS or _override()]
+    links: list[Path] = []
+    for directory in directories:
+        allows_celery = directory.name == PROJECT_LINKS or bool(_override())
+        for name in services:
+            if name and (name != CELERY or allows_celery):
+                links.append(directory / "services" / name)
+    return links
 
 
 def _all_service_links(directory: Path) -> list[Path]:
@@ -295,8 +336,11 @@ def _link_service(service: str, path: Path, instance: Instance) -> None:
     """Link a service to an instance in every link directory that does not already have a link for the service."""
     directories = _link_directories(Path(instance.project))
     links = _service_links(directories, service)
-    if (first := next(filter(_exists, links), None)) and (previous := _target(first)) != path and _is_durable(previous):
-        _log.warning("%s", _moved(f"service {service}", previous))
+    existing = next(filter(_exists, links), None)
+    if existing:
+        previous = _target(existing)
+        if previous != path and _is_durable(previous):
+            _log.warning("%s", _moved(f"service {service}", previous))
     for link in links:
         if not _exists(link):
             with suppress(OSError):  # The instance already warned about unwritable directories at startup.
@@ -306,11 +350,11 @@ def _link_service(service: str, path: Path, instance: Instance) -> None:
 def _write_link(directory: Path, link: Path, target: Path) -> None:
     """Create or update `link` in the link directory so that it points to the instance file. Raises `OSError`."""
     is_project = directory.name == PROJECT_LINKS
-    for each in (directory, link.parent):
+    for folder in (directory, link.parent):
         with suppress(FileExistsError):
-            each.mkdir(parents=not is_project)
-            each.chmod(0o755)  # Other users must see the links, or their clients would run tasks in memory.
-        if is_project and (each.is_symlink() or not _is_own(each)):
+            folder.mkdir(parents=not is_project)
+            folder.chmod(0o755)  # Other users must see the links, or their clients would run tasks in memory.
+        if is_project and (folder.is_symlink() or not _is_own(folder)):
             raise PermissionError(errno.EPERM, "it is a symbolic link or belongs to another user")
     if is_project:
         with suppress(FileExistsError), (directory / ".gitignore").open("x") as file:

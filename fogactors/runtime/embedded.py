@@ -35,12 +35,14 @@ async def embedded_servers(
     if settings.uplink.token:  # A site's backlog has a separate budget and overflow policy, which must apply first.
         size_mb = settings.tasks.max_queued_mb + math.ceil(settings.uplink.budget_mb)
         settings = replace(settings, tasks=replace(settings.tasks, max_queued_mb=size_mb))
-    topology = topology_of(settings, tier_max_length=TIER_MAX_LENGTH if journal is None else WORK_MAX_LENGTH)
+    tier_max_length = TIER_MAX_LENGTH if journal is None else WORK_MAX_LENGTH
+    topology = topology_of(settings, tier_max_length=tier_max_length)
     broker = embedded_broker(settings.bus.url, topology)
     keyspace = embedded_store(settings.store.url)
     # Declare the topology explicitly, because the broker may have been created earlier without it.
     broker.declare(topology)
     keyspace.max_memory = settings.store.memory_mb << 20
+
     if journal is not None:
         keyspace.keep(journal)
         broker.keep(journal)
@@ -49,14 +51,17 @@ async def embedded_servers(
 
             await recover(keyspace, journal)
     elif is_shared:
-        keyspace.follow(timeline := Timeline())
+        timeline = Timeline()
+        keyspace.follow(timeline)
         broker.follow(timeline)
-    with (
-        nullcontext(journal.path.parent)
-        if journal
-        else TemporaryDirectory(prefix="fogactors-", ignore_cleanup_errors=True) as directory
-    ):
+
+    if journal is None:
+        storage = TemporaryDirectory(prefix="fogactors-", ignore_cleanup_errors=True)
+    else:
+        storage = nullcontext(journal.path.parent)
+    with storage as directory:
         # A client may outlive a temporary directory, and simulated machines must not share their files.
         serve_folder(keyspace, Path(directory, FOLDER), allows_links=journal is not None and not is_simulated())
-        async with broker.running(), following_clock(broker, keyspace) if journal or is_shared else nullcontext():
+        has_timeline = journal is not None or is_shared
+        async with broker.running(), following_clock(broker, keyspace) if has_timeline else nullcontext():
             yield broker, keyspace

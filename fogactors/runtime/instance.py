@@ -60,7 +60,10 @@ def publishing(path: Path, instance: Instance) -> Generator[None]:
         except OSError:
             # If the disk is full, keep using the previous file, provided that it contains the correct URL.
             previous = read_instance(path)
-            if not previous or previous.url != instance.url or not lock(stack.enter_context(path.open("rb"))):
+            if previous is None or previous.url != instance.url:
+                raise
+            file = stack.enter_context(path.open("rb"))
+            if not lock(file):
                 raise
         yield
 
@@ -84,7 +87,8 @@ def _written(path: Path, instance: Instance) -> Generator[None]:
 def read_instance(path: Path) -> Instance | None:
     """Return the contents of an instance file, or `None` if it is missing or unreadable."""
     with suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode(path.read_bytes(), type=Instance) if path.is_file() else None
+        if path.is_file():
+            return msgspec.json.decode(path.read_bytes(), type=Instance)
     return None
 
 
@@ -102,7 +106,9 @@ def running_instance(path: Path) -> Instance | None:
         with os.fdopen(os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0)), "rb") as file:
             if {path.lstat().st_uid, os.fstat(file.fileno()).st_uid} != {os.geteuid()}:
                 raise PermissionError
-            return None if lock(file, shared=True) else msgspec.json.decode(file.read(), type=Instance)
+            if lock(file, shared=True):  # A running instance would hold the lock.
+                return None
+            return msgspec.json.decode(file.read(), type=Instance)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except PermissionError:

@@ -22,8 +22,11 @@ def hide_memory(*, unless: bool = False) -> None:
     if sys.platform == "linux":
         import ctypes
 
-        option, value = (_PR_SET_PTRACER, _ANY_PROCESS) if unless else (_PR_SET_DUMPABLE, 0)
-        ctypes.CDLL(None).prctl(option, ctypes.c_long(value), 0, 0, 0)
+        prctl = ctypes.CDLL(None).prctl
+        if unless:
+            prctl(_PR_SET_PTRACER, ctypes.c_long(_ANY_PROCESS), 0, 0, 0)
+        else:
+            prctl(_PR_SET_DUMPABLE, ctypes.c_long(0), 0, 0, 0)
 
 
 def exit_with_parent(parent: int) -> None:
@@ -47,9 +50,11 @@ def fork_from_init() -> None:
         return
     handled = {signal.SIGCHLD, signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2}
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
-    if (child := os.fork()) == 0:
+    child = os.fork()
+    if child == 0:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         return
+
     hide_memory()
     while True:
         received = signal.sigwaitinfo(handled)
@@ -57,5 +62,8 @@ def fork_from_init() -> None:
         if received.si_signo != signal.SIGCHLD and received.si_code <= 0:
             os.kill(child, received.si_signo)
         while (exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG)) is not None:
-            if exited.si_pid == child:
-                os._exit(exited.si_status if exited.si_code == os.CLD_EXITED else 128 + exited.si_status)
+            if exited.si_pid != child:
+                continue
+            if exited.si_code == os.CLD_EXITED:
+                os._exit(exited.si_status)
+            os._exit(128 + exited.si_status)

@@ -44,6 +44,8 @@ from fogactors.wire.access import ACCESS_ROLES, AccessRole, topology_for_roles
 
 START_S: Final = 30.0
 """The timeout in seconds for starting one executor."""
+DECLARE_CONNECT_S: Final = 1.0
+"""The timeout in seconds for the connection on which `Program.serve` declares a service's queues."""
 
 
 @dataclass(slots=True)
@@ -106,18 +108,21 @@ class Program:
             tasks = structs.replace(settings.tasks, unknown_for_s=0.0)
             history = structs.replace(settings.history, retention_s=0.0)
             settings = structs.replace(settings, tasks=tasks, history=history)
-        registry.import_modules(() if service else settings.tasks.modules)
-        for finding in overlong(settings, registry):
-            raise ConfigError(finding.text)
+        modules = () if service else settings.tasks.modules
+        registry.import_modules(modules)  # This also resolves the types of the tasks that are already imported.
+        _check_time_limits(settings, registry)
+
         # The console starts without a broker, so that it can report a broker outage.
         needs_broker = CONSOLE not in roles and not runs_broker(roles)
+        must_wait = needs_broker and not settings.bus.is_embedded
         async with AsyncExitStack() as stack:
             if settings.bus.is_embedded:
                 await stack.enter_async_context(embedded_servers(settings, journal, is_shared=is_shared))
             clients = await stack.enter_async_context(connect(settings, "roles"))
-            if must_wait := needs_broker and not settings.bus.is_embedded:
+            if must_wait:
                 required = _required_topology(settings, needs or roles, tier)
                 await wait_for_servers(clients, required, stop, runs_scripts=runs_scripts(roles))
+
             context = role_context(clients, registry, request_stop, health, service, tier, is_alone=is_alone)
             if part is not None:
                 context = replace(context, part=part, budget=part.budget or context.budget)
@@ -127,6 +132,7 @@ class Program:
             await system.start(up_tree(replace(context, has_actors=has_actors), roles, (tier,), added_later))
             if must_wait:  # This client has kept the shared connections open, so that the roles need not log in again.
                 await close_bus(clients.bus)
+
             program = cls(settings, system, context, clients, tier, stop or anyio.Event())
             context.health.program = OK
             yield program
@@ -141,17 +147,20 @@ class Program:
         context = self.context
         settings = self.settings
         root = self.system.ref(ROOT)
-        for finding in overlong(settings, registry):
-            raise ConfigError(finding.text)
+        _check_time_limits(settings, registry)
+
         # Declare the queues now instead of waiting for the executors, because submitters may lack permission to declare
         # them.
         with suppress(BusError):
             async with connect(settings, "declare") as clients:
-                await (await clients.open_bus(1.0)).declare(routes_of(settings, service).topology or Topology())
+                bus = await clients.open_bus(DECLARE_CONNECT_S)
+                await bus.declare(routes_of(settings, service).topology or Topology())
+
         if service != context.service:
             configs = executor_configs(settings, context.store, service)
             context = replace(context, service=service, registry=registry, executor=configs)
             await root.ask(StartChild(executor_tree(context, self.tier)), timeout=START_S)
+
         name = f"scheduler-{service}"
         bus = context.create_bus(name)
         scheduler = Scheduler(
@@ -196,10 +205,12 @@ class Program:
 
     def executors(self) -> dict[str, ChildSpec]:
         """Return the specs of the executors, by the path of their supervisor."""
-        specs = (
-            (path, child.spec) for path, each in self.system.supervisors.items() for child in each.children.values()
-        )
-        return {path: spec for path, spec in specs if isinstance(spec, ChildSpec) and spec.id == EXECUTOR}
+        specs: dict[str, ChildSpec] = {}
+        for path, supervisor in self.system.supervisors.items():
+            for child in supervisor.children.values():
+                if isinstance(child.spec, ChildSpec) and child.spec.id == EXECUTOR:
+                    specs[path] = child.spec
+        return specs
 
     @asynccontextmanager
     async def submitter(self) -> AsyncGenerator[Submitter]:
@@ -212,6 +223,12 @@ class Program:
         finally:
             with anyio.CancelScope(shield=True):  # This wait is bounded by the broker link's shutdown timeout.
                 await self.system.stop(link)
+
+
+def _check_time_limits(settings: Settings, registry: Registry) -> None:
+    """Raise `ConfigError` if a task's time limit is too long."""
+    for finding in overlong(settings, registry):
+        raise ConfigError(finding.text)
 
 
 def runs_broker(roles: tuple[str, ...]) -> bool:
@@ -229,11 +246,14 @@ def _required_topology(settings: Settings, roles: tuple[str, ...], tier: str) ->
 
     If no roles are given, the `submitter` role is assumed.
     """
-    known: list[AccessRole] = [role for role in ACCESS_ROLES if role in roles]
-    names = tiers_of(settings).names
-    # The heartbeat role uses the broker only to reply to commands, which is optional.
-    needed: list[AccessRole] = [role for role in known if role != "heartbeat"] if known else ["submitter"]
-    return topology_for_roles(topology_of(settings), needed, names, (tier,) if tier else names)
+    needed: list[AccessRole] = [role for role in ACCESS_ROLES if role in roles]
+    if not needed:
+        needed = ["submitter"]
+    elif "heartbeat" in needed:
+        needed.remove("heartbeat")  # This role uses the broker only to reply to commands, which is optional.
+    tiers = tiers_of(settings).names
+    served = (tier,) if tier else tiers
+    return topology_for_roles(topology_of(settings), needed, tiers, served)
 
 
 def role_context(
@@ -249,7 +269,7 @@ def role_context(
     """Build the context for the roles from the settings. `is_alone` means that no other worker can join."""
     settings = clients.settings
     store = clients.store
-    tasks = clients.settings.tasks
+    tasks = settings.tasks
 
     def create_pool(size: int, idle_limit: IdleLimit) -> ProcessPool:
         return ProcessPool(size, idle_limit, recycle_after=tasks.recycle_after, start_s=tasks.process_start_timeout_s)
@@ -307,7 +327,7 @@ def executor_configs(
 
 def executor_settings(settings: Settings) -> dict[str, Any]:
     """Return the settings that have the same name and meaning as a field of `ExecutorConfig`."""
-    names = {each.name for each in structs.fields(ExecutorConfig)} - {"feed"}
+    names = {option.name for option in structs.fields(ExecutorConfig)} - {"feed"}
     tables = (settings.bus, settings.store, settings.tasks, settings.executor)
     values = {key: value for table in tables for key, value in structs.asdict(table).items() if key in names}
     return values | {"payloads": settings.payloads}

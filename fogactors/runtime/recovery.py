@@ -17,6 +17,9 @@ from fogactors.features.client import REPAIRS
 from fogactors.store.damage import DamageReport
 from fogactors.util.clock import utc_now
 
+_UNLIMITED: Final = 1 << 62
+_SHOWN_RANGES: Final = 3
+_SHOWN_KEY_CHARS: Final = 200
 _CONTENTS: Final = {
     "messages": "queued messages",
     "delivered": "delivery counts",
@@ -29,7 +32,8 @@ async def recover(keyspace: Keyspace, journal: Journal) -> None:
     """Handle the journal's `losses`. Call this before any client connects. It is safe to repeat after a crash."""
     store = local_store(keyspace)
     database = keyspace.database
-    limit, keyspace.max_memory = keyspace.max_memory, 1 << 62  # A full store must be repaired too.
+    limit = keyspace.max_memory
+    keyspace.max_memory = _UNLIMITED  # A full store must be repaired too.
     for loss in list(journal.losses):
         keyspace.update_time()
         _drop_missing_history(database, journal)
@@ -44,25 +48,32 @@ async def recover(keyspace: Keyspace, journal: Journal) -> None:
 
 def describe(loss: Loss) -> str:
     """Return a summary of the lost and the salvaged records."""
-    lost = [f"{_CONTENTS[table]} in {count} place{'s' * (count > 1)}" for table, count in loss.gaps.items()]
+    lost: list[str] = []
+    for table, count in loss.gaps.items():
+        places = "places" if count > 1 else "place"
+        lost.append(f"{_CONTENTS[table]} in {count} {places}")
     if loss.is_stale:
         lost.append("some of the latest changes")
-    summary = f"lost {', '.join(lost)}" if lost else "no records were lost"
-    kept = f"salvaged {loss.kept['messages']:,} queued messages and {loss.kept['entries']:,} store entries"
-    ranges = [f"between {_name(after)} and {_name(before)}" for after, before in loss.ranges[:3]]
-    more = f", and in {len(loss.ranges) - 3} other places" if len(loss.ranges) > 3 else ""
-    return f"{summary}; {kept}" + (f"; the lost entries were {', '.join(ranges)}{more}" if ranges else "")
+
+    text = f"lost {', '.join(lost)}" if lost else "no records were lost"
+    text += f"; salvaged {loss.kept['messages']:,} queued messages and {loss.kept['entries']:,} store entries"
+    if loss.ranges:
+        ranges = [f"between {_name(after)} and {_name(before)}" for after, before in loss.ranges[:_SHOWN_RANGES]]
+        text += f"; the lost entries were {', '.join(ranges)}"
+    if len(loss.ranges) > _SHOWN_RANGES:
+        text += f", and in {len(loss.ranges) - _SHOWN_RANGES} other places"
+    return text
 
 
 def _name(key: Key) -> str:
     names = {FIRST_KEY: "the first key", LAST_KEY: "the last key"}
-    return names.get(key) or " ".join(key).encode("latin-1", "replace").decode(errors="replace")[:200]
+    return names.get(key) or " ".join(key).encode("latin-1", "replace").decode(errors="replace")[:_SHOWN_KEY_CHARS]
 
 
 def _drop_missing_history(database: Database, journal: Journal) -> None:
     """Delete the stream entries that have lost their chunks, and the chunks that have lost their entries."""
     saved = journal.chunk_positions()
-    used = set[int]()
+    used: set[int] = set()
     for key, value in list(database.values.items()):
         if isinstance(value, Collection) and value.kind == "stream":
             used.update(value.fields.values())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import anyio
 
@@ -48,10 +48,12 @@ class _OldTimers:
     """The actor timers that were set before the machine rebooted."""
 
     def __init__(self, keyspace: Keyspace, timeline: Timeline) -> None:
-        self._database = database = keyspace.database
+        self._database = keyspace.database
         self._timeline = timeline
-        keys = [key for key in database.values if key.startswith(_TIMERS)] if timeline.is_new_boot else []
-        self._due_ms = {key: dict(database.collection("zset", key).fields) for key in keys}
+        self._due_ms: dict[bytes, dict[Any, Any]] = {}
+        if timeline.is_new_boot:
+            keys = [key for key in self._database.values if key.startswith(_TIMERS)]
+            self._due_ms = {key: dict(self._database.collection("zset", key).fields) for key in keys}
         self._added_s = 0.0
 
     def add_downtime(self) -> None:
@@ -59,7 +61,9 @@ class _OldTimers:
         downtime_s = self._timeline.epochs.downtime_since(self._timeline.boot_start - 0.001)
         change_ms = round((downtime_s - self._added_s) * 1000)
         self._added_s = downtime_s
-        for key, timers in self._due_ms.items() if change_ms else ():
+        if not change_ms:
+            return
+        for key, timers in self._due_ms.items():
             current = self._database.collection("zset", key).fields
             self._due_ms[key] = {name: due - change_ms for name, due in timers.items() if current.get(name) == due}
             for name, due in self._due_ms[key].items():

@@ -53,4 +53,6 @@ def boot_definitions(settings: Settings) -> tuple[Mapping[str, Any], list[str]]:
 
 
 def _vhost(settings: Settings) -> str:
-    return "/fog" if settings.bus.is_embedded else parse_hosts(settings.bus.url).vhost
+    if settings.bus.is_embedded:
+        return "/fog"
+    return parse_hosts(settings.bus.url).vhost

@@ -34,7 +34,8 @@ def capacity_of(settings: Settings, tier: str = "") -> Capacity:
     limit_mb = memory_limit_mb()
     size = Tiers(settings.tiers).get(tier).size if tier else _machine_size()
     memory_mb = min(node.memory_mb or size.memory_mb, task_memory_mb(limit_mb or _NO_LIMIT))
-    return Capacity(Amount(node.cpu or size.cpu, memory_mb), settings.executor.concurrency, 0.0 if tier else 1.0)
+    size = Amount(node.cpu or size.cpu, memory_mb)
+    return Capacity(size, settings.executor.concurrency, 0.0 if tier else 1.0)
 
 
 def _machine_size() -> Amount:
@@ -45,7 +46,10 @@ def _machine_size() -> Amount:
 
 def available_cores() -> float:
     """Return the number of cores that this process may use, according to its affinity and its container."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):
+        cores = len(os.sched_getaffinity(0))
+    else:
+        cores = os.cpu_count() or 1
     return min(cores, cpu_limit() or cores)
 
 
@@ -63,7 +67,10 @@ def low_memory_warning(largest: str, largest_mb: int, limit_mb: int | None) -> s
         largest_mb: The value of `[tiers.<largest>] memory_mb`.
         limit_mb: The container's memory limit, or `None` if it has no limit.
     """
-    if limit_mb is None or (free_mb := task_memory_mb(limit_mb)) >= largest_mb:
+    if limit_mb is None:
+        return ""
+    free_mb = task_memory_mb(limit_mb)
+    if free_mb >= largest_mb:
         return ""
     return (
         f"the container's {limit_mb} MiB limit leaves {free_mb} MiB for tasks, less than [tiers.{largest}] memory_mb = "
@@ -77,8 +84,12 @@ def memory_limit_mb(root: Path = Path("/")) -> int | None:
     Args:
         root: The directory that contains `proc` and `sys`.
     """
-    files = (folder / name for folder in _groups(root, "memory") for name in ("memory.max", "memory.limit_in_bytes"))
-    limits = [numbers[0] for file in files if (numbers := _numbers(file)) and numbers[0] < _NO_LIMIT]
+    limits: list[int] = []
+    for folder in _groups(root, "memory"):
+        for name in ("memory.max", "memory.limit_in_bytes"):
+            numbers = _numbers(folder / name)
+            if numbers and numbers[0] < _NO_LIMIT:
+                limits.append(numbers[0])
     return min(limits) >> 20 if limits else None
 
 
@@ -108,10 +119,12 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if controllers == "" or controller in controllers.split(","):
-            top = root / "sys/fs/cgroup" / (controller if controllers else "")
+            top = root / "sys/fs/cgroup"
+            if controllers:  # Version 1 has a separate hierarchy for each controller.
+                top /= controller
             # In a container, this path may exist only on the host. The container's cgroup is then at the root.
             group = PurePosixPath(path.lstrip("/"))
-            yield from (top / each for each in (group, *group.parents))
+            yield from (top / folder for folder in (group, *group.parents))
 
 
 def _numbers(file: Path) -> list[int]:

@@ -28,6 +28,7 @@ _PREFIX: Final = "FOGACTORS_"
 _IGNORED: Final = "FOGACTORS_TEST_"
 _ROW_NAME: Final = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 _NO_WORD: Final = re.compile(r"[^A-Za-z0-9_]")
+_SHOWN_CHARS: Final = 60
 SECRET_KEYS: Final = (".password", ".password_sha256", ".token", "payloads.url")
 """The suffixes of keys whose values are never printed."""
 
@@ -37,8 +38,14 @@ def setting_error(source: str, key: str, text: str) -> ConfigError:
 
     If `key` ends in a quoted name, such as `queues."audit.events"`, the error refers to that table as a whole.
     """
-    table, _, last = ("", "", key) if key.endswith('"') else key.rpartition(".")
-    return ConfigError(f"[{table}] {last}: {text}" if table else f"[{last}]: {text}", key=key, source=source)
+    table, _, name = key.rpartition(".")
+    if key.endswith('"'):
+        subject = f"[{key}]"
+    elif table:
+        subject = f"[{table}] {name}"
+    else:
+        subject = f"[{name}]"
+    return ConfigError(f"{subject}: {text}", key=key, source=source)
 
 
 def env_name(key: str) -> str:
@@ -54,7 +61,11 @@ def env_name(key: str) -> str:
 
 def dotted(*parts: str) -> str:
     """Join the parts into a dotted key, such as `executor.drain_s` or `queues."audit.events".max_length`."""
-    return ".".join(f'"{part}"' if _NO_WORD.search(part) else part for part in parts if part)
+    return ".".join(_key_part(part) for part in parts if part)
+
+
+def _key_part(name: str) -> str:
+    return f'"{name}"' if _NO_WORD.search(name) else name
 
 
 def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[str, str]:
@@ -73,10 +84,12 @@ def override(env: Mapping[str, str], values: Mapping[str, str | None]) -> dict[s
 def load_tables(root: type, path: Path | None, env: Mapping[str, str]) -> dict[str, Any]:
     """Load the constructor arguments for `root`: the tables and `provenance`. Raises `ConfigError`."""
     reader = _Reader(root, str(path), env)
-    tables = reader.tables(root(), {} if path is None else _parse(path))
+    document = {} if path is None else _parse(path)
+    tables = reader.tables(root(), document)
     for name in sorted(env):
-        known = name in reader.variables or name.removesuffix("_FILE") in reader.variables
-        if not known and name.startswith(_PREFIX) and "__" in name and not name.startswith(_IGNORED):
+        is_setting = name.startswith(_PREFIX) and "__" in name and not name.startswith(_IGNORED)
+        is_known = name in reader.variables or name.removesuffix("_FILE") in reader.variables
+        if is_setting and not is_known:
             raise ConfigError(f"unknown setting{_hint(name, reader.variables)}", source=name)
     return tables | {"provenance": MappingProxyType(reader.provenance)}
 
@@ -96,17 +109,19 @@ def _parse(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except ValueError as error:  # This is either a `TOMLDecodeError` or an integer that exceeds Python's digit limit.
-        what, line = str(error), text.count("\n") + 1
-        if at := re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", what):
-            what, line = what[: at.start()], int(at[1] or line)
-        raise ConfigError(f"line {line}: malformed TOML: {what}", source=str(path)) from None
+        problem = str(error)
+        line = text.count("\n") + 1
+        if match := re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", problem):
+            problem = problem[: match.start()]
+            line = int(match[1] or line)
+        raise ConfigError(f"line {line}: malformed TOML: {problem}", source=str(path)) from None
 
 
 _fields: Final = cache(msgspec.structs.fields)  # Resolving type hints is slow, and a file may have hundreds of queues.
 
 
 def _hints(kind: Any) -> dict[str, Any]:
-    return {each.name: each.type for each in _fields(kind)}
+    return {info.name: info.type for info in _fields(kind)}
 
 
 def is_table(hint: Any) -> bool:
@@ -116,7 +131,9 @@ def is_table(hint: Any) -> bool:
 
 def _row_type(hint: Any) -> Any:
     """Return the item type if `hint` is a tuple of structs, or `None` otherwise."""
-    kind = get_args(hint)[0] if get_origin(hint) is tuple else None
+    if get_origin(hint) is not tuple:
+        return None
+    kind = get_args(hint)[0]
     return kind if is_table(kind) else None
 
 
@@ -129,7 +146,7 @@ def _keys(kind: Any, table: str) -> Iterator[tuple[str, str]]:
         if is_table(hint):
             yield from _keys(hint, dotted(table, key))
         elif row := _row_type(hint):
-            yield from ((key, each) for each in _hints(row) if each != "name")
+            yield from ((key, name) for name in _hints(row) if name != "name")
         elif table:
             yield table, key
 
@@ -148,13 +165,13 @@ class _Reader(Struct):
         for name, content in document.items():
             if name not in hints:
                 raise self._unknown("", name, content)
-        found: dict[str, Any] = {}
+        tables: dict[str, Any] = {}
         for name, hint in hints.items():
             if row := _row_type(hint):
-                found[name] = tuple(self._rows(row, name, getattr(default, name), document.get(name)))
+                tables[name] = tuple(self._rows(row, name, getattr(default, name), document.get(name)))
             else:
-                found[name] = self._table(hint, name, getattr(default, name), document.get(name, {}))
-        return found
+                tables[name] = self._table(hint, name, getattr(default, name), document.get(name, {}))
+        return tables
 
     def _rows(self, kind: Any, name: str, default: Iterable[Any], content: object) -> Iterator[Any]:
         if content is None:
@@ -181,29 +198,29 @@ class _Reader(Struct):
             row: The row name, if the table is a row.
         """
         table = self._content(name, content)
-        hints = _hints(kind)
-        arguments = dict[str, Any]()
-        keys = [each for each in _fields(kind) if not (row and each.name == "name")]
+        settings = [info for info in _fields(kind) if not (row and info.name == "name")]
+        for key, value in table.items():
+            if key not in {setting.name for setting in settings}:
+                here = [setting.name for setting in settings if not is_table(setting.type)]
+                raise self._unknown(name, key, value, here)
+
+        arguments: dict[str, Any] = {}
         if row:
             arguments["name"] = row
-        for key, value in table.items():
-            if key not in {each.name for each in keys}:
-                here = [each.name for each in keys if not is_table(hints[each.name])]
-                raise self._unknown(name, key, value, here)
-        for each in keys:
-            key = each.name
-            full = f"{name}.{each.name}"
-            hint = hints[each.name]
-            if is_table(hint):
-                arguments[key] = self._table(hint, full, getattr(default, key), table.get(key, {}))
-            elif given := self._given(full, hint, table, key):
+        for setting in settings:
+            key = setting.name
+            full = f"{name}.{key}"
+            if is_table(setting.type):
+                arguments[key] = self._table(setting.type, full, getattr(default, key), table.get(key, {}))
+            elif given := self._given(full, setting.type, table, key):
                 arguments[key], self.provenance[full] = given
             elif default is not None:
-                arguments[key], self.provenance[full] = getattr(default, key), "default"
-            elif not each.required:
+                arguments[key] = getattr(default, key)
+                self.provenance[full] = "default"
+            elif not setting.required:
                 self.provenance[full] = "default"
             else:
-                needed = ", ".join(each.name for each in keys if each.required)
+                needed = ", ".join(info.name for info in settings if info.required)
                 raise setting_error(
                     self.file, full, f"missing; each table of [{name.partition('.')[0]}] requires {needed}"
                 )
@@ -234,7 +251,7 @@ class _Reader(Struct):
         known = list(_keys(self.root, ""))
         if isinstance(content, dict):
             name = f"{table}.{key}" if table else key
-            hint = _hint(f"[{name}]", dict.fromkeys(f"[{each}]" for each, _ in known))
+            hint = _hint(f"[{name}]", dict.fromkeys(f"[{known_table}]" for known_table, _ in known))
             return ConfigError(f"[{_word(name)}]: unknown table{hint}", key=name, source=self.file)
         hint = _hint(key, here, [f"[{table}] {key}" for table, key in known])
         if not table:
@@ -263,9 +280,10 @@ def _convert(key: str, hint: Any, value: object, source: str, *, is_text: bool =
     try:
         return msgspec.convert(given, hint, strict=not is_text)
     except msgspec.ValidationError:
-        got = "" if is_secret or key.endswith(SECRET_KEYS) else f", got {_shown(value)}"
-        expected = _expected(inspect.type_info(hint), given, is_text)
-        raise setting_error(source, key, f"expected {expected}{got}") from None
+        text = f"expected {_expected(inspect.type_info(hint), given, is_text)}"
+        if not (is_secret or key.endswith(SECRET_KEYS)):
+            text += f", got {_shown(value)}"
+        raise setting_error(source, key, text) from None
 
 
 def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
@@ -297,14 +315,17 @@ def _expected(info: inspect.Type, value: object, is_text: bool) -> str:
     except msgspec.ValidationError:
         return words
     limits = ((">", info.gt), (">=", info.ge), ("<", info.lt), ("<=", info.le))
-    return f"{words} {' and '.join(f'{sign} {limit:.10g}' for sign, limit in limits if limit is not None)}"
+    bounds = [f"{sign} {limit:.10g}" for sign, limit in limits if limit is not None]
+    return f"{words} {' and '.join(bounds)}"
 
 
 def _expected_name(hint: Any, row: str) -> str:
     """Return a description of the required name format, or an empty string if `row` is already a valid name."""
     info = inspect.type_info(hint)
     if not isinstance(info, inspect.Metadata):
-        return "" if _ROW_NAME.fullmatch(row) else "lower-case letters, digits and single _"
+        if _ROW_NAME.fullmatch(row):
+            return ""
+        return "lower-case letters, digits and single _"
     try:
         msgspec.convert(row, hint)
     except msgspec.ValidationError:
@@ -326,7 +347,9 @@ def _shown(value: object) -> str:
             text = _quoted(masked(value))
         case _:
             text = masked(value)
-    return text if len(text) <= 60 else f"{text[:57]}..."
+    if len(text) > _SHOWN_CHARS:
+        return f"{text[: _SHOWN_CHARS - 3]}..."
+    return text
 
 
 def _quoted(text: str) -> str:
@@ -349,7 +372,7 @@ def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
     here = list(here)
     if near := difflib.get_close_matches(name, here, n=1):
         return f"; did you mean {near[0]}?"
-    keys = {each.rpartition(" ")[2]: each for each in elsewhere}
+    keys = {entry.rpartition(" ")[2]: entry for entry in elsewhere}
     if near := difflib.get_close_matches(name, keys, n=1, cutoff=0.8):
         return f"; did you mean {keys[near[0]]}?"
     return f"; known: {', '.join(here)}" if here else ""
@@ -365,5 +388,8 @@ def masked(value: object) -> str:
     if isinstance(value, str):
         return _PASSWORD.sub(r"\1***\2", _PARAMETER.sub(r"\1***", value))
     if isinstance(value, tuple | list):
-        return f"[{', '.join(_quoted(masked(each)) for each in cast('tuple[object, ...]', value))}]"
-    return str(value).lower() if isinstance(value, bool) else str(value)
+        items = [_quoted(masked(item)) for item in cast("tuple[object, ...]", value)]
+        return f"[{', '.join(items)}]"
+    if isinstance(value, bool):
+        return str(value).lower()
+    return str(value)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
+from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
 from types import MappingProxyType
@@ -59,11 +60,12 @@ class Settings(Tables, frozen=True, kw_only=True):
     def items(self) -> Iterator[tuple[str, object]]:
         """Yield `(key, value)` pairs in file order. Keys are dotted, as in `executor.drain_s` or `tiers.light.cpu`."""
         for table in Tables.__struct_fields__:
-            if isinstance(rows := getattr(self, table), tuple):
-                for row in cast("tuple[Any, ...]", rows):
+            content = getattr(self, table)
+            if isinstance(content, tuple):
+                for row in cast("tuple[Any, ...]", content):
                     yield from _items(dotted(table, row.name), row, without="name")
             else:
-                yield from _items(table, rows)
+                yield from _items(table, content)
 
     @property
     def is_unconfigured(self) -> bool:
@@ -123,7 +125,8 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
     settings = _with_url(Settings(**load_tables(Settings, path, env)), env.get(URL_VARIABLE, ""))
     for keys, text in conflicts(settings):
         # If any of the conflicting keys was set explicitly, report where that key was set.
-        source = next((found for key in keys if (found := settings.source(key)) != "default"), str(path or "default"))
+        explicit = [source for source in map(settings.source, keys) if source != "default"]
+        source = explicit[0] if explicit else str(path or "default")
         raise setting_error(source, keys[0], text)
     if settings.uplink.token:  # The center knows a site only by the name in its token.
         settings = updated(settings, {"node.name": decode_token(settings.uplink.token)[0]})
@@ -142,10 +145,10 @@ def _with_url(settings: Settings, url: str) -> Settings:
     an environment variable or in code, it is kept. A named URL such as `memory://shop` is always kept.
     """
     unnamed: list[str] = []
-    for key, each in (("bus.url", settings.bus.url), ("store.url", settings.store.url)):
-        if each == MEMORY and not settings.source(key).startswith("FOGACTORS_"):
+    for key, configured in (("bus.url", settings.bus.url), ("store.url", settings.store.url)):
+        if configured == MEMORY and not settings.source(key).startswith("FOGACTORS_"):
             unnamed.append(key)
-        elif each.startswith(MEMORY):
+        elif configured.startswith(MEMORY):
             return settings
     if not url:
         return settings
@@ -173,17 +176,20 @@ def _is_customized(settings: Settings, key: str) -> bool:
 
 
 def _with_default(settings: Settings, key: str, value: float) -> Settings:
-    return settings if _is_customized(settings, key) else updated(settings, {key: value})
+    if _is_customized(settings, key):
+        return settings
+    return updated(settings, {key: value})
 
 
 def _with_complete_urls(settings: Settings) -> Settings:
     """Add the `[node] user` credentials and the `[tls]` options to the URLs."""
-    user = next((each for each in settings.users if each.name == settings.node.user), None)
+    user = next((user for user in settings.users if user.name == settings.node.user), None)
 
     def complete(url: str) -> str:
         url = with_quoted_login(url)
         scheme, _, rest = url.partition("://")
-        if user is not None and rest and scheme != "memory" and "@" not in rest.partition("/")[0]:
+        lacks_login = bool(rest) and scheme != "memory" and "@" not in rest.partition("/")[0]
+        if user is not None and lacks_login:
             url = f"{scheme}://{quote(user.login_name, safe='')}:{quote(user.password, safe='')}@{rest}"
         return with_tls(url, settings.tls)
 
@@ -219,17 +225,20 @@ def with_tls(url: str, tls: TlsSettings) -> str:
     names = _TLS_OPTIONS.get(REDIS_SCHEMES.get(secure, secure))
     if not tls.enabled or not separator or names is None:
         return url
+
     location, _, query = rest.partition("?")
     netloc, slash, path = location.partition("/")
     login, at, hosts = netloc.rpartition("@")
     if scheme in _PORTS:
         plain, port = _PORTS[scheme]
         hosts = re.sub(rf":{plain}(?=,|$)", f":{port}", hosts)
+
     files = zip(names, (tls.ca_file, tls.cert_file, tls.key_file), strict=True)
     missing = {key: value for key, value in files if value and f"{key}=" not in query}
     options = urlencode(missing, safe="/", quote_via=quote)
     query = "&".join(part for part in (query, options) if part)
-    return f"{secure}://{login}{at}{hosts}{slash}{path}" + (f"?{query}" if query else "")
+    url = f"{secure}://{login}{at}{hosts}{slash}{path}"
+    return f"{url}?{query}" if query else url
 
 
 def center_settings(settings: Settings) -> Settings:
@@ -247,14 +256,21 @@ def users_of(settings: Settings) -> tuple[User, ...]:
             user.password,
             user.services,
             writes=tuple(_writes(user.name, settings.exchanges, settings.queues)),
-            reads=(
-                *(exchange.name for exchange in settings.exchanges if user.name in exchange.subscribers),
-                *(name for queue in settings.queues if user.name in queue.readers for name in task_queues(queue)),
-            ),
+            reads=tuple(_reads(user.name, settings.exchanges, settings.queues)),
             password_sha256=user.password_sha256,
         )
         for user in settings.users
     )
+
+
+def _reads(user: str, exchanges: Sequence[ExchangeSettings], queues: Sequence[QueueSettings]) -> Iterator[str]:
+    """Yield the exchanges and queues that a user may read from."""
+    for exchange in exchanges:
+        if user in exchange.subscribers:
+            yield exchange.name
+    for queue in queues:
+        if user in queue.readers:
+            yield from task_queues(queue)
 
 
 def _writes(user: str, exchanges: Sequence[ExchangeSettings], queues: Sequence[QueueSettings]) -> Iterator[str]:
@@ -277,37 +293,61 @@ def conflicts(settings: Settings) -> Iterator[Conflict]:
     """Yield a `Conflict` for each set of contradictory settings, and for each invalid value that type checks miss."""
     yield from _url_conflicts(settings)
     yield from _uplink_conflicts(settings)
-    for smaller, larger in zip(settings.tiers, settings.tiers[1:], strict=False):
+    yield from _tier_conflicts(settings)
+    yield from _time_limit_conflicts(settings)
+    yield from _retention_conflicts(settings)
+    yield from _network_conflicts(settings)
+    yield from _tls_conflicts(settings.tls)
+    yield from topology_conflicts(settings)
+    yield from _user_conflicts(settings)
+    yield from _schedule_conflicts(settings)
+    yield from _shutdown_conflicts(settings)
+
+
+def _tier_conflicts(settings: Settings) -> Iterator[Conflict]:
+    for smaller, larger in pairwise(settings.tiers):
         for key in ("cpu", "memory_mb"):
             low = getattr(smaller, key)
             high = getattr(larger, key)
             if high < low:
                 text = f"{high} is less than the {low} of [tiers.{smaller.name}]; list tiers from small to large"
                 yield (f"tiers.{larger.name}.{key}", f"tiers.{smaller.name}.{key}"), text
+
+
+def _time_limit_conflicts(settings: Settings) -> Iterator[Conflict]:
     limit_s = settings.tasks.time_limit_s
     longest = settings.bus.max_time_limit_s
     if limit_s > longest:
         timeout_s = settings.bus.consumer_timeout_s
         text = f"{limit_s} is more than {longest:g}, the maximum allowed by [bus] consumer_timeout_s = {timeout_s}"
         yield ("tasks.time_limit_s", "bus.consumer_timeout_s"), text
+
+
+def _retention_conflicts(settings: Settings) -> Iterator[Conflict]:
     retention_s = settings.dlq.retention_s
     for reason, policy in settings.dlq.policies.items():
         if policy.retention_s > retention_s:
             text = f"{policy.retention_s} is more than [dlq] retention_s = {retention_s}, the stream's own retention"
             yield (f"dlq.{reason}.retention_s", "dlq.retention_s"), text
+
+
+def _network_conflicts(settings: Settings) -> Iterator[Conflict]:
     if settings.cluster.network:
         try:
             IPv4Network(settings.cluster.network)
         except ValueError as error:
             yield ("cluster.network",), f"expected a network such as 10.20.30.0/24: {error}"
-    yield from _tls_conflicts(settings.tls)
-    yield from topology_conflicts(settings)
-    yield from _user_conflicts(settings)
+
+
+def _schedule_conflicts(settings: Settings) -> Iterator[Conflict]:
     for schedule in settings.schedules:
         try:
             schedule.timing()
         except ConfigError as error:
             yield (dotted("schedules", schedule.name),), str(error)
+
+
+def _shutdown_conflicts(settings: Settings) -> Iterator[Conflict]:
     timeout_s = settings.shutdown.timeout_s
     drain_s = settings.executor.drain_s
     if timeout_s <= drain_s:
@@ -328,9 +368,10 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
         elif problem := _url_problem(url):
             yield (f"{table}.url",), problem
     if settings.bus.is_embedded != settings.store.url.startswith("memory:"):
+        variable = "FOGACTORS_BUS__URL" if settings.bus.is_embedded else "FOGACTORS_STORE__URL"
         text = (
             "[bus] url and [store] url must both be memory:// if either one is; "
-            f"set the other URL too, e.g. with FOGACTORS_{'BUS' if settings.bus.is_embedded else 'STORE'}__URL"
+            f"set the other URL too, e.g. with {variable}"
         )
         yield ("store.url", "bus.url"), text
 
@@ -338,7 +379,8 @@ def _url_conflicts(settings: Settings) -> Iterator[Conflict]:
 def _uplink_conflicts(settings: Settings) -> Iterator[Conflict]:
     uplink = settings.uplink
     try:
-        _ = uplink.token and decode_token(uplink.token)
+        if uplink.token:
+            decode_token(uplink.token)
     except ConfigError as error:
         yield ("uplink.token",), str(error)
     for pattern in uplink.events:
@@ -383,7 +425,7 @@ def _tls_conflicts(tls: TlsSettings) -> Iterator[Conflict]:
 
 def _user_conflicts(settings: Settings) -> Iterator[Conflict]:
     tiers = [tier.name for tier in settings.tiers]
-    logins = dict[str, str]()
+    logins: dict[str, str] = {}
     for user in settings.users:
         unknown = next((role for role in user.roles if role not in ACCESS_ROLES), None)
         existing = ", ".join(ACCESS_ROLES)
@@ -397,10 +439,12 @@ def _user_conflicts(settings: Settings) -> Iterator[Conflict]:
         tier = next((tier for tier in user.tiers if tier not in tiers), None)
         if tier is not None:
             yield (f"users.{user.name}.tiers",), f"there is no tier {tier!r}; [tiers] has {', '.join(tiers)}"
-        other = logins.setdefault(user.login_name, user.name)
-        if other != user.name:
-            yield (f"users.{user.name}.login",), f"{user.login_name!r} is also the login of [users.{other}]"
-    if name := settings.node.user:
+        owner = logins.setdefault(user.login_name, user.name)
+        if owner != user.name:
+            yield (f"users.{user.name}.login",), f"{user.login_name!r} is also the login of [users.{owner}]"
+
+    name = settings.node.user
+    if name:
         passwords = {user.name: user.password for user in settings.users}
         if name not in passwords:
             yield ("node.user",), f"there is no [users.{name}]; known users: {', '.join(passwords)}"

@@ -49,27 +49,30 @@ MAX_NESTED: Final = 3
 """The maximum nesting depth of policy prefixes. Each level requires a separate RabbitMQ policy priority."""
 
 
-_DEFAULTS: Final[dict[str, Any]] = {each.name: each.default for each in fields(PolicySettings) if not each.required}
+_DEFAULTS: Final[dict[str, Any]] = {info.name: info.default for info in fields(PolicySettings) if not info.required}
 
 
 def topology_of(settings: Tables, *, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:
     """Return the combined system and application topology."""
     system = _system(settings, tier_max_length)
     timeout_s = settings.bus.consumer_timeout_s
-    queues = [_queue_topology(_with_policy(each, settings.policies), timeout_s) for each in settings.queues]
+    queues = [_queue_topology(_with_policy(queue, settings.policies), timeout_s) for queue in settings.queues]
     declared = Topology(
-        exchanges=tuple(Exchange(each.name, each.type) for each in settings.exchanges),
+        exchanges=tuple(Exchange(exchange.name, exchange.type) for exchange in settings.exchanges),
         queues=tuple(queue for part in queues for queue in part.queues),
         bindings=tuple(binding for part in queues for binding in part.bindings),
-        families=tuple(_family(each, system) for each in settings.policies),
+        families=tuple(_family(policy, system) for policy in settings.policies),
     )
     return system + declared
 
 
 def queue_limit(settings: Tables, service: str) -> int:
     """Return the maximum number of tasks in each queue of a service."""
-    policies = [each for each in settings.policies if each.max_length and work_queue(service).startswith(each.name)]
-    return max(policies, key=lambda each: len(each.name)).max_length if policies else settings.tasks.max_queued
+    queue = work_queue(service)
+    policies = [policy for policy in settings.policies if policy.max_length and queue.startswith(policy.name)]
+    if not policies:
+        return settings.tasks.max_queued
+    return max(policies, key=lambda policy: len(policy.name)).max_length
 
 
 def _system(settings: Tables, tier_max_length: int = TIER_MAX_LENGTH) -> Topology:
@@ -89,16 +92,19 @@ def _family(row: PolicySettings, system: Topology) -> QueueFamily:
 
     RabbitMQ applies only one policy to a queue, so a policy for lossless queues must repeat the one that it overrides.
     """
-    if (base := _lossless_policy(row.name, system)) is None:
+    base = _lossless_policy(row.name, system)
+    if base is None:
         return QueueFamily(row.name, _policy(row))
     return QueueFamily(row.name, replace(base, max_length=row.max_length or base.max_length))
 
 
 def _lossless_policy(prefix: str, system: Topology) -> Policy | None:
     """Return the system's policy for the queues with this prefix, if they must never drop a message."""
-    families = [each for each in system.families if prefix.startswith(each.prefix)]
-    policy = max(families, key=lambda each: len(each.prefix)).policy if families else None
-    return policy if policy and policy.overflow == "reject-publish" else None
+    families = [family for family in system.families if prefix.startswith(family.prefix)]
+    if not families:
+        return None
+    policy = max(families, key=lambda family: len(family.prefix)).policy
+    return policy if policy.overflow == "reject-publish" else None
 
 
 def _queue_topology(queue: QueueSettings, consumer_timeout_s: float = CONSUMER_TIMEOUT_S) -> Topology:
@@ -123,9 +129,19 @@ def _queue_topology(queue: QueueSettings, consumer_timeout_s: float = CONSUMER_T
 
 def _policy(row: PolicySettings) -> Policy:
     exchange = row.dead_letter_exchange or None
-    # At-least-once dead-lettering requires `reject-publish`, even if the queue has no length limit.
-    overflow = row.overflow or ("drop-head" if row.max_length else "reject-publish" if exchange else None)
-    reliable = "at-least-once" if exchange and overflow == "reject-publish" else None
+    if row.overflow:
+        overflow = row.overflow
+    elif row.max_length:
+        overflow = "drop-head"
+    elif exchange:
+        # At-least-once dead-lettering requires `reject-publish`, even if the queue has no length limit.
+        overflow = "reject-publish"
+    else:
+        overflow = None
+
+    strategy = row.dead_letter_strategy or None
+    if strategy is None and exchange and overflow == "reject-publish":
+        strategy = "at-least-once"
     return Policy(
         max_length=row.max_length or None,
         overflow=overflow,
@@ -134,7 +150,7 @@ def _policy(row: PolicySettings) -> Policy:
         expires_ms=_ms(row.expires_s),
         dead_letter_exchange=exchange,
         dead_letter_routing_key=row.dead_letter_key or None,
-        dead_letter_strategy=row.dead_letter_strategy or reliable,
+        dead_letter_strategy=strategy,
     )
 
 
@@ -150,11 +166,16 @@ def task_queues(queue: QueueSettings) -> tuple[str, ...]:
 
 def _with_policy(queue: QueueSettings, policies: Sequence[PolicySettings]) -> QueueSettings:
     """Return the queue settings, with any unset limits filled in from the matching policy."""
-    matching = [each for each in policies if queue.name.startswith(each.name)]
+    matching = [policy for policy in policies if queue.name.startswith(policy.name)]
     if not matching or queue.type == "stream":
         return queue
-    policy = max(matching, key=lambda each: len(each.name))
-    keys = ("max_length",) if queue.priority else ("max_length", "message_ttl_s") if queue.retry_to else _DEFAULTS
+    policy = max(matching, key=lambda policy: len(policy.name))
+    if queue.priority:
+        keys = ("max_length",)
+    elif queue.retry_to:
+        keys = ("max_length", "message_ttl_s")
+    else:
+        keys = tuple(_DEFAULTS)
     return replace(queue, **{key: getattr(policy, key) for key in keys if getattr(queue, key) == _DEFAULTS[key]})
 
 
@@ -171,51 +192,73 @@ def topology_conflicts(settings: Tables) -> Iterator[Conflict]:
     if not (settings.exchanges or settings.queues or settings.policies):
         return
     problems = [*_reserved_names(settings), *_invalid_limits(settings), *_unknown_users(settings)]
-    yield from problems or _cycles(settings)  # Cycle detection requires a valid topology.
+    yield from problems
+    if not problems:  # Cycle detection requires a valid topology.
+        yield from _cycles(settings)
 
 
 def _reserved_names(settings: Tables) -> Iterator[Conflict]:
     """Find names that are reserved by fogactors or the broker, and names that map to the same environment variable."""
     system = _system(settings)
-    kinds = {each.name: each.type for each in system.exchanges}
-    for each in settings.exchanges:
-        if kinds.get(each.name, each.type) != each.type:
-            text = f"{each.name} is a system exchange of type {kinds[each.name]}, not {each.type}"
-            yield (dotted("exchanges", each.name, "type"),), f"{text}; choose another name"
-        elif each.name.startswith("amq."):
-            yield (dotted("exchanges", each.name),), "names that begin with amq. are reserved by the broker"
-    queues = {each.name for each in system.queues}
-    for each in settings.queues:
-        prefix = next((prefix for prefix in RESERVED_PREFIXES if each.name.startswith(prefix)), None)
+    yield from _reserved_exchanges(settings, system)
+    yield from _reserved_queues(settings, system)
+    yield from _reserved_prefixes(settings, system)
+    yield from _ambiguous_names(settings)
+
+
+def _reserved_exchanges(settings: Tables, system: Topology) -> Iterator[Conflict]:
+    kinds = {exchange.name: exchange.type for exchange in system.exchanges}
+    for exchange in settings.exchanges:
+        if kinds.get(exchange.name, exchange.type) != exchange.type:
+            text = f"{exchange.name} is a system exchange of type {kinds[exchange.name]}, not {exchange.type}"
+            yield (dotted("exchanges", exchange.name, "type"),), f"{text}; choose another name"
+        elif exchange.name.startswith("amq."):
+            yield (dotted("exchanges", exchange.name),), "names that begin with amq. are reserved by the broker"
+
+
+def _reserved_queues(settings: Tables, system: Topology) -> Iterator[Conflict]:
+    queues = {queue.name for queue in system.queues}
+    for queue in settings.queues:
+        prefix = next((prefix for prefix in RESERVED_PREFIXES if queue.name.startswith(prefix)), None)
         if prefix:
             reason = f"names that begin with {prefix} are reserved by the system"
-            yield (dotted("queues", each.name),), f"{reason}; choose another name"
-        elif each.name in queues:
-            yield (dotted("queues", each.name),), "this is the name of a system queue; choose another name"
-    prefixes = {each.prefix for each in system.families}
-    for each in settings.policies:
-        around = [other for other in settings.policies if other is not each and each.name.startswith(other.name)]
-        if each.name in prefixes:
+            yield (dotted("queues", queue.name),), f"{reason}; choose another name"
+        elif queue.name in queues:
+            yield (dotted("queues", queue.name),), "this is the name of a system queue; choose another name"
+
+
+def _reserved_prefixes(settings: Tables, system: Topology) -> Iterator[Conflict]:
+    prefixes = {family.prefix for family in system.families}
+    for policy in settings.policies:
+        around = [other for other in settings.policies if other is not policy and policy.name.startswith(other.name)]
+        if policy.name in prefixes:
             text = "the system already has a policy for this prefix; use a longer prefix"
-            yield (dotted("policies", each.name),), text
-        elif covered := _covered_queue(each.name, system):
+            yield (dotted("policies", policy.name),), text
+        elif covered := _covered_queue(policy.name, system):
             text = f"this prefix matches the system queue {covered}, whose limits cannot be changed"
-            yield (dotted("policies", each.name),), text
+            yield (dotted("policies", policy.name),), text
         elif len(around) >= MAX_NESTED:
             text = f"this prefix is nested under {len(around)} other policies; the limit is {MAX_NESTED - 1}"
-            yield (dotted("policies", each.name),), text
+            yield (dotted("policies", policy.name),), text
+
+
+def _ambiguous_names(settings: Tables) -> Iterator[Conflict]:
     for table in ("exchanges", "queues", "policies"):
         keys = [dotted(table, row.name) for row in getattr(settings, table)]
         variables = Counter(map(env_name, keys))
-        if key := next((key for key in keys if variables[env_name(key)] > 1), None):
+        ambiguous = [key for key in keys if variables[env_name(key)] > 1]
+        if ambiguous:
+            key = ambiguous[0]
             yield (key,), f"another name maps to the same environment variables, {env_name(key)}__...; rename one"
 
 
 def _covered_queue(prefix: str, system: Topology) -> str | None:
     """Return a system queue that a policy with this prefix would change, or is evidently meant to change."""
     is_reserved = prefix.startswith(("tasks.", "due."))
-    names = (each.name for each in system.queues if is_reserved or each.policy == Policy())
-    return next((name for name in names if name.startswith(prefix)), None)
+    for queue in system.queues:
+        if queue.name.startswith(prefix) and (is_reserved or queue.policy == Policy()):
+            return queue.name
+    return None
 
 
 def _unknown_users(settings: Tables) -> Iterator[Conflict]:
@@ -230,22 +273,25 @@ def _unknown_users(settings: Tables) -> Iterator[Conflict]:
 
 def _invalid_limits(settings: Tables) -> Iterator[Conflict]:
     system = _system(settings)
-    kinds: dict[str, str] = {each.name: each.type for each in system.exchanges}
-    kinds |= {each.name: each.type for each in settings.exchanges}
+    kinds: dict[str, str] = {exchange.name: exchange.type for exchange in system.exchanges}
+    kinds |= {exchange.name: exchange.type for exchange in settings.exchanges}
     for policy in settings.policies:
         base = _lossless_policy(policy.name, system)
-        for key, text in _policy_problems(policy, kinds) if base is None else _lossless_problems(policy, base):
+        if base is None:
+            problems = _policy_problems(policy, kinds)
+        else:
+            problems = _lossless_problems(policy, base)
+        for key, text in problems:
             yield (dotted("policies", policy.name, key),), text
+
     for queue in settings.queues:
         effective = _with_policy(queue, settings.policies)
-        problems = (
-            _policy_problems(effective, kinds),
-            _queue_problems(queue, effective, settings.queues),
-            _binding_problems(queue, kinds),
-        )
-        for each in problems:
-            for key, text in each:
-                yield (dotted("queues", queue.name, key),), text
+        for key, text in (
+            *_policy_problems(effective, kinds),
+            *_queue_problems(queue, effective, settings.queues),
+            *_binding_problems(queue, kinds),
+        ):
+            yield (dotted("queues", queue.name, key),), text
 
 
 def _lossless_problems(row: PolicySettings, base: Policy) -> Iterator[tuple[str, str]]:
@@ -292,7 +338,7 @@ def _queue_problems(
         yield "max_age_s", "only streams support this key; use message_ttl_s for a quorum queue"
     if not queue.retry_to:
         return
-    if queue.retry_to not in {each.name for each in queues if each.type == "quorum" and not each.retry_to}:
+    if queue.retry_to not in {target.name for target in queues if target.type == "quorum" and not target.retry_to}:
         yield "retry_to", f'there is no quorum queue [queues."{queue.retry_to}"] that can receive the retries'
     if not effective.message_ttl_s:
         yield "message_ttl_s", "missing; a queue with retry_to uses it as the retry delay"
@@ -307,9 +353,11 @@ def _priority_problems(queue: QueueSettings, queues: Sequence[QueueSettings]) ->
             yield key, "a queue with priority has its own limits; set only max_length"
     if len(queue.bindings) > 1 or any(_binding(text, "").key != queue.name for text in queue.bindings):
         yield "bindings", f'a queue with priority has one binding, "<direct exchange> {queue.name}"'
-    names = {each.name for each in _queue_topology(replace(queue, bindings=())).queues} - {queue.name}
-    if other := next((each.name for each in queues if each.name in names), None):
-        yield "priority", f"this creates the queue {other}, which is also declared separately; rename that queue"
+    created = _queue_topology(replace(queue, bindings=())).queues
+    names = {part.name for part in created} - {queue.name}
+    clashes = [declared.name for declared in queues if declared.name in names]
+    if clashes:
+        yield "priority", f"this creates the queue {clashes[0]}, which is also declared separately; rename that queue"
 
 
 def _binding_problems(queue: QueueSettings, kinds: Mapping[str, str]) -> Iterator[tuple[str, str]]:
@@ -343,8 +391,10 @@ def _cycles(settings: Tables) -> Iterator[Conflict]:
     queues = {queue.name: queue for queue in settings.queues}
     for way in dead_letter_cycles(topology_of(settings)):
         queue = queues.get(way[0])
-        key = "priority" if queue is not None and queue.priority else "dead_letter_exchange"
-        if queue is None or not getattr(_with_policy(queue, settings.policies), key):
+        if queue is None:
+            continue
+        key = "priority" if queue.priority else "dead_letter_exchange"
+        if not getattr(_with_policy(queue, settings.policies), key):
             continue  # The cycle is reported for the consumer's queue instead.
         text = (
             f"dead-lettering forms a cycle ({' -> '.join(way)}); the broker silently drops messages in such a "

@@ -25,7 +25,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def setup(self) -> None:
         self.rfile = BytesIO(self.request)
-        self.wfile = self.response = BytesIO()
+        self.response = BytesIO()
+        self.wfile = self.response
 
     def finish(self) -> None:
         """Do nothing, so that `response` stays open for the server to read."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Final, cast, get_args
+from typing import Final, get_args
 
 from prometheus_client import CollectorRegistry, MetricsHandler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -60,7 +60,11 @@ _TURN_COUNTERS: Final[tuple[tuple[str, str, Callable[[ProcessTotals], float]], .
 _ACTOR_GAUGES: Final[tuple[tuple[str, str, Callable[[ActorCounts], float]], ...]] = (
     ("stored", "Durable actors that have a stored state", lambda counts: counts.stored),
     ("ready", "Durable actors that are waiting for a worker", lambda counts: counts.ready),
-    ("blocked", "Durable actors that cannot handle their first message", lambda it: it.blocked - it.blocked_outboxes),
+    (
+        "blocked",
+        "Durable actors that cannot handle their first message",
+        lambda counts: counts.blocked - counts.blocked_outboxes,
+    ),
     ("blocked_outboxes", "Outboxes that are waiting for the broker", lambda counts: counts.blocked_outboxes),
     ("retrying", "Durable actors that are waiting to retry a message", lambda counts: counts.retrying),
 )
@@ -106,9 +110,9 @@ class ReportsCollector(Collector):
         yield from _queues(alive)
         age = GaugeMetricFamily("fogactors_report_age_seconds", "Time since the process's last report", labels=PROCESS)
         interval = GaugeMetricFamily("fogactors_report_interval_seconds", "Time between reports", labels=PROCESS)
-        for seen in alive:
-            interval.add_metric(seen.labels, seen.report.interval_s)
-            age.add_metric(seen.labels, self._reports.age_s(seen))
+        for received in alive:
+            interval.add_metric(received.labels, received.report.interval_s)
+            age.add_metric(received.labels, self._reports.age_s(received))
         taken = CounterMetricFamily("fogactors_sink_reports", "Reports received by this sink", labels=("outcome",))
         for outcome, count in self._reports.counts.items():
             taken.add_metric((outcome,), count)
@@ -117,9 +121,9 @@ class ReportsCollector(Collector):
 
 def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     # Several processes can report on the same node or queue. The most recent report takes precedence.
-    in_time = sorted(alive, key=lambda seen: seen.at)
-    nodes = {seen.report.node: seen.report for seen in in_time}
-    queues = {queue: ready for seen in in_time for queue, ready in seen.process.queues.items()}
+    in_time = sorted(alive, key=lambda received: received.at)
+    nodes = {received.report.node: received.report for received in in_time}
+    queues = {queue: ready for received in in_time for queue, ready in received.process.queues.items()}
     for name, description, value in _NODE_GAUGES:
         family = GaugeMetricFamily(f"fogactors_node_{name}", description, labels=("node",))
         for node, report in sorted(nodes.items()):
@@ -129,20 +133,27 @@ def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
     for queue, ready in sorted(queues.items()):
         depth.add_metric((queue,), ready)
     yield depth
-    if measured := [seen.process for seen in in_time if seen.process.store_memory is not None]:
-        yield from _store_memory(cast("StoreMemory", measured[-1].store_memory))
-        yield from _limits(measured[-1].limits)
-    if counted := [seen.process.actors for seen in in_time if seen.process.actors]:
-        yield from _actors(counted[-1])
-    if fleets := [seen.process.nodes for seen in in_time if seen.process.nodes]:
-        yield from _fleet(fleets[-1])
+
+    newest_first = [received.process for received in reversed(in_time)]
+    for process in newest_first:
+        if process.store_memory is not None:
+            yield from _store_memory(process.store_memory)
+            yield from _limits(process.limits)
+            break
+    actors = [process.actors for process in newest_first if process.actors]
+    if actors:
+        yield from _actors(actors[0])
+    fleets = [process.nodes for process in newest_first if process.nodes]
+    if fleets:
+        yield from _fleet(fleets[0])
 
 
 def _fleet(nodes: tuple[NodeState, ...]) -> Iterator[Metric]:
     for name, description, value in _FLEET_GAUGES:
         family = GaugeMetricFamily(f"fogactors_node_{name}", description, labels=("node",))
         for node in nodes:
-            if (measured := value(node)) is not None:
+            measured = value(node)
+            if measured is not None:
                 family.add_metric((node.name,), measured)
         yield family
     for name, description, value in _UPLINK_SERIES:
@@ -160,10 +171,10 @@ def _limits(backlogs: tuple[LimitBacklog, ...]) -> Iterator[Metric]:
     wait = GaugeMetricFamily(
         "fogactors_limit_wait_seconds", "Estimated time until the last waiting task starts", labels=labels
     )
-    for each in backlogs:
-        waiting.add_metric((each.service, each.task), each.waiting)
-        if each.wait_s is not None:
-            wait.add_metric((each.service, each.task), each.wait_s)
+    for backlog in backlogs:
+        waiting.add_metric((backlog.service, backlog.task), backlog.waiting)
+        if backlog.wait_s is not None:
+            wait.add_metric((backlog.service, backlog.task), backlog.wait_s)
     yield from (waiting, wait)
 
 
@@ -203,29 +214,29 @@ def _processes(alive: list[ReceivedReport]) -> Iterator[Metric]:
         "fogactors_cluster_conditions", "Number of active cluster conditions by type", labels=(*PROCESS, "condition")
     )
     exits = CounterMetricFamily("fogactors_broker_exits", "Unexpected exits of the RabbitMQ server", labels=PROCESS)
-    for seen in alive:
-        if seen.report.role == SENTINEL:
+    for received in alive:
+        if received.report.role == SENTINEL:
             for condition in get_args(ClusterCondition):
-                conditions.add_metric((*seen.labels, condition), seen.process.cluster.get(condition, 0))
-            exits.add_metric(seen.labels, seen.process.broker_exits)
-        resident.add_metric(seen.labels, seen.process.resident_mb * MIB)
-        unavailable.add_metric(seen.labels, seen.process.store_unavailable)
-        stopped.add_metric(seen.labels, seen.process.stopped)
-        blocks.add_metric(seen.labels, seen.process.loop_blocks)
-        restarts.add_metric(seen.labels, seen.process.restarts)
-        duplicates.add_metric(seen.labels, seen.process.duplicates)
-        dropped.add_metric((*seen.labels, "missed"), seen.process.runs_missed)
-        dropped.add_metric((*seen.labels, "skipped"), seen.process.runs_skipped)
+                conditions.add_metric((*received.labels, condition), received.process.cluster.get(condition, 0))
+            exits.add_metric(received.labels, received.process.broker_exits)
+        resident.add_metric(received.labels, received.process.resident_mb * MIB)
+        unavailable.add_metric(received.labels, received.process.store_unavailable)
+        stopped.add_metric(received.labels, received.process.stopped)
+        blocks.add_metric(received.labels, received.process.loop_blocks)
+        restarts.add_metric(received.labels, received.process.restarts)
+        duplicates.add_metric(received.labels, received.process.duplicates)
+        dropped.add_metric((*received.labels, "missed"), received.process.runs_missed)
+        dropped.add_metric((*received.labels, "skipped"), received.process.runs_skipped)
         for reason in get_args(Reason):
-            dead_letters.add_metric((*seen.labels, reason), seen.process.dead_letters.get(reason, 0))
+            dead_letters.add_metric((*received.labels, reason), received.process.dead_letters.get(reason, 0))
     yield from (resident, unavailable, stopped, blocks, restarts, duplicates, dead_letters, dropped, conditions, exits)
 
 
 def _turns(alive: list[ReceivedReport]) -> Iterator[Metric]:
     for name, description, value in _TURN_COUNTERS:
         family = CounterMetricFamily(f"fogactors_actor_{name}", description, labels=PROCESS)
-        for seen in alive:
-            family.add_metric(seen.labels, value(seen.process))
+        for received in alive:
+            family.add_metric(received.labels, value(received.process))
         yield family
 
 
@@ -240,9 +251,9 @@ def _actors(types: dict[str, ActorCounts]) -> Iterator[Metric]:
 def _tiers(alive: list[ReceivedReport]) -> Iterator[Metric]:
     for name, description, value in _TIER_GAUGES:
         family = GaugeMetricFamily(f"fogactors_tier_{name}", description, labels=TIER)
-        for seen in alive:
-            for load in seen.report.tiers:
-                family.add_metric((*seen.labels, load.tier), value(load))
+        for received in alive:
+            for load in received.report.tiers:
+                family.add_metric((*received.labels, load.tier), value(load))
         yield family
 
 
@@ -257,9 +268,9 @@ def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
     crashed = counter("worker_crashes", "Child processes that died while running a task")
     wait = HistogramMetricFamily("fogactors_task_wait_seconds", "Time that a ready task waited to start", labels=QUEUE)
     run = HistogramMetricFamily("fogactors_task_run_seconds", "Duration of a task's last attempt", labels=QUEUE)
-    for seen in alive:
-        for queue in seen.process.queue_totals:
-            labels = (*seen.labels, queue.tier, queue.priority)
+    for received in alive:
+        for queue in received.process.queue_totals:
+            labels = (*received.labels, queue.tier, queue.priority)
             started.add_metric(labels, queue.started)
             for state in get_args(TaskState):
                 finished.add_metric((*labels, state), queue.finished.get(state, 0))
@@ -267,7 +278,7 @@ def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
             requeued.add_metric(labels, queue.requeued)
             crashed.add_metric(labels, queue.crashed)
             for family, histogram in ((wait, queue.wait), (run, queue.run)):
-                family.add_metric(labels, _buckets(seen.process.bounds_s, histogram), histogram.sum_s)
+                family.add_metric(labels, _buckets(received.process.bounds_s, histogram), histogram.sum_s)
     yield from (started, finished, retried, requeued, crashed, wait, run)
 
 
@@ -275,7 +286,8 @@ def _buckets(bounds_s: list[float], histogram: Histogram) -> list[tuple[str, flo
     """Convert a histogram to the cumulative buckets that Prometheus expects."""
     buckets: list[tuple[str, float]] = []
     total = 0
-    for bound, count in zip((*(f"{each:g}" for each in bounds_s), "+Inf"), histogram.counts, strict=True):
+    bounds = [f"{bound_s:g}" for bound_s in bounds_s]
+    for bound, count in zip([*bounds, "+Inf"], histogram.counts, strict=True):
         total += count
         buckets.append((bound, total))
     return buckets

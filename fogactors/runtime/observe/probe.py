@@ -54,17 +54,17 @@ class ProbeServer(HttpServer):
 
     def __init__(self, host: str, port: int, health: Health) -> None:
         self.health = health
-        self._turned = time.monotonic()
+        self._last_tick = time.monotonic()
         health.run_checks()
         super().__init__(host, port, _Handler, "fogactors probe")
         self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     @property
     def silent_s(self) -> float:
-        return time.monotonic() - self._turned
+        return time.monotonic() - self._last_tick
 
     def _tick(self) -> None:
-        self._turned = time.monotonic()
+        self._last_tick = time.monotonic()
         self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         self.health.run_checks()
 

@@ -18,8 +18,8 @@ UNLIMITED_WIDTH: Final = 1_000_000
 
 def create_console(*, stderr: bool = False) -> Console:
     """Create the console for a command. Tables are truncated to fit a terminal, but piped output is never truncated."""
-    is_terminal = (sys.stderr if stderr else sys.stdout).isatty()
-    width = None if is_terminal else UNLIMITED_WIDTH
+    stream = sys.stderr if stderr else sys.stdout
+    width = None if stream.isatty() else UNLIMITED_WIDTH
     return Console(stderr=stderr, width=width, markup=False, emoji=False, highlight=False)
 
 
@@ -38,7 +38,8 @@ class PlainTable(Table):
         self._wraps = [header in wrapped for header in headers]
         for header in headers:
             title = Text(header, no_wrap=True, overflow="ellipsis")
-            self.add_column(title, justify="right" if header in numbers else "left", overflow="ellipsis")
+            justify = "right" if header in numbers else "left"
+            self.add_column(title, justify=justify, overflow="ellipsis")
 
     def add_row(self, *cells: RenderableType | None, style: str | None = None, end_section: bool = False) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Add a row. Each cell is a `str` or a styled `Text`."""
