@@ -11,7 +11,7 @@ from fogactors.bus.commands import COMMAND_WAIT_S
 from fogactors.cli.application import find_service
 from fogactors.cli.celery import CeleryApp, check_celery
 from fogactors.cli.common import Imports, Json, in_loop, load_settings, print_json, print_line
-from fogactors.cli.control import NodeOption, WaitOption, ask_roles, print_replies
+from fogactors.cli.control import EXIT_NO_PROCESSES, NodeOption, WaitOption, ask_roles, print_replies
 from fogactors.core import ChildSpec, SupervisorSpec
 from fogactors.errors import ConfigError
 from fogactors.ops.trees import trees_by_process
@@ -32,7 +32,9 @@ EXIT_CONFIG = 2
 def _shown(key: str, value: object) -> object:
     if key.endswith(SECRET_KEYS):
         return "***" if value else ""
-    return masked(value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        return masked(value)
+    return value
 
 
 def check(
@@ -60,7 +62,8 @@ def check(
         if values:
             _print_values(rows)
         _print_findings(findings, len(rows), services or [])
-    raise typer.Exit(EXIT_CONFIG if failed else 0)
+    if failed:
+        raise typer.Exit(EXIT_CONFIG)
 
 
 def _print_values(rows: list[dict[str, Any]]) -> None:
@@ -107,7 +110,7 @@ async def _live(node: str | None, role: str | None, wait: float, json: bool) -> 
     replies = await ask_roles("tree", node, role, wait)
     if json or not replies:
         print_replies(replies, json=json)
-        return 0 if replies else 1
+        return 0 if replies else EXIT_NO_PROCESSES
 
     console = create_console()
     for process in trees_by_process(replies):

@@ -132,6 +132,7 @@ def print_replies(replies: list[ControlReply], *, json: bool) -> None:
     table = PlainTable("node", "role", "reply")
     counts = Counter((reply.node, reply.role, reply.error or "ok") for reply in replies)
     for (node, role, text), count in counts.items():
-        suffix = f" ({count} processes)" if count > 1 else ""
-        table.add_row(node, role, text + suffix)
+        if count > 1:
+            text += f" ({count} processes)"
+        table.add_row(node, role, text)
     create_console().print(table)

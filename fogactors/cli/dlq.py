@@ -416,7 +416,9 @@ async def _act(
     if left:
         parts.append(f"{left} remaining; run the same command again to continue")
     print_result(json, row, ", ".join(parts))
-    return EXIT_FAILED if tally.failed or tally.stopped else 0
+    if tally.failed or tally.stopped:
+        return EXIT_FAILED
+    return 0
 
 
 async def _count(settings: Settings, chosen: Selection) -> int:

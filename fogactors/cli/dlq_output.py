@@ -33,7 +33,10 @@ async def print_table(batches: AsyncIterable[list[DeadLetterEntry]], now: dateti
 
     The column widths are computed from the first batch, so that the whole list does not have to be held in memory.
     """
-    columns = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    if sys.stdout.isatty():
+        columns = shutil.get_terminal_size().columns
+    else:
+        columns = sys.maxsize
     count = 0
     widths: list[int] = []
     async for entries in batches:
@@ -71,7 +74,10 @@ async def print_json_array(batches: AsyncIterable[list[DeadLetterEntry]]) -> int
         separator = "," if count else "["
         print(separator, printable_json(lines.decode()), sep="\n", end="")
         count += len(entries)
-    print("\n]" if count else "[]", flush=True)
+    if count:
+        print("\n]", flush=True)
+    else:
+        print("[]", flush=True)
     return count
 
 

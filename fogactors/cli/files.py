@@ -46,7 +46,10 @@ def _encode_files(files: list[File], kind: Any) -> Raw:
     is_typed = kind is not Any
     # An empty string is valid Base64, but it is not a reference to a file.
     is_bytes = is_typed and (is_json(b'""', kind) or is_json(b'[""]', kind))
-    values = [file.path.read_bytes() for file in files] if is_bytes else files
+    if is_bytes:
+        values = [file.path.read_bytes() for file in files]
+    else:
+        values = files
     is_list = len(files) > 1 or (is_typed and is_json(b"[]", kind))
     if is_list:
         return Raw(to_json(values))
@@ -67,10 +70,12 @@ def save_result(value: bytes, kind: Any, destination: str) -> bytes:
         target = Path(destination, reference.name)
         if target in paths.values():
             target = target.with_stem(f"{target.stem}-{len(paths) + 1}")
-        is_whole_result = value == reference.encode()
         try:
             file = from_json(reference.encode(), File)
-            paths[reference] = file.save(destination if is_whole_result else target)
+            if value == reference.encode():  # The result is a single file.
+                paths[reference] = file.save(destination)
+            else:
+                paths[reference] = file.save(target)
         except OSError as error:
             raise ConfigError(f"--save: cannot write to {destination}: {error.strerror or error}") from error
     return substitute(value, lambda reference: json.encode(str(paths[reference])))

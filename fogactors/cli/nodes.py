@@ -109,7 +109,9 @@ def _node_cells(node: NodeState, now: datetime) -> dict[str, str | Text]:
 def ago(at: datetime, now: datetime) -> str:
     """Return the time since `at`, such as `2 min ago` or `just now`."""
     seconds = int((now - at).total_seconds())
-    return f"{span(seconds)} ago" if seconds > 0 else "just now"
+    if seconds > 0:
+        return f"{span(seconds)} ago"
+    return "just now"
 
 
 def _percent(value: float | None) -> str:

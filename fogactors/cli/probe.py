@@ -24,4 +24,5 @@ def probe(
         raise ConfigError("[probe] port is 0, so probes are disabled; set a port, e.g. FOGACTORS_PROBE__PORT=9101")
     response = ask(question, settings.host, settings.port, timeout)
     print_result(json, response, *lines(response))
-    raise typer.Exit(0 if response["ok"] else 1)
+    if not response["ok"]:
+        raise typer.Exit(1)

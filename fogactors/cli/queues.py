@@ -37,7 +37,10 @@ async def queues(
         listed = [{**asdict(queue), "backlog_s": queue.backlog_s} for queue in report.queues]
         print_json({"queues": listed, "delayed": report.delayed, "limits": report.limits, "note": report.note})
     else:
-        shown = report.queues if everything or names else unfolded(report.queues)
+        if everything or names:
+            shown = report.queues
+        else:
+            shown = unfolded(report.queues)
         create_console().print(queue_table(shown, report.delayed))
         for line in consumer_lines(shown):
             print_line(line)

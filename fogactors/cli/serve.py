@@ -83,9 +83,10 @@ def run(
 ) -> None:
     """Run one role until SIGTERM or SIGINT, then shut down gracefully."""
     if role not in ROLES:
-        near = get_close_matches(role, ROLES, n=1)
-        hint = f" (did you mean {near[0]}?)" if near else ""
-        raise ConfigError(f"unknown role {role!r}{hint}; the roles are: {', '.join(ROLES)}")
+        problem = f"unknown role {role!r}"
+        if near := get_close_matches(role, ROLES, n=1):
+            problem += f" (did you mean {near[0]}?)"
+        raise ConfigError(f"{problem}; the roles are: {', '.join(ROLES)}")
 
     command = WorkerCommand(role, (), imports, _capacity(cpu, memory, concurrency, processes), labels, tier)
     if role == "tier-executor":

@@ -71,7 +71,10 @@ def start_role(command: WorkerCommand) -> NoReturn:
         settings = with_discovered(settings)
     _require_shared_broker(settings)
 
-    roles = (role,) if ROLES[role].beats else ("heartbeat", role)
+    if ROLES[role].beats:
+        roles = (role,)
+    else:
+        roles = ("heartbeat", role)
     run_main(lambda: with_exit_deadline(_serve_role(settings, roles, role)))
 
 
@@ -115,7 +118,10 @@ def start_worker(command: WorkerCommand) -> NoReturn:
         settings = with_discovered(settings, service)
         _require_shared_broker(settings)
 
-        name = f"worker-{service}" if command.name == "worker" else command.name
+        if command.name == "worker":
+            name = f"worker-{service}"
+        else:
+            name = command.name
         run_main(lambda: _serve_worker(settings, name, application))
 
 

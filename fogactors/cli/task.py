@@ -48,6 +48,8 @@ _SEARCH_CHARS: Final = 200
 
 FOLLOW_S: Final = 0.5
 """The interval at which `logs --follow` polls for new output, in seconds."""
+FOLLOW_HISTORY_S: Final = 4 * WRITE_EVERY_S
+"""The interval at which it polls the history instead, while no attempt is running."""
 STACK_WAIT_S: Final = 3.0
 CONCURRENCY: Final = 100
 """The number of tasks to cancel concurrently. Each cancellation may wait up to one second for an executor's reply."""
@@ -162,7 +164,10 @@ async def _search(clients: Clients, wanted: TaskFilter, limit: int) -> tuple[lis
                 rows.append({column: row[column] for column in _COLUMNS})
 
         counts = await index.counts(wanted, now)
-        total = counts.get(wanted.state, 0) if wanted.state else sum(counts.values())
+        if wanted.state:
+            total = counts.get(wanted.state, 0)
+        else:
+            total = sum(counts.values())
         return rows[:limit], total
     finally:
         await index.close()
@@ -329,7 +334,10 @@ async def logs(
                 _print_new(attempts, shown, follow)
             if not follow or reader.is_finished or not reader.is_known:
                 break
-            await anyio.sleep(FOLLOW_S if reader.is_running else 4 * WRITE_EVERY_S)
+            if reader.is_running:
+                await anyio.sleep(FOLLOW_S)
+            else:
+                await anyio.sleep(FOLLOW_HISTORY_S)
 
     if json:
         print_json(attempts)
@@ -340,7 +348,10 @@ async def logs(
     if any(note.startswith(OFFLOADED) for note in reader.notes):
         print_stderr("to see its output, run `fogactors task logs` with that ID at the center")
     elif not json and not any(shown.values()):
-        print_stderr("the task has no output" if shown else "the task has not started")
+        if shown:
+            print_stderr("the task has no output")
+        else:
+            print_stderr("the task has not started")
     if not json and reader.is_finished and attempts:
         last = attempts[-1]
         if follow or last.error:

@@ -184,8 +184,9 @@ def run_loop(main: Callable[[], Awaitable[T]], *, debug: bool = False) -> T:
     # Messages create many small, short-lived objects. At Python's default threshold of 700, garbage collection takes a
     # tenth of the run time. `tasks.garbage` limits the memory that reference cycles can hold between collections.
     gc.set_threshold(GC_AFTER)
-    default = getattr(asyncio, "ProactorEventLoop", asyncio.SelectorEventLoop)  # The proactor is Windows-only.
-    base: Any = import_module("uvloop").Loop if find_spec("uvloop") else default
+    base: Any = getattr(asyncio, "ProactorEventLoop", asyncio.SelectorEventLoop)  # The proactor is Windows-only.
+    if find_spec("uvloop"):
+        base = import_module("uvloop").Loop
 
     class Loop(base):
         def run_until_complete(self, future: Any) -> Any:

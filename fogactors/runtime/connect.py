@@ -123,7 +123,10 @@ class Clients:
         except (BusUnavailable, AccessRefused) as error:
             if isinstance(error, BrokerUnsupported):
                 raise
-            verb = "refused access" if isinstance(error, AccessRefused) else "cannot be reached"
+            if isinstance(error, AccessRefused):
+                verb = "refused access"
+            else:
+                verb = "cannot be reached"
             raise type(error)(f"the broker ([bus] url) {verb}: {error}") from error
         return self.bus
 

@@ -55,7 +55,10 @@ def describe(loss: Loss) -> str:
     if loss.is_stale:
         lost.append("some of the latest changes")
 
-    text = f"lost {', '.join(lost)}" if lost else "no records were lost"
+    if lost:
+        text = f"lost {', '.join(lost)}"
+    else:
+        text = "no records were lost"
     text += f"; salvaged {loss.kept['messages']:,} queued messages and {loss.kept['entries']:,} store entries"
     if loss.ranges:
         ranges = [f"between {_name(after)} and {_name(before)}" for after, before in loss.ranges[:_SHOWN_RANGES]]

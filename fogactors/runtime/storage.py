@@ -41,8 +41,11 @@ async def on_disk(folder: Path | None, services: Sequence[str], sync: Sync) -> A
             is_new = not await anyio.to_thread.run_sync(os.path.lexists, folder / JOURNAL_FILE)
             journal = await stack.enter_async_context(Journal.open(folder, sync=sync))
         except ConfigError as error:
-            fix = ", or start a second server with" if error.code == "in_use" else "; use"
-            raise ConfigError(f"{error}{fix} --data DIR, or --memory to disable persistence") from error
+            options = "--data DIR, or --memory to disable persistence"
+            if error.code == "in_use":
+                raise ConfigError(f"{error}, or start a second server with {options}") from error
+            raise ConfigError(f"{error}; use {options}") from error
+
         for loss in journal.losses:
             print_stderr(f"the data file was damaged, and is kept as {folder / loss.file}: {describe(loss)}")
         note = " (new, empty)" if is_new else ""

@@ -115,6 +115,13 @@ def run_demo(
     json: bool,
 ) -> NoReturn:
     """Run the demo on a deployment, and exit. `make demo-cluster` also calls this function."""
+    if no_faults:
+        faults = ()
+    if json:
+        on_report = print_json
+    else:
+        on_report = partial(print_report, create_console())
+
     output = nullcontext() if out is None else output_file(out)
     with output as write:
 
@@ -125,10 +132,10 @@ def run_demo(
         demo = Demo(
             inputs=inputs,
             deploy=deploy,
-            faults=() if no_faults else faults,
+            faults=faults,
             view=ProgressView(create_console(stderr=True), plain=no_live),
             on_row=write_row,
-            on_report=print_json if json else partial(print_report, create_console()),
+            on_report=on_report,
             keep=keep,
         )
         run_main(demo.run)

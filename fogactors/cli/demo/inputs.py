@@ -59,15 +59,19 @@ def scan(path: Path, *, limit: int | None = None, exclude: Collection[Path] = ()
         next(root.iterdir(), None)
     except NotADirectoryError:
         raise ConfigError(f"{path_text(path)} is not a directory; specify a directory that contains files") from None
-    except (OSError, RuntimeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise ConfigError(f"cannot read {path_text(path)}: {reason}") from error
+    except OSError as error:
+        raise ConfigError(f"cannot read {path_text(path)}: {error.strerror}") from error
+    except RuntimeError as error:  # The path contains a loop of symbolic links.
+        raise ConfigError(f"cannot read {path_text(path)}: {error}") from error
+
     errors: list[OSError] = []
     files = tuple(islice(_walk(root, exclude, errors), limit))
     unreadable = tuple(f"{path_text(error.filename)}: {error.strerror}" for error in errors)
     if not files:
-        reason = f" (not readable: {unreadable[0]})" if unreadable else ""
-        raise ConfigError(f"{path_text(root)} contains no regular files{reason}")
+        text = f"{path_text(root)} contains no regular files"
+        if unreadable:
+            text += f" (not readable: {unreadable[0]})"
+        raise ConfigError(text)
     return Inputs(root, files, unreadable)
 
 

@@ -100,7 +100,10 @@ class Narrator:
             await anyio.sleep(REDELIVERY_BATCH_S)
             if self._new_redeliveries:
                 nodes = list(self._new_redeliveries)
-                receivers = nodes[0] if len(nodes) == 1 else count_of(len(nodes), "node")
+                if len(nodes) == 1:
+                    receivers = nodes[0]
+                else:
+                    receivers = count_of(len(nodes), "node")
                 tasks = count_of(self._new_redeliveries.total(), "unacknowledged task")
                 self.report("recovery", "broker", f"redelivered {tasks} to {receivers}")
                 self._new_redeliveries.clear()

@@ -63,7 +63,6 @@ def create_report(
     """Summarize a job. Lost tasks and mismatches are added to the given `problems`."""
     inputs = demo.job.inputs
     ledger = demo.job.ledger
-    has_logs = bool(demo.deployment.nodes)
     report = DemoReport(
         path=path_text(inputs.root),
         files=len(inputs.files),
@@ -73,8 +72,8 @@ def create_report(
         confirmed=ledger.confirmed,
         completed=ledger.states["succeeded"],
         failed=ledger.confirmed - ledger.pending - ledger.states["succeeded"],
-        redelivered=demo.narrator.redelivered if has_logs else None,
-        repeated=demo.narrator.repeated if has_logs else None,
+        redelivered=None,
+        repeated=None,
         lost=ledger.pending,
         verified=ledger.checks["match"],
         mismatched=ledger.checks["mismatch"],
@@ -85,6 +84,10 @@ def create_report(
         unreadable_directories=inputs.unreadable,
         problems=list(problems),
     )
+    if demo.deployment.nodes:
+        report.redelivered = demo.narrator.redelivered
+        report.repeated = demo.narrator.repeated
+
     unsubmitted = ledger.expected - ledger.recorded - ledger.pending
     if unsubmitted:
         report.problems.append(f"{count_of(unsubmitted, 'task')} not submitted")

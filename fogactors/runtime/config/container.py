@@ -32,7 +32,10 @@ def capacity_of(settings: Settings, tier: str = "") -> Capacity:
     """
     node = settings.node
     limit_mb = memory_limit_mb()
-    size = Tiers(settings.tiers).get(tier).size if tier else _machine_size()
+    if tier:
+        size = Tiers(settings.tiers).get(tier).size
+    else:
+        size = _machine_size()
     memory_mb = min(node.memory_mb or size.memory_mb, task_memory_mb(limit_mb or _NO_LIMIT))
     size = Amount(node.cpu or size.cpu, memory_mb)
     return Capacity(size, settings.executor.concurrency, 0.0 if tier else 1.0)

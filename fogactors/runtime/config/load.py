@@ -375,7 +375,9 @@ def _hint(name: str, here: Iterable[str], elsewhere: Iterable[str] = ()) -> str:
     keys = {entry.rpartition(" ")[2]: entry for entry in elsewhere}
     if near := difflib.get_close_matches(name, keys, n=1, cutoff=0.8):
         return f"; did you mean {keys[near[0]]}?"
-    return f"; known: {', '.join(here)}" if here else ""
+    if here:
+        return f"; known: {', '.join(here)}"
+    return ""
 
 
 # Match up to the last @, because the password itself may contain an @. It is safer to hide too much than too little.

@@ -126,7 +126,10 @@ def load(path: Path | None, env: Mapping[str, str], *, default_ok: bool) -> Sett
     for keys, text in conflicts(settings):
         # If any of the conflicting keys was set explicitly, report where that key was set.
         explicit = [source for source in map(settings.source, keys) if source != "default"]
-        source = explicit[0] if explicit else str(path or "default")
+        if explicit:
+            source = explicit[0]
+        else:
+            source = str(path or "default")
         raise setting_error(source, keys[0], text)
     if settings.uplink.token:  # The center knows a site only by the name in its token.
         settings = updated(settings, {"node.name": decode_token(settings.uplink.token)[0]})
@@ -162,7 +165,10 @@ def _with_link_defaults(settings: Settings) -> Settings:
         return settings
     # If only one of the heartbeat's interval and TTL is set, derive the other, so that a running node cannot expire.
     has_ttl = _is_customized(settings, "heartbeat.ttl_s")
-    interval_s = settings.heartbeat.ttl_s / 3 if has_ttl else METERED_HEARTBEAT_S
+    if has_ttl:
+        interval_s = settings.heartbeat.ttl_s / 3
+    else:
+        interval_s = METERED_HEARTBEAT_S
     settings = _with_default(settings, "heartbeat.interval_s", interval_s)
     settings = _with_default(settings, "heartbeat.ttl_s", 3 * settings.heartbeat.interval_s)
     settings = _with_default(settings, "uplink.offload_mb", METERED_OFFLOAD_MB)

@@ -240,7 +240,9 @@ class ScheduleSettings(Table, frozen=True, kw_only=True):
         if bool(self.cron) == bool(self.every_s):
             raise ConfigError("specify exactly one of cron and every_s")
         options: Any = {key: getattr(self, key) for key in ("tz", "overlap", "missed", "missed_within_s", "missed_max")}
-        return create_timing(self.cron, options if self.cron else options | {"seconds": self.every_s})
+        if not self.cron:
+            options |= {"seconds": self.every_s}
+        return create_timing(self.cron, options)
 
 
 class UserSettings(Table, frozen=True, kw_only=True):

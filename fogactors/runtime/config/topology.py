@@ -382,9 +382,9 @@ def _binding_problems(queue: QueueSettings, kinds: Mapping[str, str]) -> Iterato
 def _unknown_exchange(name: str, kinds: Mapping[str, str]) -> str:
     import difflib  # Imported lazily so that clients start faster.
 
-    near = difflib.get_close_matches(name, kinds, n=1)
-    existing = f"did you mean {near[0]}?" if near else "declare it in [exchanges]"
-    return f'there is no exchange "{name}"; {existing}'
+    if near := difflib.get_close_matches(name, kinds, n=1):
+        return f'there is no exchange "{name}"; did you mean {near[0]}?'
+    return f'there is no exchange "{name}"; declare it in [exchanges]'
 
 
 def _cycles(settings: Tables) -> Iterator[Conflict]:
