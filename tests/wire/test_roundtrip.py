@@ -61,11 +61,11 @@ class Markup(str):
     __slots__ = ()
 
 
-def task_taking(hint):
+def task_taking(hint, service=None):
     def take(value): ...
 
     take.__annotations__ = {"value": hint}
-    return Service("shop").task(take)
+    return (service or Service("shop")).task(take)
 
 
 class Customer(BaseModel):
@@ -162,10 +162,11 @@ def test_lossy_argument_to_a_flow_step_is_rejected():
 
 
 def test_schedule_arguments_are_checked():
-    take = task_taking(dict)
-    take.service.every(minutes=1, args={"value": {"scan": b"x"}})(take)
+    shop = Service("shop")
+    take = task_taking(dict, shop)
+    shop.every(minutes=1, args={"value": {"scan": b"x"}})(take)
     with raises(ScheduleError, "bytes", "str"):
-        take.service.schedules.declared()
+        shop.schedules.declared()
 
 
 async def count(filters: dict) -> dict:
