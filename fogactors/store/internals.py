@@ -19,6 +19,9 @@ NO_CLIENT_INFO: Final[dict[str, Any]] = dict.fromkeys(
 )
 """The options that skip `CLIENT SETINFO`. Redis 7.0 lacks this command, and rejects an ACL that lists it."""
 
+LOCKS_POOL_WHILE_CONNECTING: Final = (5, 3) <= redis.VERSION[:2] < (7, 2)
+"""Whether `ConnectionPool.get_connection` lets one slow handshake delay all requests (redis-py issue 3692)."""
+
 _HAS_CHECK_HEALTH: Final = hasattr(Connection, "connect_check_health")
 _CONNECT: Final = "connect_check_health" if _HAS_CHECK_HEALTH else "connect"
 """The method through which redis-py opens every connection. It was renamed in version 6."""

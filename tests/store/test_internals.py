@@ -8,6 +8,8 @@ import redis
 from redis.asyncio import Connection, ConnectionPool
 
 from fogactors.store import internals
+from fogactors.store.pool import NamedPool
+from fogactors.util.latency import RoundTrip
 from tests.store.restricted import connection_from
 
 pytestmark = pytest.mark.asyncio
@@ -100,3 +102,27 @@ async def test_request_on_closing_socket_is_not_sent():
         with pytest.raises(redis.ConnectionError):
             await ping(connection)
     assert not sent, "the connection's `_writer` no longer shows that the socket is closing"
+
+
+async def test_slow_connect_does_not_delay_an_open_connection():
+    is_connecting = asyncio.Event()
+
+    async def hang(connection, connect):
+        is_connecting.set()
+        await asyncio.Event().wait()
+
+    async with open_pool() as (plain_pool, _):
+        address = {key: plain_pool.connection_kwargs[key] for key in ("host", "port", "protocol")}
+        pool = NamedPool(name="test", round_trip=RoundTrip(), **address, **internals.NO_CLIENT_INFO)
+        opened = await connection_from(pool)
+        closed = pool.get_available_connection()
+        internals.wrap_connect(closed, hang)
+        await pool.release(closed)
+        connecting = asyncio.create_task(connection_from(pool))
+        await is_connecting.wait()
+
+        await pool.release(opened)
+        assert await connection_from(pool) is opened
+        connecting.cancel()
+        await asyncio.wait([connecting])
+        await pool.disconnect()
