@@ -677,8 +677,8 @@ class Offloader:
         while True:
             with suppress(StoreError):
                 if loop_time() >= workers_at:
-                    workers_at = loop_time() + QUOTE_S
                     await self._read_workers()
+                    workers_at = loop_time() + QUOTE_S
                 tasks = dict(self._withdrawn)
                 if tasks:
                     finished = await store.finished(list(tasks))
