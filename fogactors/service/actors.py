@@ -66,15 +66,20 @@ class ServiceActors:
 
     async def send(self, message: ActorMessage) -> ActorReply | None:
         """Send a message to one of the service's actors, or add it to the caller's turn."""
-        service, message.correlation_id, turn = self._service, correlation_id(), current_turn()
+        service = self._service
+        message.correlation_id = correlation_id()
+        turn = current_turn()
         async with sending(message, message.address):
             if turn is None:
                 return await service.connection.run(lambda link: link.send_to_actor(message), creates_work=True)
             if message.idempotency_key:
                 raise UsageError("a message that a turn sends is delivered exactly once; remove its idempotency_key")
-            if (own := turn.address.partition("/")[0]) != service.name:
-                await _check_same_store(_find(own), service)
-            message.depth, message.sent_ms = turn.message.depth + 1, turn.clock.latest_ms()
+            sender_service = turn.address.partition("/")[0]
+            if sender_service != service.name:
+                await _check_same_store(_find(sender_service), service)
+
+            message.depth = turn.message.depth + 1
+            message.sent_ms = turn.clock.latest_ms()
             body = json.encode(message)
             check_size(f"the message {message.method} for actor {message.address}", len(body), MAX_MESSAGE_BYTES)
             turn.tell(message.address, body)
@@ -91,24 +96,28 @@ class ServiceActors:
         task = check_work(work, succeeded, failed)
         turn = required_turn("ctx")
         if task is None:
-            return self._service.name, (await cast("Flow[Any]", work).submit()).id
+            empty_flow = await cast("Flow[Any]", work).submit()
+            return self._service.name, empty_flow.id
         service = cast("ServiceInternals", task.service)
 
         async def submit(link: Link) -> str:
             staged = TurnLink(service.name, link, turn, holder)
-            is_call = isinstance(work, TaskCall)
-            return (
-                (await staged.submit(cast("Any", work))).id if is_call else await staged.submit_flow(cast("Any", work))
-            )
+            if isinstance(work, TaskCall):
+                handle = await staged.submit(cast("TaskCall[Any]", work))
+                return handle.id
+            return await staged.submit_flow(cast("Flow[Any]", work))
 
-        return service.name, await service.connection.run(submit)
+        work_id = await service.connection.run(submit)
+        return service.name, work_id
 
 
 async def _check_same_store(own: ServiceInternals, other: ServiceInternals) -> None:
     async def locate(link: Link) -> object:
-        return link.actors and link.actors.location
+        return None if link.actors is None else link.actors.location
 
-    if await own.connection.run(locate) != await other.connection.run(locate):
+    own_location = await own.connection.run(locate)
+    other_location = await other.connection.run(locate)
+    if own_location != other_location:
         raise ConfigError(
             f"the actors of services {own.name} and {other.name} are in different stores, so a turn cannot commit a "
             f"message to {other.name}; submit a task of {other.name} that sends the message"
@@ -116,7 +125,8 @@ async def _check_same_store(own: ServiceInternals, other: ServiceInternals) -> N
 
 
 def _find(name: str) -> ServiceInternals:
-    if (service := services.get(name)) is None:
+    service = services.get(name)
+    if service is None:
         raise ConfigError(f"the worker has not imported service {name}; import it at the top of the actor's module")
     return cast("ServiceInternals", service)
 
@@ -138,7 +148,8 @@ class TurnLink:
         )
 
     async def submit(self, task: TaskDef[..., Any] | TaskCall[Any], /, *args: Any, **kwargs: Any) -> Handle[Any]:
-        return (await self.submit_many([call_of(task, args, kwargs)]))[0]
+        (handle,) = await self.submit_many([call_of(task, args, kwargs)])
+        return handle
 
     async def submit_many(self, calls: Iterable[TaskCall[Any]]) -> list[Handle[Any]]:
         handles: list[Handle[Any]] = []
@@ -168,7 +179,8 @@ class TurnLink:
 
 async def _publish(own: ServiceInternals, session: Session, message: ActorMessage) -> None:
     """Publish a message from an outbox. Its submit hooks have already run in the turn."""
-    (kind, _, name), body = message.method.partition(" "), bytes(message.args)
+    kind, _, name = message.method.partition(" ")
+    body = bytes(message.args)
     if not session.bus.is_open and kind != RELEASE_KIND:
         raise BusUnavailable("the broker is unavailable")
     if kind == OUTGOING[DeadLetter]:
@@ -186,7 +198,8 @@ async def _publish(own: ServiceInternals, session: Session, message: ActorMessag
         else:
             await outcomes.publish_work(link, message, is_flow=kind == FLOW_KIND)
 
-    return await (own if name == own.name else _find(name)).connection.run(publish)
+    service = own if name == own.name else _find(name)
+    return await service.connection.run(publish)
 
 
 async def _read_outcome(
@@ -224,12 +237,15 @@ async def serve_actors(
         budget: The capacity that the process's executors share, if they share one.
         **test_options: The `HostConfig` fields that only the test kit sets.
     """
-    types = [each for each in service.internals.actor_types.values() if labels is None or each.on in (None, *labels)]
+    types = list(service.internals.actor_types.values())
+    if labels is not None:
+        types = [actor_type for actor_type in types if actor_type.on in (None, *labels)]
     if not types:
         yield
         return
-    for each in types:
-        each.validate()
+    for actor_type in types:
+        actor_type.validate()
+
     fallback = FallbackQueue(service.name, session.bus)
     config = HostConfig(
         service=service.name,

@@ -90,7 +90,8 @@ async def hosting(settings: Settings, services: Sequence[object], config: Path |
         config: The configuration file, if it is not the default one.
     """
     async with AsyncExitStack() as stack:
-        current_host.set(host := HostProcess(settings, services, config, stack))
+        host = HostProcess(settings, services, config, stack)
+        current_host.set(host)
         if not settings.bus.is_embedded:
             remote_hosts.append(host)
             stack.callback(remote_hosts.remove, host)
@@ -143,7 +144,9 @@ class ServiceConnection:
         if not (self._pinned or remote_hosts):  # This is the usual case in a client.
             return None
         loop = self._loop or next((host.loop for host in remote_hosts if host.pid == os.getpid()), None)
-        return None if loop is None or loop.is_closed() else loop
+        if loop is None or loop.is_closed():
+            return None
+        return loop
 
     @property
     def start_timeout_s(self) -> float:
@@ -168,7 +171,8 @@ class ServiceConnection:
     def pinned(self) -> Generator[None]:
         """Within the `with` block, forward calls made in other threads to the running event loop."""
         process = current_process()
-        previous, self._pinned[process] = self._loop, asyncio.get_running_loop()
+        previous = self._loop
+        self._pinned[process] = asyncio.get_running_loop()
         try:
             yield
         finally:
@@ -221,26 +225,32 @@ class ServiceConnection:
             UsageError: The service is not connected, its event loop is blocked, or `creates_work` is true and the
                 link no longer accepts work.
         """
-        if (loop := self.pinned_loop) is not None and loop is not asyncio.get_running_loop():
+        loop = self.pinned_loop
+        if loop is not None and loop is not asyncio.get_running_loop():
             return await LoopCall(loop, self.run, function, creates_work).wait(start_timeout=self.start_timeout_s)
+
         state = self._state
         if state.link is None and self.is_borrowed:
             async with state.lock:  # In-process mode starts background jobs while the link is still opening.
                 pass
-        if state.link is None and (host := current_host.get()) is not None:
-            await self._connect_on_first_use()
-            host.stack.push_async_callback(self.release)
+        if state.link is None:
+            await self._connect_in_worker()
         if state.link is None and is_child_process():
             await self.acquire()  # This link holds no connections, so it is never released.
         if state.link is None:
             raise UsageError(
                 f"{self._title} is not connected; use it in an `async with` block, or use its `blocking` API"
             )
+
         if creates_work:
             state.link.check()
         return await function(state.link)
 
-    async def _connect_on_first_use(self) -> None:
+    async def _connect_in_worker(self) -> None:
+        """If this process is a worker, connect until it exits."""
+        host = current_host.get()
+        if host is None:
+            return
         try:
             await self.acquire()
         except (BusUnavailable, StoreUnavailable) as error:
@@ -248,6 +258,7 @@ class ServiceConnection:
                 raise
             # `StartFailed` blocks the actor, so an outage does not use up the message's attempts.
             raise StartFailed(f"{self._title} cannot connect: {error}") from error
+        host.stack.push_async_callback(self.release)
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop | None:
@@ -257,4 +268,8 @@ class ServiceConnection:
     @property
     def _state(self) -> _LoopState:
         loop = asyncio.get_running_loop()  # Every message needs this lookup, and anyio's `RunVar` is much slower.
-        return self._states.get(loop) or self._states.setdefault(loop, _LoopState())
+        state = self._states.get(loop)
+        if state is None:
+            state = _LoopState()
+            self._states[loop] = state
+        return state

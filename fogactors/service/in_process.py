@@ -65,21 +65,24 @@ async def report_unfinished(clients: Clients, service: str, subscriptions: Itera
     """
     broker = embedded_broker(clients.settings.bus.url)
     routes = routes_of(clients.settings, service)
-    placed = [
-        queue for each in await clients.store.members(placements_key(service)) for queue in routes.queues_of(each)
-    ]
+    placements = await clients.store.members(placements_key(service))
+    placed = [queue for placement in placements for queue in routes.queues_of(placement)]
     task_queues = {name for queue in (*routes.queues, *placed) for name in (queue, routes.retry_routing_key(queue))}
     patterns = {group_queue(group, pattern): pattern for group, pattern in subscriptions}
     cancelled = await clients.store.cancelled()
-    counts = Counter[str]()
+
+    counts: Counter[str] = Counter()
     for queue, key, message in broker.undelivered():
         destination = key if delayed_s(queue) else queue
         if destination in patterns:
             counts[f"event {patterns[destination]}"] += 1
-        elif destination in task_queues and (task := decode(message.body, TaskMessage)).id not in cancelled:
-            counts[f"task {task.name}"] += 1
+        elif destination in task_queues:
+            task = decode(message.body, TaskMessage)
+            if task.id not in cancelled:
+                counts[f"task {task.name}"] += 1
     for key in embedded_store(clients.settings.store.url).execute("KEYS", f"{ACTORS}box:{service}/*"):
         counts[f"actor {key.decode().split('/')[1]}"] += 1
+
     if counts:
         work = ", ".join(f"{name} ({count})" for name, count in counts.most_common())
         _log.warning("service %s has unfinished work that will be lost when this process exits: %s", service, work)

@@ -22,15 +22,19 @@ def is_isolated() -> bool:
     # Child processes inherit pytest's variables, but do not import pytest.
     is_pytest = "pytest" in sys.modules and is_under_pytest()
     is_django = "django.test.runner" in sys.modules and sys.argv[1:2] == ["test"]
-    is_unittest = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "") == "unittest.__main__"
+    main_spec = getattr(sys.modules.get("__main__"), "__spec__", None)
+    is_unittest = getattr(main_spec, "name", "") == "unittest.__main__"
     return (is_pytest or is_django or is_unittest) and os.environ.get(LIVE) != "1"
 
 
 def check_instance(service: str, link: Path) -> None:
     """Raise `ConfigError` if a test's subprocess would use a `fogactors up` instance that no test has started."""
-    if is_under_pytest() and os.environ.get(LIVE) != "1" and (found := read_instance(link)) and not found.is_test:
+    if not is_under_pytest() or os.environ.get(LIVE) == "1":
+        return
+    instance = read_instance(link)
+    if instance and not instance.is_test:
         raise ConfigError(
-            f"a test's subprocess is connecting {service} to the `fogactors up` instance in {found.project}; "
+            f"a test's subprocess is connecting {service} to the `fogactors up` instance in {instance.project}; "
             f"set FOGACTORS_RUNTIME_DIR to an empty directory to hide that instance, or set {LIVE}=1"
         )
 
@@ -49,5 +53,5 @@ def check_isolation(service: str, settings: Settings) -> None:
     for key, text in texts.items():
         if not settings.source(key).startswith("FOGACTORS_"):
             raise ConfigError(f"{settings.source(key)}: {text}")
-    for text in list(texts.values())[:1]:
-        warnings.warn(text, RuntimeWarning, stacklevel=1)
+    if texts:
+        warnings.warn(next(iter(texts.values())), RuntimeWarning, stacklevel=1)

@@ -107,9 +107,8 @@ class Link:
 
     async def publish(self, source: str, event_type: str, data: Any, event_id: str | None = None) -> Event[Any]:
         """Publish an event. See `EventBus.publish`."""
-        return await (await self._client(messaging.EventBus, source=source)).publish(
-            event_type, data, event_id=event_id
-        )
+        bus = await self._client(messaging.EventBus, source=source)
+        return await bus.publish(event_type, data, event_id=event_id)
 
     async def call(self, function: str, request: Any, timeout: float, returns: Any) -> Any:
         """Call a remote function. See `RPCClient.call`."""
@@ -170,8 +169,11 @@ async def settings_of(service: Service) -> Settings:
     if host is not None and host.settings.uplink.token and host.settings.uses_up and service.url is None:
         return host.settings  # An edge site forwards the tasks of all other services.
     env = with_urls(os.environ, bus=service.url, store=service.store)
-    settings = await discover(service, load(host and host.config, env, default_ok=True))
-    return host.settings if host is not None and settings.is_unconfigured else settings
+    config = None if host is None else host.config
+    settings = await discover(service, load(config, env, default_ok=True))
+    if host is not None and settings.is_unconfigured:
+        return host.settings
+    return settings
 
 
 async def discover(service: Service, settings: Settings) -> Settings:
@@ -188,7 +190,8 @@ async def discover(service: Service, settings: Settings) -> Settings:
     elif path := find(service.name, service.internals.origin):
         check_instance(service.internals.title, path)
         instance = await attach(path, service.name, settings.bus.boot_wait_s, service.internals.origin)
-        if (host := current_host.get()) is not None and host.settings.bus.url == instance.url:
+        host = current_host.get()
+        if host is not None and host.settings.bus.url == instance.url:
             return host.settings
         return with_instance(settings, instance.url)
     return settings
@@ -200,11 +203,14 @@ async def open_link(service: Service) -> AsyncGenerator[Link]:
     settings = await settings_of(service)
     host = current_host.get()
     is_hosted = host is not None and settings is host.settings
-    opener = _open_in_process if settings.bus.is_embedded and not is_hosted else _open_clients
-    if opener is _open_in_process and service.internals.missing_broker:
+    is_in_process = settings.bus.is_embedded and not is_hosted
+    if is_in_process and service.internals.missing_broker:
         raise BusUnavailable(service.internals.missing_broker)
+
+    opener = _open_in_process if is_in_process else _open_clients
     async with opener(service, settings) as link:
-        if settings.uses_up and not is_hosted and service.internals.registry.names() and link.central is None:
+        is_client_of_up = settings.uses_up and not is_hosted and link.central is None
+        if is_client_of_up and service.internals.registry.names():
             await _warn_without_worker(link, routes_of(settings, service.name))
         yield link
 
@@ -218,10 +224,11 @@ async def open_test_link(service: Service, fog: Fog, unknown_for_s: float) -> As
     from fogactors.service.worker import serve_messages
     from fogactors.testing.kit import NODE
 
+    name = service.name or "default"
     store = fog.scheduler.store
     ttl_s = fog.settings.store.idempotency_ttl_s
     async with (
-        Session.open(fog.url, name := service.name or "default") as session,
+        Session.open(fog.url, name) as session,
         serve_messages(service, session, None, unknown_for_s),
         Sender(name, store, session.bus, fog.url, idempotency_ttl_s=ttl_s, now=fog.now).open() as sender,
         AsyncExitStack() as stack,
@@ -263,12 +270,14 @@ async def _open_clients(service: Service, settings: Settings) -> AsyncGenerator[
                 await clients.store.check_writable()
         if service.internals.registry.names():
             await _ensure_queues(session, clients.store, routes_of(settings, name))
+
         store = clients.store
         is_central = await is_forwarded(clients.store, routes_of(settings, name))
         factory = SiteSubmitter if is_central else partial(Submitter, tracker=OffloadTracker)
         submitter = create_submitter(settings, session.bus, store, name, factory=factory)
         await stack.enter_async_context(submitter)
         session.payloads = submitter.components.payloads
+
         nodes = partial(_reject_nodes, name) if is_central else partial(live_nodes, store, name)
         link = Link(submitter, session, store, stack, nodes, central=name if is_central else None)
         if service.internals.actor_types:
@@ -295,7 +304,7 @@ async def _ensure_queues(session: Session, store: Store, routes: TaskRoutes) -> 
         # A service that runs only at edge sites has no tier queues, because it has no central worker.
         with suppress(StoreError):
             sites = await store.sites.read() if error.code == "no_queue" else {}
-            if any(routes.service in each.runs for each in sites.values()):
+            if any(routes.service in site.runs for site in sites.values()):
                 return
         raise
 
@@ -308,28 +317,27 @@ async def _open_in_process(service: Service, settings: Settings) -> AsyncGenerat
     from fogactors.service.in_process import Fallback, report_unfinished
     from fogactors.service.worker import serve
 
-    Log().attach(events := Events())
+    internals = service.internals
+    events = Events()
+    Log().attach(events)
     async with (
-        opened(service.internals.resources),
-        Program.start(
-            settings, WORK, registry=service.internals.registry, service=service.name, events=events
-        ) as program,
+        opened(internals.resources),
+        Program.start(settings, WORK, registry=internals.registry, service=service.name, events=events) as program,
         _open_clients(service, program.settings) as link,
         AsyncExitStack() as worker,
     ):
 
         async def drain() -> None:
             await worker.aclose()
-            subscriptions = [(each.group, each.pattern) for each in service.internals.event_handlers]
+            subscriptions = [(handler.group, handler.pattern) for handler in internals.event_handlers]
             await report_unfinished(program.clients, service.name, subscriptions)
 
-        link.drain, link.nodes = drain, _only(Node(settings.node.name, settings.node.labels))
+        link.drain = drain
+        link.nodes = _only(Node(settings.node.name, settings.node.labels))
         if settings.is_unconfigured and not is_isolated():
-            link.check = Fallback(service.name, service.internals.origin).check
-        _log.warning(
-            "%s runs in memory and is not durable; use `fogactors up` to keep its work", service.internals.title
-        )
-        with service.internals.connection.pinned():
+            link.check = Fallback(service.name, internals.origin).check
+        _log.warning("%s runs in memory and is not durable; use `fogactors up` to keep its work", internals.title)
+        with internals.connection.pinned():
             await worker.enter_async_context(serve(service, program, store=None))
             yield link
 

@@ -38,21 +38,19 @@ def find_service(target: str, load: Callable[[str], object] = import_module) -> 
             f"invalid service {target!r}: expected MODULE:NAME, such as shop.jobs:shop, or --celery APP; {BARE}"
         )
     with importing(module):
-        found = getattr(load(module), name, None)
-    if not isinstance(found, Service):
-        names = [each for each, value in vars(sys.modules[module]).items() if isinstance(value, Service) and value.name]
-        hint = f"; did you mean {module}:{names[0]}?" if names else f"; {BARE}"
-        raise ConfigError(f"{target} is not a Service{hint}")
-    if not found.name:
+        service = getattr(load(module), name, None)
+
+    if not isinstance(service, Service):
+        variables = vars(sys.modules[module])
+        names = [variable for variable, value in variables.items() if isinstance(value, Service) and value.name]
+        hint = f"did you mean {module}:{names[0]}?" if names else BARE
+        raise ConfigError(f"{target} is not a Service; {hint}")
+    if not service.name:
         raise ConfigError(f"{target} is the default service; {BARE}")
-    if not (
-        found.internals.registry.names()
-        or found.internals.has_messaging
-        or found.internals.background_jobs
-        or found.internals.actor_types
-    ):
+    internals = service.internals
+    if not any((internals.registry.names(), internals.has_messaging, internals.background_jobs, internals.actor_types)):
         raise ConfigError(f"{target} has no tasks; define one with @{name}.task, in a module that {module} imports")
-    return found
+    return service
 
 
 @contextmanager
@@ -63,13 +61,16 @@ def importing(module: str) -> Generator[None]:
     try:
         yield
     except (Exception, SystemExit) as error:  # A script without `if __name__ == "__main__"` may exit on import.
-        if isinstance(error, SyntaxError) and error.filename:  # `str(error)` omits the file's directory.
-            details = f"{error.msg} ({error.filename}, line {error.lineno})"
-            raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {details}") from error
-        is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
-        hint = f" in {Path.cwd()} or the installed packages; check the name and the directory" if is_missing else ""
-        text = f"cannot import {module!r}: {type(error).__name__}: {error}{hint or _location(error)}"
-        raise ConfigError(text) from error
+        raise ConfigError(f"cannot import {module!r}: {type(error).__name__}: {_details(error, module)}") from error
+
+
+def _details(error: BaseException, module: str) -> str:
+    """Describe an import error, with its location or a hint."""
+    if isinstance(error, SyntaxError) and error.filename:  # `str(error)` omits the file's directory.
+        return f"{error.msg} ({error.filename}, line {error.lineno})"
+    if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+        return f"{error} in {Path.cwd()} or the installed packages; check the name and the directory"
+    return f"{error}{_location(error)}"
 
 
 def _location(error: BaseException) -> str:
@@ -93,13 +94,10 @@ def unrunnable(settings: Settings, tiers: Tiers, services: Iterable[Service] = (
     yield from _unrunnable_tasks("tasks.modules", default_registry, tiers)
     for service in dict.fromkeys([*services, *services_in(settings.tasks.modules)]):
         key = f"service {service.name}"
-        yield from _unrunnable_tasks(key, service.internals.registry, tiers)
-        yield from overlong(settings, service.internals.registry)
-        for handler in (
-            *service.internals.event_handlers,
-            *service.internals.functions.values(),
-            *service.internals.actor_types.values(),
-        ):
+        internals = service.internals
+        yield from _unrunnable_tasks(key, internals.registry, tiers)
+        yield from overlong(settings, internals.registry)
+        for handler in (*internals.event_handlers, *internals.functions.values(), *internals.actor_types.values()):
             yield from _failure(key, handler.validate)
         yield from _failure(key, partial(service.schedules.declared, settings.schedules))
 
@@ -109,7 +107,10 @@ def services_in(modules: Iterable[str]) -> Iterator[Service]:
     for module in filter(None, map(sys.modules.get, modules)):
         for value in list(vars(module).values()):
             # Avoid `isinstance`, because it would evaluate lazy proxies such as Django's settings.
-            owner: Any = value.service.service if TaskDef in type(value).__mro__ else value
+            owner: Any = value
+            if TaskDef in type(value).__mro__:
+                internals = value.service
+                owner = internals.service
             if Service in type(owner).__mro__ and owner.name:
                 yield owner
 

@@ -37,14 +37,22 @@ async def live_nodes(store: Store, service: str, label: str | None) -> list[Node
         await store.check_writable(RESULT_PREFIX)
     except StoreUnavailable as error:
         raise StoreUnavailable(f"the nodes of {service} cannot be listed: {error}") from error
+
     nodes: dict[str, Node] = {}
-    beats = (beat for beat in await store.heartbeats(prune=False) if service in beat.services)
+    heartbeats = await store.heartbeats(prune=False)
+    beats = [beat for beat in heartbeats if service in beat.services]
     for beat in sorted(beats, key=lambda beat: (beat.node, beat.cpu, beat.memory_mb)):
         labels = {*nodes.get(beat.node, Node(beat.node)).labels, *beat.labels}
         nodes[beat.node] = Node(
-            beat.node, tuple(sorted(labels)), beat.cpu or None, beat.memory_mb or None, beat.uplink is not None
+            name=beat.node,
+            labels=tuple(sorted(labels)),
+            cpu=beat.cpu or None,
+            memory_mb=beat.memory_mb or None,
+            is_site=beat.uplink is not None,
         )
-    for site in (await store.sites.read()).values():
+
+    sites = await store.sites.read()
+    for site in sites.values():
         if service in site.runs:
             node = nodes.get(site.name, Node(site.name, is_site=True, is_online=False))
             nodes[site.name] = replace(node, labels=tuple(sorted(site.labels)))

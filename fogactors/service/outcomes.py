@@ -29,7 +29,7 @@ from fogactors.features.flows.define import Flow, Outlined, Plan
 from fogactors.features.flows.model import FlowNode
 from fogactors.features.flows.returned import outline_nodes
 from fogactors.features.flows.typecheck import fits, type_name
-from fogactors.tasks.client.handle import encoded_value
+from fogactors.tasks.client.handle import Handle, encoded_value
 from fogactors.tasks.interception import relayed, submit_in_worker
 from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.payloads.references import find_references, has_references
@@ -60,18 +60,19 @@ def check_work(work: object, succeeded: Method, failed: Method) -> TaskDef[..., 
         name = task.name
         returns = task.returns
     elif isinstance(work, Flow):
-        for _ in (plan := Plan(cast("Flow[Any]", work), is_trial=True)):
+        plan = Plan(cast("Flow[Any]", work), is_trial=True)
+        for _ in plan:  # The plan determines the result type as a side effect of iteration.
             pass
         task = work.first
         name = work.name
         returns = plan.returns
     else:
         raise TaskDefinitionError(f"ctx.submit takes a task.call(...) or a flow, not {work!r:.80}")
-    for method, given in ((succeeded, returns), (failed, TaskFailure)):
+    for method, received in ((succeeded, returns), (failed, TaskFailure)):
         parameter, (wanted, _) = next(iter(method.arguments.parameters.items()))
-        if not fits(given, wanted):
+        if not fits(received, wanted):
             raise TaskArgumentError(
-                f"{method.function.subject} receives {type_name(given)} from {name}, but its first parameter, "
+                f"{method.function.subject} receives {type_name(received)} from {name}, but its first parameter, "
                 f"{parameter!r}, has the type {type_name(wanted)}; change one of the annotations"
             )
     return task
@@ -81,14 +82,16 @@ async def stage_flow(link: Link, flow: Flow[Any]) -> ActorMessage:
     """Check a flow, upload its payloads and run its submit hooks. Return it as a message for an outbox."""
     encoded = outline_nodes(Plan(flow))
     flow_id = link.submitter.new_id() + FLOW
-    nodes = [decode(each, FlowNode) for each in encoded]
+    nodes = [decode(body, FlowNode) for body in encoded]
     submission = await link.flows.submission(Outlined(flow.name, nodes), flow_id)
     async with submission.hooks:
         submission.load()
         for node in nodes:
             if has_references(node.task):
                 await link.submitter.components.payloads.store_references(node.task, Holder(f"{flow_id}.{node.number}"))
-    (headers, traceparent), args = submission.stamp, Raw(json.encode((flow.name, list(map(Raw, encoded)))))
+
+    headers, traceparent = submission.stamp
+    args = Raw(json.encode((flow.name, list(map(Raw, encoded)))))
     return ActorMessage(
         id=flow_id, method="", args=args, correlation_id=correlation_id(), traceparent=traceparent, headers=headers
     )
@@ -100,7 +103,8 @@ async def publish_work(link: Link, message: ActorMessage, *, is_flow: bool) -> N
     try:
         if is_flow:
             return await submit_in_worker(lambda: _publish_flow(link, message))
-        task = decode(body := bytes(message.args), TaskMessage)
+        body = bytes(message.args)
+        task = decode(body, TaskMessage)
         with relayed((task.headers, task.traceparent)):
             handle = await link.submitter.resubmit(Message(body), redirect=True)
     except (TaskError, MessageTooLarge, WireError) as error:  # The outbox does not retry these errors.
@@ -118,7 +122,7 @@ async def _publish_flow(link: Link, message: ActorMessage) -> None:
     if await link.store.result(message.id) is not None:  # The flow has already finished, or was cancelled.
         return
     name, nodes = json.decode(message.args, type=tuple[str, list[Raw]])
-    flow = Outlined(name, [decode(bytes(each), FlowNode) for each in nodes])
+    flow = Outlined(name, [decode(bytes(node), FlowNode) for node in nodes])
     with relayed((message.headers, message.traceparent)):
         submission = await link.flows.submission(flow, message.id)
     for batch in submission.batches():  # `Submission.run` would fail the flow after an error.
@@ -152,12 +156,17 @@ async def read_outcome(service: ServiceInternals, task_id: str, holder: str) -> 
     with anyio.move_on_after(READ_S):
         while True:
             try:
-                is_empty = task_id.startswith(EMPTY_FLOW)
-                result = await (service.flow(task_id).outcome(0) if is_empty else service.connection.run(peek))
+                if task_id.startswith(EMPTY_FLOW):
+                    result = await service.flow(task_id).outcome(0)
+                else:
+                    result = await service.connection.run(peek)
             except (ResultExpired, WireError) as error:
                 return task_id, TaskFailure(task_id=task_id, state="unknown", error=error_info(error))
-            if result is None or result.see is None:
-                return task_id, result and await _outcome_of(service, result)
+            if result is None:
+                return task_id, None
+            if result.see is None:
+                outcome = await _outcome_of(service, result)
+                return task_id, outcome
             task_id = result.see
     return task_id, None
 
@@ -174,10 +183,15 @@ async def _outcome_of(service: ServiceInternals, result: TaskResult) -> Raw | Ta
     if result.skipped:
         return TaskFailure(task_id=task_id, state="skipped", error=error_info(Skip(f"{task_id} was skipped")))
     try:
-        handle = service.flow(task_id) if task_id.endswith(FLOW) else service.service.handle(task_id)
+        if task_id.endswith(FLOW):
+            handle = service.flow(task_id)
+        else:
+            handle = Handle[Any](task_id, None, service)
         value = await encoded_value(handle, result)
-        check_size(subject, len(value) + sum(each.size for each in find_references(value)), MAX_MESSAGE_BYTES)
-        _pins = has_references(value) and await service.fetch(value)
+        payload_bytes = sum(reference.size for reference in find_references(value))
+        check_size(subject, len(value) + payload_bytes, MAX_MESSAGE_BYTES)
+        if has_references(value):
+            _pins = await service.fetch(value)  # The payloads stay in the cache while this object exists.
         return Raw(inflate(value))
     except (TaskError, MessageTooLarge, PayloadLost) as error:
         return TaskFailure(task_id=task_id, state=result.state, error=error_info(error))

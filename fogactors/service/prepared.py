@@ -59,14 +59,16 @@ def prepare(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
     """Validate a task or a flow and reserve its ID, without submitting it. This also connects its service."""
     if not isinstance(work, Work):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise TaskDefinitionError(f"expected a flow or a call, such as task.call(...), not {work!r:.80}")
-    return _prepare_task(work) if isinstance(work, TaskCall) and not work.task.returns_flow else _prepare_flow(work)
+    if isinstance(work, TaskCall) and not work.task.returns_flow:
+        return _prepare_task(work)
+    return _prepare_flow(work)
 
 
 def _prepare_task(call: TaskCall[R]) -> Prepared[R]:
-    service = cast("ServiceInternals", call.task.service)
-    blocking = service.service.blocking
+    internals = cast("ServiceInternals", call.task.service)
+    blocking = internals.service.blocking
     has_key = call.task.key_for(call.args) is not None
-    task_id = blocking.run_in_loop(lambda _: service.connection.run(lambda link: link.submitter.reserve(call)))
+    task_id = blocking.run_in_loop(lambda _: internals.connection.run(lambda link: link.submitter.reserve(call)))
 
     def send() -> BlockingHandle[R]:
         try:
@@ -85,16 +87,16 @@ def _prepare_flow(work: TaskCall[R] | Flow[R]) -> Prepared[R]:
     if flow.first is None:
         handle = BlockingFlowHandle(_NoService().run_in_loop, empty_handle(flow))
         return Prepared(handle.id, lambda: handle)
-    service = cast("ServiceInternals", flow.first.service)
-    blocking = service.service.blocking
-    submission = blocking.run_in_loop(lambda _: service.submission(flow))
+    internals = cast("ServiceInternals", flow.first.service)
+    blocking = internals.service.blocking
+    submission = blocking.run_in_loop(lambda _: internals.submission(flow))
     submission.load()  # Read the generators here, because they may depend on the calling thread and its transaction.
 
     def send() -> BlockingHandle[R]:
-        blocking.run_in_loop(lambda _: service.connection.run(lambda _: submission.run()))
-        return BlockingFlowHandle(blocking.run_in_loop, submission.handle(service))
+        blocking.run_in_loop(lambda _: internals.connection.run(lambda _: submission.run()))
+        return BlockingFlowHandle(blocking.run_in_loop, submission.handle(internals))
 
-    return Prepared(submission.handle(service).id, send)
+    return Prepared(submission.handle(internals).id, send)
 
 
 class _NoService(Facade[None]):

@@ -88,9 +88,8 @@ class ProcessLink:
         return result
 
     async def submit_raw(self, name: str, args: Raw, **options: Any) -> None:
-        (result,) = await (self._relay_with_hooks if installed else self._relay)(
-            [RelayedCall(name, bytes(args), options)]
-        )
+        relay = self._relay_with_hooks if installed else self._relay
+        (result,) = await relay([RelayedCall(name, bytes(args), options)])
         if isinstance(result, Exception):
             raise result
 
@@ -100,10 +99,10 @@ class ProcessLink:
         try:
             while batch := list(islice(remaining, BATCH)):
                 results = await self._submit(batch)
-                handles += (each for each in results if isinstance(each, Handle))
-                for each in results:
-                    if isinstance(each, Exception):
-                        raise each
+                handles += (result for result in results if isinstance(result, Handle))
+                for result in results:
+                    if isinstance(result, Exception):
+                        raise result
         except Exception as error:
             text = f"{len(handles)} tasks were submitted before an error occurred: {error}"
             raise PartiallySubmitted(text, handles) from error
@@ -117,7 +116,8 @@ class ProcessLink:
         return []
 
     async def wait(self, task_id: str, timeout: Duration) -> TaskResult:
-        deadline = loop_time() + (timeout := to_seconds(timeout))
+        timeout = to_seconds(timeout)
+        deadline = loop_time() + timeout
         while True:
             wait_s = max(0.0, min(deadline - loop_time(), WAIT_S))
             try:
@@ -139,7 +139,7 @@ class ProcessLink:
         return await _request(GetTaskStatus(self._service, str.__str__(task_id)), TaskStatus)
 
     async def fetch(self, value: Raw) -> None:
-        references = b"".join(each.encode() for each in find_references(value))
+        references = b"".join(reference.encode() for reference in find_references(value))
         await _request(FetchPayloads(self._service, references), None)
 
     async def publish(self, source: str, event_type: str, data: Any) -> Event[Any]:
@@ -159,7 +159,7 @@ class ProcessLink:
             correlation_id=correlation_id(),
         )
         async with sending(message, EVENTS) as outgoing:
-            stamp = outgoing and (message.headers, message.traceparent)
+            stamp = (message.headers, message.traceparent) if outgoing else None
             sent = await _request(PublishEvent(source, event_type, encoded, message.event_id, stamp), Event)
         return replace(sent, data=data)
 
@@ -167,7 +167,8 @@ class ProcessLink:
         return await _request(SendToActor(self._service, to_json(message)), ActorReply | None)
 
     async def read_actor(self, address: str, known: str | None, timeout_s: float) -> ActorSnapshot:
-        timeout_s = timeout_s if known is None else min(timeout_s, WAIT_S)
+        if known is not None:
+            timeout_s = min(timeout_s, WAIT_S)
         return await _request(ReadActor(self._service, address, known, timeout_s), ActorSnapshot)
 
     async def _submit(self, calls: list[TaskCall[Any]]) -> list[Handle[Any] | Exception]:
@@ -175,25 +176,30 @@ class ProcessLink:
 
         If middleware rejects a call, the later calls are not submitted, and are omitted from the list.
         """
-        results = await (self._relay_with_hooks if installed else self._relay)(list(map(_relayed, calls)))
-        return [
-            Handle(result, call.task, self, name=call.task.name) if isinstance(result, str) else result
-            for call, result in zip(calls, results, strict=False)
-        ]
+        relay = self._relay_with_hooks if installed else self._relay
+        results = await relay([_relayed(call) for call in calls])
+        outcomes: list[Handle[Any] | Exception] = []
+        for call, result in zip(calls, results, strict=False):
+            if isinstance(result, str):
+                outcomes.append(Handle(result, call.task, self, name=call.task.name))
+            else:
+                outcomes.append(result)
+        return outcomes
 
     async def _relay(self, calls: list[RelayedCall]) -> list[str | Exception]:
         results = await _request(SubmitTasks(self._service, calls), list[str | RelayedError])
-        return [each if isinstance(each, str) else each.exception() for each in results]
+        return [result if isinstance(result, str) else result.exception() for result in results]
 
     async def _relay_with_hooks(self, calls: list[RelayedCall]) -> list[str | Exception]:
         """Enter the submit hooks of each call, relay the calls together, and pass each result to its hooks."""
-        reserved = await _request(ReserveTasks(self._service, [each.options for each in calls]), list[tuple[str, str]])
+        reserved = await _request(ReserveTasks(self._service, [call.options for call in calls]), list[tuple[str, str]])
         entered: list[tuple[Sending, Outgoing, RelayedCall]] = []
         rejected: list[Exception] = []
         try:
             for call, (id_, queue) in zip(calls, reserved, strict=True):
                 message = TaskMessage(id=id_, name=call.name, args=Raw(call.args), created=utc_now())
-                message.correlation_id, message.traceparent = correlation_id(), traceparent()
+                message.correlation_id = correlation_id()
+                message.traceparent = traceparent()
                 hooks = Sending(message, queue)
                 try:
                     outgoing = await hooks.__aenter__()
@@ -208,6 +214,7 @@ class ProcessLink:
             for hooks, _, _ in entered:
                 await hooks.__aexit__(type(error), error, error.__traceback__)
             raise
+
         for (hooks, outgoing, _), result in zip(entered, results, strict=True):
             if isinstance(result, str):
                 outgoing.id = result

@@ -18,6 +18,7 @@ from fogactors.util.durations import Duration, to_seconds
 from fogactors.wire.calls import Arguments, Decoder, Function
 
 CALL_S = 30.0
+"""The default timeout of a call, in seconds."""
 RETRY_S = 0.02
 """The minimum delay, in seconds, before retrying a call that was rejected because of a signature mismatch."""
 
@@ -47,7 +48,11 @@ class RemoteFunction(Generic[P, R, C]):
 
     def __init__(self, fn: Callable[P, C], service: str, name: str | None, calls: Calls, concurrency: int) -> None:
         function = Function(fn)
-        self.name = f"{service}.{name or getattr(fn, '__name__', function.name)}"
+        self.__name__: str = getattr(fn, "__name__", function.name)
+        self.__doc__ = fn.__doc__
+        self.__wrapped__ = fn
+
+        self.name = f"{service}.{name or self.__name__}"
         function.subject = f"call {self.name}"
         self.fn = fn
         self.uses = function.pop_injected(Use)
@@ -56,9 +61,6 @@ class RemoteFunction(Generic[P, R, C]):
         self._timeout = CALL_S
         self._arguments = Arguments(function)
         self._result = Decoder(function, lambda: function.typed("return value", function.hint(function.returns)))
-        self.__name__: str = getattr(fn, "__name__", function.name)
-        self.__doc__ = fn.__doc__
-        self.__wrapped__ = fn
 
     def __repr__(self) -> str:
         return f"<call {self.name}>"
@@ -83,7 +85,8 @@ class RemoteFunction(Generic[P, R, C]):
         Raises:
             ValueError: The timeout is not positive and finite.
         """
-        if not 0 < (timeout := to_seconds(timeout)) < math.inf:
+        timeout = to_seconds(timeout)
+        if not 0 < timeout < math.inf:
             raise ValueError(f"timeout must be a positive, finite number of seconds, not {timeout!r}")
         derived = copy.copy(self)
         derived._timeout = timeout
@@ -118,6 +121,7 @@ class RemoteFunction(Generic[P, R, C]):
         except ValueError as error:
             raise WireError(f"call to {self.name}: {error}") from error
         returns = self._result.validate()
+
         started = loop_time()
         waited_s = 0.0
         while True:

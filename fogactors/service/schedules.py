@@ -103,7 +103,8 @@ class Schedules:
         Raises:
             ScheduleError: The schedule does not exist.
         """
-        return self._service.handle(await self._run(lambda link: link.schedules.run(self._id(name))))
+        task_id = await self._run(lambda link: link.schedules.run(self._id(name)))
+        return self._service.handle(task_id)
 
     async def pause(self, name: str) -> ScheduleStatus:
         """Pause a schedule until `resume` is called. A run that is in progress continues.
@@ -141,8 +142,9 @@ class Schedules:
         """Register a schedule that is defined in code. Raises `ScheduleError` if it is invalid or a duplicate."""
         schedule_id = self._id(name)
         with _named(schedule_id):
-            if known := self._declared.get(schedule_id):
-                is_reloaded = known[0].name == task.name and known[0].fn is not task.fn
+            if schedule_id in self._declared:
+                earlier, _, _ = self._declared[schedule_id]
+                is_reloaded = earlier.name == task.name and earlier.fn is not task.fn
                 if not is_reloaded:
                     raise ScheduleError("the name is already in use; choose another with name='...'", code="duplicate")
             # Defer encoding the arguments, because their types may be defined later in the module than the task.
@@ -154,17 +156,17 @@ class Schedules:
         Raises:
             ScheduleError: A schedule is invalid.
         """
-        found: dict[str, Definition] = {}
+        definitions: dict[str, Definition] = {}
         for schedule_id, (task, args, timing) in self._declared.items():
             with _named(schedule_id):
-                found[schedule_id] = self._define(task.call(**args), timing)
+                definitions[schedule_id] = self._define(task.call(**args), timing)
         for table in tables:
             if service_of(table.name) == self._service.name:
                 with _named(table.name):
                     task = self._find(table.task)
-                    given, named = task.decode_args(to_json(table.args or {}))
-                    found[table.name] = self._define(task.call(*given, **named), table.timing())
-        return found
+                    positional, named = task.decode_args(to_json(table.args or {}))
+                    definitions[table.name] = self._define(task.call(*positional, **named), table.timing())
+        return definitions
 
     def _id(self, name: str) -> str:
         if not self._service.name:
@@ -177,11 +179,14 @@ class Schedules:
 
     def _find(self, name: str) -> TaskDef[..., Any]:
         """Look up a task by name. The module prefix is optional."""
-        names = self._service.internals.registry.names()
-        found = [name] if name in names else [each for each in names if each.endswith(f".{name}")]
-        if len(found) != 1:
-            raise ScheduleError(f"task must be one of {', '.join(found or names)}, not {name!r}")
-        return self._service.internals.registry.get(found[0])
+        registry = self._service.internals.registry
+        names = registry.names()
+        if name in names:
+            return registry.get(name)
+        matches = [full_name for full_name in names if full_name.endswith(f".{name}")]
+        if len(matches) != 1:
+            raise ScheduleError(f"task must be one of {', '.join(matches or names)}, not {name!r}")
+        return registry.get(matches[0])
 
     def _define(self, call: TaskCall[Any], timing: Timing) -> Definition:
         if not isinstance(call, TaskCall):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -193,7 +198,7 @@ class Schedules:
                 f"task {task.name} does not belong to service {self._service.name}; "
                 "add the schedule to the service that defines the task"
             )
-        if settings.delay_s or settings.not_before or settings.id or settings.idempotency_key:
+        if any((settings.delay_s, settings.not_before, settings.id, settings.idempotency_key)):
             raise ScheduleError("a scheduled task cannot set delay_s, not_before, id or idempotency_key; remove it")
         if has_references(call.args):
             raise ScheduleError("a schedule cannot have a file or a large value as an argument; pass an ID instead")
@@ -202,6 +207,7 @@ class Schedules:
                 f"the task's arguments are {len(call.args)} bytes, over the limit of {ARGS_LIMIT}; "
                 "pass a reference to the data, such as an ID, instead"
             )
+
         scheduled = ScheduledTask(
             name=task.name, args=call.args, deadline_s=settings.deadline_s, **settings.message_fields()
         )

@@ -35,11 +35,12 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
         program: The program that supervises the service's executors.
         store: See `serve_messages`.
     """
+    internals = service.internals
     settings = program.settings
     is_alone = program.context.executor(program.tier).runs_everything
     labels = None if is_alone else (settings.node.name, *settings.node.labels)
     async with AsyncExitStack() as stack:
-        if service.internals.has_messaging or service.internals.actor_types:
+        if internals.has_messaging or internals.actor_types:
             session = await stack.enter_async_context(open_session(settings, f"{service.name}-events"))
             session.payloads = Payloads(program.clients.store, settings.payloads, settings.timings, scope=service.name)
             actors = serve_actors(
@@ -56,13 +57,12 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             )
             await stack.enter_async_context(actors)
             await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
-        if any(each.group for each in service.internals.event_handlers):
+
+        if any(handler.group for handler in internals.event_handlers):
             factory = partial(background.CoroutineActor, partial(_list_subscriptions, service, program))
             await program.system.start(ChildSpec(id=f"subscriptions-{service.name}", factory=factory))
-        if service.internals.registry.names():
-            await program.serve(
-                service.name, service.internals.registry, service.schedules.declared(settings.schedules)
-            )
+        if internals.registry.names():
+            await program.serve(service.name, internals.registry, service.schedules.declared(settings.schedules))
             await program.wait_ready(service.name)
         if program.context.part.number <= 1:  # A background job runs in only one of a worker's processes.
             await start_background(service, program.system, program.context.backoff, labels)
@@ -74,12 +74,12 @@ async def _list_subscriptions(service: Service, program: Program) -> None:
     """Record the service's event queues in the store, so that site gateways can avoid overflowing them."""
     store = program.clients.store
     timings = program.settings.timings
-    members = {
-        f"{it.pattern} {group_queue(it.group, it.pattern)}" for it in service.internals.event_handlers if it.group
-    }
+    grouped = [handler for handler in service.internals.event_handlers if handler.group]
+    members = {f"{handler.pattern} {group_queue(handler.group, handler.pattern)}" for handler in grouped}
     while True:
         with suppress(StoreError):
-            for member in sorted(members - await store.members(SUBSCRIPTIONS)):
+            recorded = await store.members(SUBSCRIPTIONS)
+            for member in sorted(members - recorded):
                 await store.join(SUBSCRIPTIONS, member)
         await anyio.sleep(timings.idle_s(timings.placement_poll_s))
 
@@ -99,15 +99,19 @@ async def serve_messages(
     """
     async with AsyncExitStack() as stack:
         if service.internals.event_handlers:  # A service without handlers may lack the broker permissions for events.
-            handled = host.handled_events if (host := current_host.get()) else None
+            host = current_host.get()
+            handled = host.handled_events if host else None
             bus = EventBus(session, source=service.name, store=store, unknown_for_s=unknown_for_s, handled=handled)
             await stack.enter_async_context(bus)
-            for each in service.internals.event_handlers:
-                await bus.subscribe(each.pattern, each.handler, group=each.group, **each.options)
+            for subscription in service.internals.event_handlers:
+                await bus.subscribe(
+                    subscription.pattern, subscription.handler, group=subscription.group, **subscription.options
+                )
         for function in service.internals.functions.values():
             server = RPCServer(session, function.name, concurrency=function.concurrency)
             server.register_handler(function.fn, by_name=True)
-            await (await stack.enter_async_context(server)).start()
+            await stack.enter_async_context(server)
+            await server.start()
         yield
 
 

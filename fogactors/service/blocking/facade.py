@@ -28,6 +28,7 @@ from fogactors.util.forks import Process, current_process
 EXIT_S: Final = 20.0
 """The timeout, in seconds, for disconnecting at program exit. It includes 10 seconds for running handlers to finish."""
 LOOP_STOP_S: Final = 2.0
+"""The timeout, in seconds, for each step of stopping the event loop at program exit."""
 POLL_S: Final = 1.0
 """How often, in seconds, a blocking call runs pending signal handlers and checks whether the main thread has exited."""
 
@@ -39,9 +40,9 @@ _log: Final = logging.getLogger("fogactors.blocking")
 _within: contextvars.ContextVar[object] = contextvars.ContextVar("fogactors blocking facade", default=None)
 
 
-def options_of(kind: type[T], given: T) -> dict[str, Any]:
-    """Return the fields of `given` as keyword arguments, including only those that the dataclass `kind` defines."""
-    return {each.name: getattr(given, each.name) for each in fields(cast("Any", kind))}
+def options_of(kind: type[T], instance: T) -> dict[str, Any]:
+    """Return the fields of `instance` as keyword arguments, including only those that the dataclass `kind` defines."""
+    return {field.name: getattr(instance, field.name) for field in fields(cast("Any", kind))}
 
 
 def like(method: Callable[Concatenate[Any, P], Any]) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
@@ -55,9 +56,9 @@ class _OpenContext(Generic[A]):
     This ensures that the context manager is entered and exited by the same task.
     """
 
-    def __init__(self, loop: LoopThread, opens: AbstractAsyncContextManager[A], owner: object) -> None:
+    def __init__(self, loop: LoopThread, manager: AbstractAsyncContextManager[A], owner: object) -> None:
         self.loop = loop
-        self._opens = opens
+        self._manager = manager
         self._owner = owner
         self.is_closing = False
         self._opened: Future[A] = Future()
@@ -83,6 +84,11 @@ class _OpenContext(Generic[A]):
         return not self._call.future.done() and self.loop.is_alive
 
     @property
+    def is_usable(self) -> bool:
+        """Whether the context is open and has not started to close."""
+        return self.error is None and not self.is_closing
+
+    @property
     def error(self) -> BaseException | None:
         """The exception that caused the context to exit, or `None` if the context is still open."""
         future = self._call.future
@@ -103,16 +109,16 @@ class _OpenContext(Generic[A]):
         """
         self.is_closing = True
         with suppress(BusUnavailable):  # If the thread has exited, the connection is already closed.
-            self.loop.start(self._set)
+            self.loop.start(self._request_close)
         return self._call
 
-    async def _set(self) -> None:
+    async def _request_close(self) -> None:
         self._closing.set()
 
     async def _hold(self) -> None:
         _within.set(self._owner)  # Handlers run in copies of this context.
         self._closing = anyio.Event()
-        async with self._opens as inner:
+        async with self._manager as inner:
             self._opened.set_result(inner)
             await self._closing.wait()
 
@@ -170,7 +176,7 @@ class Facade(Generic[A]):
             raise UsageError(f"{self!r} is still connecting; using it during startup would deadlock", code="deadlock")
         with self._lock:
             held = self._held
-            if held is not None and held.loop is loop and held.error is None and not held.is_closing:
+            if held is not None and held.loop is loop and held.is_usable:
                 return
             self._on_connect(is_forked=held is not None and held.is_inherited)
             self._held = None
@@ -226,7 +232,9 @@ class Facade(Generic[A]):
         held = self._held
         if held is not None and held.is_open:
             return held
-        if (held is None and not self._is_disconnected) or (held is not None and held.is_inherited):
+        is_first_use = held is None and not self._is_disconnected
+        is_forked = held is not None and held.is_inherited
+        if is_first_use or is_forked:
             self.connect()
             held = self._held
         if held is None or (held.is_closing and held.error is not None):
@@ -328,7 +336,8 @@ class ServingFacade(Facade[A]):
                 held.on_closed(lambda: wait.put("its connection was closed"))
                 held.loop.call(start, held.inner)
                 try:
-                    _log.info("%s of %r is stopping: %s", method, self, _wait_for_stop(wait))
+                    reason = _wait_for_stop(wait)
+                    _log.info("%s of %r is stopping: %s", method, self, reason)
                 finally:
                     if held.error is None:
                         held.loop.call(stop, held.inner)

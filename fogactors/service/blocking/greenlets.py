@@ -30,7 +30,8 @@ class _State(NamedTuple):
 def _swap(new: _State) -> _State:
     """Replace this thread's state, and return the previous one."""
     loop = asyncio._get_running_loop()
-    old = _State(loop, loop and asyncio.current_task(loop), sys.get_asyncgen_hooks())
+    task = asyncio.current_task(loop) if loop else None
+    old = _State(loop, task, sys.get_asyncgen_hooks())
     if old.loop and old.task:
         asyncio._leave_task(old.loop, old.task)
     asyncio._set_running_loop(new.loop)

@@ -58,7 +58,7 @@ class LoopThread:
         self._thread = threading.Thread()
         if self.process.uses_gevent:
             hide_from_other_greenlets(self._loop)
-        self._begin()
+        self._start_loop()
 
     @property
     def is_alive(self) -> bool:
@@ -127,7 +127,7 @@ class LoopThread:
             self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join(timeout)
 
-    def _begin(self) -> None:
+    def _start_loop(self) -> None:
         self._start_thread(self._run)
 
     def _start_thread(self, run: Callable[[], None]) -> None:
@@ -188,7 +188,7 @@ class OnDemandLoop(LoopThread):
                     self._loop.call_soon_threadsafe(self._loop.stop)
                     self._thread.join()
 
-    def _begin(self) -> None:
+    def _start_loop(self) -> None:
         pass
 
     def _run_until_stopped(self) -> None:

@@ -138,7 +138,7 @@ class BlockingService(Facade["Service"]):
                 raise
         return BlockingFlowHandle(self._run_on_client, submission.handle(self._service.internals))
 
-    @step_decoder(lambda self, stored, _: [self.handle(each) for each in from_json(stored, list[str])])
+    @step_decoder(lambda self, stored, _: [self.handle(task_id) for task_id in from_json(stored, list[str])])
     def submit_many(self, calls: Iterable[TaskCall[R]]) -> list[BlockingHandle[R]]:
         """Submit several tasks, and block until the broker confirms all of them. See `Service.submit_many`.
 
@@ -149,7 +149,8 @@ class BlockingService(Facade["Service"]):
             One blocking handle for each call, in the same order.
         """
         ready = list(calls)  # Iterate here, because a generator may depend on the calling thread.
-        return list(map(self._wrap, self.run_in_loop(lambda service: service.submit_many(ready))))
+        handles = self.run_in_loop(lambda service: service.submit_many(ready))
+        return [self._wrap(handle) for handle in handles]
 
     def _restore_handles(self, stored: bytes, call: partial[Any]) -> dict[str, BlockingHandle[Any]]:
         handles = call.args[0].restore_handles(stored, self._service.internals)
@@ -180,8 +181,8 @@ class BlockingService(Facade["Service"]):
         Returns:
             The value of each task.
         """
-        given = collect.to_handles(handles, self._service.handle)
-        return self.run_in_loop(lambda service: service.results(given, timeout))
+        pending = collect.to_handles(handles, self._service.handle)
+        return self.run_in_loop(lambda service: service.results(pending, timeout))
 
     def as_completed(self, handles: Iterable[BlockingHandle[R]], timeout: Duration) -> Generator[BlockingHandle[R]]:
         """Yield each handle as soon as its task has finished. See `Service.as_completed`.
@@ -193,14 +194,18 @@ class BlockingService(Facade["Service"]):
         Yields:
             The handle of each task, whether the task succeeded or not.
         """
-        given = handles if isinstance(handles, str) else list(handles)
-        inner = collect.to_handles(given, self._service.handle)
-        batches = collect.completed(self._service.internals.read_many, inner, timeout)
+        # A string is a mistake, which `to_handles` reports.
+        originals = handles if isinstance(handles, str) else list(handles)
+        pending = collect.to_handles(originals, self._service.handle)
+        batches = collect.completed(self._service.internals.read_many, pending, timeout)
         try:
             while (batch := self.run_in_loop(lambda _: anext(batches, None))) is not None:
-                for at in batch:
-                    each = given[at]
-                    yield each if isinstance(each, BlockingHandle) else self._wrap(inner[at])
+                for index in batch:
+                    original = originals[index]
+                    if isinstance(original, BlockingHandle):
+                        yield original
+                    else:
+                        yield self._wrap(pending[index])
         except GeneratorExit:
             if self.is_connected:  # The garbage collector may close this generator, even after a disconnect.
                 with suppress(FogError):
