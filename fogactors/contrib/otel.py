@@ -77,13 +77,15 @@ class _Spans(Middleware):
             yield
             return
         is_current = parse(outgoing.traceparent) in (None, traceparent())
-        with self._span(outgoing, context.get_current() if is_current else _context_of(outgoing.traceparent)):
+        parent = context.get_current() if is_current else _context_of(outgoing.traceparent)
+        with self._span(outgoing, parent):
             outgoing.traceparent = traceparent()
             yield
 
     @contextmanager
     def execute(self, execution: Execution) -> Generator[None]:
-        with self._span(execution, _context_of(execution.traceparent)) as execution.state[self]:
+        with self._span(execution, _context_of(execution.traceparent)) as span:
+            execution.state[self] = span
             yield
 
     def on_failure(self, execution: Execution, failure: Failure) -> None:
@@ -91,8 +93,10 @@ class _Spans(Middleware):
         span: trace.Span | None = execution.state.get(self)
         if span is None:
             name, kind, attributes = _describe(execution)
-            start = execution.started and int(execution.started.timestamp() * 1e9)
-            span = self.tracer.start_span(name, _context_of(execution.traceparent), kind, attributes, start_time=start)
+            start_ns = int(execution.started.timestamp() * 1e9) if execution.started else None
+            span = self.tracer.start_span(
+                name, _context_of(execution.traceparent), kind, attributes, start_time=start_ns
+            )
         _end(span, failure.error)
 
     @contextmanager
@@ -103,7 +107,8 @@ class _Spans(Middleware):
         try:
             yield span
         except BaseException as error:
-            _end(span, None if isinstance(error, (Skip, CancelledError)) else error)
+            is_failure = not isinstance(error, (Skip, CancelledError))
+            _end(span, error if is_failure else None)
             raise
         finally:
             context.detach(token)

@@ -80,13 +80,10 @@ class _Reporter(Middleware):
     @contextmanager
     def submit(self, outgoing: Outgoing) -> Generator[None]:
         integration = _integration()
-        headers = outgoing.headers
         # Each run of a schedule starts a new trace. Otherwise, all runs would share the trace of their worker.
         is_propagated = integration is not None and integration.propagate_traces and outgoing.due is None
-        if is_propagated and "sentry-trace" not in headers and (parent := sentry_sdk.get_traceparent()):
-            headers["sentry-trace"] = parent
-            if (baggage := sentry_sdk.get_baggage()) and len(baggage) <= _MAX_BAGGAGE:
-                headers["baggage"] = ",".join(filter(None, (headers.get("baggage"), baggage)))
+        if is_propagated and "sentry-trace" not in outgoing.headers:
+            _add_trace_headers(outgoing)
         yield
 
     @contextmanager
@@ -100,7 +97,8 @@ class _Reporter(Middleware):
             yield
 
     def on_failure(self, execution: Execution, failure: Failure) -> None:
-        if (integration := _integration()) is None or not (failure.is_final or integration.report_retries):
+        integration = _integration()
+        if integration is None or not (failure.is_final or integration.report_retries):
             return
         event, hint = event_from_exception(failure.error, mechanism={"type": "fogactors", "handled": False})
         event["tags"] = {"fogactors.reason": failure.reason}
@@ -108,12 +106,26 @@ class _Reporter(Middleware):
             event["level"] = "warning"
         if failure.reason != "failed":  # These errors have no stable stack trace, and their messages contain IDs.
             event["fingerprint"] = ["fogactors", failure.reason, execution.name]
-        if (scopes := execution.state.get(self)) is not None:
-            with use_isolation_scope(scopes[0]), use_scope(scopes[1]):
+
+        scopes = execution.state.get(self)
+        if scopes is not None:
+            isolation_scope, current_scope = scopes
+            with use_isolation_scope(isolation_scope), use_scope(current_scope):
                 sentry_sdk.capture_event(event, hint)
         else:
             with _isolated(execution):
                 sentry_sdk.capture_event(event, hint)
+
+
+def _add_trace_headers(outgoing: Outgoing) -> None:
+    parent = sentry_sdk.get_traceparent()
+    if not parent:
+        return
+    headers = outgoing.headers
+    headers["sentry-trace"] = parent
+    baggage = sentry_sdk.get_baggage()
+    if baggage and len(baggage) <= _MAX_BAGGAGE:
+        headers["baggage"] = ",".join(filter(None, (headers.get("baggage"), baggage)))
 
 
 @contextmanager
@@ -147,17 +159,13 @@ def _start_span(execution: Execution) -> AbstractContextManager[object]:
 
 
 def _add_context(execution: Execution, event: Event, _: Hint) -> Event:
-    known = {name: getattr(execution, name) for name in ("kind", "name", "id", "queue", "attempt", "flow_id")}
-    tags = {f"fogactors.{name}": str(value) for name, value in known.items() if value}
+    details = {name: getattr(execution, name) for name in ("kind", "name", "id", "queue", "attempt", "flow_id")}
+    tags = {f"fogactors.{name}": str(value) for name, value in details.items() if value}
     event["tags"] = tags | dict(event.get("tags", {}))
-    known |= {"max_attempts": execution.max_attempts, "correlation_id": execution.correlation_id}
-    event.setdefault("contexts", {})["fogactors"] = known
-    for each in (*event.get("exception", {}).get("values", ()), *event.get("threads", {}).get("values", ())):
-        stack: dict[str, Any] = each.get("stacktrace") or {}
-        for frame in stack.get("frames", ()):
-            # Omit the variables of fogactors frames, whose arguments have no names to filter by.
-            if (variables := frame.pop("vars", None)) and not str(frame.get("module")).startswith("fogactors."):
-                frame["vars"] = _without_secrets(variables)
+    details |= {"max_attempts": execution.max_attempts, "correlation_id": execution.correlation_id}
+    event.setdefault("contexts", {})["fogactors"] = details
+    _filter_variables(event)
+
     # Version 2 of the SDK derives this option from `send_default_pii`.
     if sentry_sdk.get_client().options["data_collection"]["queues"]:
         with suppress(ValueError):  # The attempt may have failed because its arguments cannot be decoded.
@@ -166,12 +174,25 @@ def _add_context(execution: Execution, event: Event, _: Hint) -> Event:
     return event
 
 
+def _filter_variables(event: Event) -> None:
+    """Remove secrets from the local variables in an event's stack traces."""
+    for source in (*event.get("exception", {}).get("values", ()), *event.get("threads", {}).get("values", ())):
+        stack: dict[str, Any] = source.get("stacktrace") or {}
+        for frame in stack.get("frames", ()):
+            variables = frame.pop("vars", None)
+            # Omit the variables of fogactors frames, whose arguments have no names to filter by.
+            if variables and not str(frame.get("module")).startswith("fogactors."):
+                frame["vars"] = _without_secrets(variables)
+
+
 def _without_secrets(value: object) -> object:
     """Return a copy of JSON data in which the values of secret keys are replaced, at any depth."""
     if isinstance(value, dict):
         items = cast("dict[str, object]", value).items()
-        return {key: "[Filtered]" if _SECRET.search(key) else _without_secrets(each) for key, each in items}
-    return list(map(_without_secrets, cast("list[object]", value))) if isinstance(value, list) else value
+        return {key: "[Filtered]" if _SECRET.search(key) else _without_secrets(item) for key, item in items}
+    if isinstance(value, list):
+        return [_without_secrets(item) for item in cast("list[object]", value)]
+    return value
 
 
 def _drop_duplicate_log(event: Event, hint: Hint) -> Event | None:
@@ -182,4 +203,5 @@ def _drop_duplicate_log(event: Event, hint: Hint) -> Event | None:
     if getattr(record, "event", None) not in _FAILURE_LOGS:
         return event
     # Keep the reaper's logs of the messages that the broker dead-letters, because those never reach any middleware.
-    return event if record.fields.get("actor", "").endswith("/dlq-reaper") else None
+    is_from_reaper = record.fields.get("actor", "").endswith("/dlq-reaper")
+    return event if is_from_reaper else None

@@ -32,7 +32,8 @@ def entries_of(app: Any) -> dict[str, Any]:
         name = "celery.backend_cleanup"
         entries.setdefault(name, {"task": name, "schedule": schedules.crontab("0", "4")})
     return {
-        name: each | {"schedule": schedules.maybe_schedule(each["schedule"], app=app)} for name, each in entries.items()
+        name: entry | {"schedule": schedules.maybe_schedule(entry["schedule"], app=app)}
+        for name, entry in entries.items()
     }
 
 
@@ -42,19 +43,28 @@ def timing_of(schedule: Any, app: Any) -> tuple[str, TimingOptions] | None:
         return "", {"seconds": max(1, round(schedule.run_every / timedelta(seconds=1)))}
     if type(schedule) is not schedules.crontab:
         return None
-    values = schedule.minute, schedule.hour, schedule.day_of_month, schedule.month_of_year, schedule.day_of_week
-    fields = [
-        "*" if len(each) == size else ",".join(map(str, sorted(each)))
-        for each, size in zip(values, (60, 24, 31, 12, 7), strict=True)
-    ]
-    if fields[2] != "*":  # Cron matches either the day of the month or the weekday, but Celery requires both.
-        fields[4] = "*"
-    timing = " ".join(fields), TimingOptions(tz=str(app.timezone))
+
+    minute = _cron_field(schedule.minute, 60)
+    hour = _cron_field(schedule.hour, 24)
+    day = _cron_field(schedule.day_of_month, 31)
+    month = _cron_field(schedule.month_of_year, 12)
+    weekday = _cron_field(schedule.day_of_week, 7)
+    if day != "*":  # Cron matches either the day of the month or the weekday, but Celery requires both.
+        weekday = "*"
+
+    timing = f"{minute} {hour} {day} {month} {weekday}", TimingOptions(tz=str(app.timezone))
     try:
         create_timing(*timing)
     except ScheduleError:  # The time zone has no name, or the date never occurs.
         return None
     return timing
+
+
+def _cron_field(values: set[int], possible: int) -> str:
+    """Format a field of a cron expression, which has `possible` different values."""
+    if len(values) == possible:
+        return "*"
+    return ",".join(map(str, sorted(values)))
 
 
 def is_on_weekday(schedule: Any, due: datetime) -> bool:
@@ -74,15 +84,16 @@ def declare(worker: Worker) -> None:
         entry = entries[name]
         if ctx.due is not None and not is_on_weekday(entry["schedule"], ctx.due.astimezone(app.timezone)):
             return None
-        args = [_evaluated(each) for each in entry.get("args") or ()]
+        args = [_evaluated(arg) for arg in entry.get("args") or ()]
         kwargs = {key: _evaluated(value) for key, value in dict[str, Any](entry.get("kwargs") or {}).items()}
         with worker.outside_task():
             return app.signature(entry["task"]).apply_async(args, kwargs, **(entry.get("options") or {})).id
 
     for name, entry in entries.items():
         if timing := timing_of(entry["schedule"], app):
-            options = timing[1] | TimingOptions(overlap="allow")
-            worker.service.schedules.declare(simplified(name), publish, {"name": name}, timing[0], options)
+            cron, options = timing
+            options = options | TimingOptions(overlap="allow")
+            worker.service.schedules.declare(simplified(name), publish, {"name": name}, cron, options)
 
 
 def _evaluated(value: Any) -> Any:

@@ -62,7 +62,8 @@ def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
                 f"queue {queue.alias or queue.name}",
                 "Broadcast queues are not supported; use one queue for each worker",
             )
-    for name, entry in beat.entries_of(worker.app).items() if worker.has_beat else ():
+    entries = beat.entries_of(worker.app) if worker.has_beat else {}
+    for name, entry in entries.items():
         if beat.timing_of(entry["schedule"], worker.app) is None:
             text = f"{entry['schedule']!r} is not supported; to run it, use --no-beat and `celery beat`"
             yield Finding("warning", f"beat_schedule {name!r}", text)
@@ -75,24 +76,27 @@ def _problems(worker: Worker, conf: Any, longest_s: float) -> Iterator[Finding]:
 
 def find_differences(worker: Worker, settings: Settings) -> list[Finding]:
     """Return the differences that do not prevent the application from running."""
-    tasks = defaultdict[tuple[str, str], list[str]](list)
+    tasks: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for name, task in _own_tasks(worker):
         for difference in _task_differences(worker, task, settings.bus.max_time_limit_s):
             tasks[difference].append(name)
-    found = [*_setting_differences(worker), *((key, f"{text} ({_listed(it)})") for (key, text), it in tasks.items())]
-    return [Finding("warning", key, text) for key, text in found]
+
+    findings = [Finding("warning", key, text) for key, text in _setting_differences(worker)]
+    findings += [Finding("warning", key, f"{text} ({_listed(names)})") for (key, text), names in tasks.items()]
+    return findings
 
 
 def _setting_differences(worker: Worker) -> Iterator[tuple[str, str]]:
     app = worker.app
     for key, default in DEFAULTS.items():
         is_changed = (app.conf.get(key) or None) != (default or None)
-        if is_changed and (key in _DIFFERENT or _REPLACED.fullmatch(key)) and not _APPLIED.fullmatch(key):
+        is_replaced = key in _DIFFERENT or _REPLACED.fullmatch(key)
+        if is_changed and is_replaced and not _APPLIED.fullmatch(key):
             yield key, _DIFFERENT.get(key, "has no effect on fogactors")
     if app.conf.worker_pool not in ("prefork", "processes", "threads"):
         yield "worker_pool", f"tasks run in threads instead of the {app.conf.worker_pool} pool"
     for queue in app.amqp.queues.values():
-        if queue.queue_arguments or queue.max_priority or queue.max_length or queue.message_ttl:
+        if any((queue.queue_arguments, queue.max_priority, queue.max_length, queue.message_ttl)):
             yield f"queue {queue.name}", "its arguments have no effect"
     if worker.has_beat and app.conf.beat_schedule:
         text = "workers run it, so stop `celery beat` or pass --no-beat; intervals are rounded to whole seconds"
@@ -102,7 +106,8 @@ def _setting_differences(worker: Worker) -> Iterator[tuple[str, str]]:
     for name in _UNSENT:
         if getattr(signals, name).receivers:
             yield f"signal {name}", "is never sent"
-    django_receivers = "DJANGO_SETTINGS_MODULE" in os.environ  # Celery's Django integration adds a receiver.
+    # Celery's Django integration adds a receiver.
+    django_receivers = 1 if "DJANGO_SETTINGS_MODULE" in os.environ else 0
     if signals.celeryd_init.receivers or len(signals.worker_init.receivers or ()) > django_receivers:
         yield "signals celeryd_init and worker_init", "are sent again in the process that forks the prefork pool"
 
@@ -127,8 +132,12 @@ def _task_differences(worker: Worker, task: Any, longest_s: float) -> Iterator[t
 
 
 def _own_tasks(worker: Worker) -> list[tuple[str, Any]]:
-    return sorted(each for each in worker.app.tasks.items() if not each[0].startswith("celery."))
+    return sorted((name, task) for name, task in worker.app.tasks.items() if not name.startswith("celery."))
 
 
 def _listed(names: list[str]) -> str:
-    return ", ".join(names) if len(names) <= 5 else f"{', '.join(names[:3])} and {len(names) - 3} more tasks"
+    """List up to five task names in full, and abbreviate a longer list."""
+    if len(names) <= 5:
+        return ", ".join(names)
+    first = names[:3]
+    return f"{', '.join(first)} and {len(names) - len(first)} more tasks"

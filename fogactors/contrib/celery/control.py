@@ -33,27 +33,40 @@ _REPRESENTATION: Final = re.compile(rb'"(args|kwargs)":("(?:[^"\\]|\\.)*")')
 def run(service: Service, app: Any, method: str, arguments: Any, destination: list[str] | None) -> list[Any]:
     """Execute a command, and return a reply of the form `{hostname: value}` for each worker."""
     if method == "revoke":
-        ids = arguments["task_id"] if isinstance(arguments["task_id"], list) else [arguments["task_id"]]
-        running = call(service, lambda _: _revoke(service, ids, bool(arguments.get("terminate"))))
-        # A worker also marks the task on delivery, but that may be much later.
-        for each in () if isinstance(app.backend, DisabledBackend) else set(ids) - running:
-            if app.backend.get_state(each) in (states.PENDING, states.RECEIVED, states.RETRY):
-                app.backend.mark_as_revoked(each, "revoked")
-        return [{"fogactors": {"ok": f"tasks {', '.join(map(str, ids))} flagged as revoked"}}]
+        return _revoke_by_id(service, app, arguments)
     if method == "revoke_by_stamped_headers":
-        if arguments.get("terminate"):
-            raise ConfigError("fogactors cannot terminate tasks by their stamps; revoke them by ID instead")
-        call(service, lambda _: asyncio.gather(*map(service.internals.cancel, stamp_revocations(arguments["headers"]))))
-        return [{"fogactors": {"ok": f"headers {arguments['headers']} flagged as revoked, but not terminated"}}]
+        return _revoke_by_stamps(service, arguments)
     if method not in ("ping", "active", "registered"):
         logging.getLogger("fogactors.celery").warning(
             "fogactors does not support Celery's remote control command %s; it has no effect", method
         )
         return []
+
     service = connection_of(service, can_relay=False)
     by_node = call(service, lambda link: _inspect(link, service.name, method))
     names = {f"celery@{node}": value for node, value in by_node.items()}
     return [{name: value} for name, value in names.items() if not destination or name in destination]
+
+
+def _revoke_by_id(service: Service, app: Any, arguments: Any) -> list[Any]:
+    ids = arguments["task_id"]
+    if not isinstance(ids, list):
+        ids = [ids]
+    running = call(service, lambda _: _revoke(service, ids, bool(arguments.get("terminate"))))
+
+    # A worker also marks the task on delivery, but that may be much later.
+    if not isinstance(app.backend, DisabledBackend):
+        for celery_id in set(ids) - running:
+            if app.backend.get_state(celery_id) in (states.PENDING, states.RECEIVED, states.RETRY):
+                app.backend.mark_as_revoked(celery_id, "revoked")
+    return [{"fogactors": {"ok": f"tasks {', '.join(map(str, ids))} flagged as revoked"}}]
+
+
+def _revoke_by_stamps(service: Service, arguments: Any) -> list[Any]:
+    if arguments.get("terminate"):
+        raise ConfigError("fogactors cannot terminate tasks by their stamps; revoke them by ID instead")
+    call(service, lambda _: asyncio.gather(*map(service.internals.cancel, stamp_revocations(arguments["headers"]))))
+    return [{"fogactors": {"ok": f"headers {arguments['headers']} flagged as revoked, but not terminated"}}]
 
 
 async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]:
@@ -63,7 +76,8 @@ async def _revoke(service: Service, ids: list[str], terminate: bool) -> set[str]
     async def revoke(celery_id: str) -> None:
         await service.internals.cancel(revocation_of(celery_id))
         with anyio.move_on_after(STATUS_S):
-            if (await service.internals.where(task_id_of(celery_id))).state == "running":
+            status = await service.internals.where(task_id_of(celery_id))
+            if status.state == "running":
                 running.add(celery_id)
         if terminate:
             await service.internals.cancel(task_id_of(celery_id))
@@ -81,26 +95,28 @@ async def _inspect(link: Link, service: str, method: str) -> dict[str, Any]:
 
     async def ask(command: Command, kind: Any, **options: Any) -> list[tuple[str, Any]]:
         replies = await commands.ask(command, **options)
-        own = (each for each in replies if each.data and each.node in nodes and each.role.endswith(service))
-        return [(each.node, msgspec.json.decode(each.data or b"", type=kind)) for each in own]
+        own = (reply for reply in replies if reply.data and reply.node in nodes and reply.role.endswith(service))
+        return [(reply.node, msgspec.json.decode(reply.data or b"", type=kind)) for reply in own]
 
     async def describe(node: str, task_id: str) -> None:
-        for _, found in await ask("logs", Activity | None, task_id=task_id, node=node):
-            if found is not None and not found.status.name.startswith("fogactors."):
-                arguments = {name.decode(): json.loads(text) for name, text in _REPRESENTATION.findall(found.args)}
-                info = {"id": task_id, "name": found.status.name, "type": found.status.name, **arguments}
+        for _, activity in await ask("logs", Activity | None, task_id=task_id, node=node):
+            if activity is not None and not activity.status.name.startswith("fogactors."):
+                arguments = {name.decode(): json.loads(text) for name, text in _REPRESENTATION.findall(activity.args)}
+                info = {"id": task_id, "name": activity.status.name, "type": activity.status.name, **arguments}
                 replies[node].append(
-                    info | {"hostname": f"celery@{node}", "time_start": found.status.since.timestamp()}
+                    info | {"hostname": f"celery@{node}", "time_start": activity.status.since.timestamp()}
                 )
 
     replies: dict[str, list[Any]] = {node: [] for node in nodes}
     try:
         if method == "active":
             inspections = await ask("inspect", Inspection)
-            await asyncio.gather(*(describe(node, each) for node, found in inspections for each in found.running))
-        for node, signatures in await ask("describe", list[Signature]) if method == "registered" else ():
-            names = (each.name for each in signatures if not each.name.startswith(("celery.", "fogactors.")))
-            replies[node] = sorted({*replies[node], *names})
+            running = [(node, task_id) for node, inspection in inspections for task_id in inspection.running]
+            await asyncio.gather(*(describe(node, task_id) for node, task_id in running))
+        elif method == "registered":
+            for node, signatures in await ask("describe", list[Signature]):
+                names = [task.name for task in signatures if not task.name.startswith(("celery.", "fogactors."))]
+                replies[node] = sorted({*replies[node], *names})
     finally:
         await commands.close()
     return replies

@@ -33,6 +33,8 @@ def create_tracer(app: Any, task: Any, hostname: str) -> Callable[..., tuple[Any
 
     def run(*arguments: Any) -> tuple[Any, Any]:
         _, failure, _, representation = traced(*arguments)
-        return ("SUCCESS", representation) if failure is None else (failure.state, failure.retval)
+        if failure is None:
+            return "SUCCESS", representation
+        return failure.state, failure.retval
 
     return run

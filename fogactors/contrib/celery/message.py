@@ -37,9 +37,11 @@ TASK_OPTIONS: Final = ("at_once", "cpu", "memory_mb", "priority", "rate", "resul
 """The options that a Celery task may specify in its `fogactors` attribute."""
 LEGACY_TIME_LIMIT_S: Final = 1740.0
 """The default maximum time limit in version 0.3. Its workers reject longer limits, and its clients reduce them."""
+_STEM_LIMIT: Final = 40
+"""The number of characters of a name that `simplified` keeps, which leaves space in a label for the hash."""
 
 
-class Message(Struct):
+class CeleryMessage(Struct):
     """A message in version 2 of Celery's protocol. The body is never decoded before the task runs."""
 
     headers: dict[str, Any]
@@ -63,10 +65,11 @@ class Message(Struct):
 
     def seconds_until(self, header: str) -> float | None:
         """Return the time until the `eta` or `expires` header on the local clock, or `None` if it is not set."""
-        if not (text := self.headers.get(header)):
+        text = self.headers.get(header)
+        if not text:
             return None
-        at = datetime.fromisoformat(str(text))
-        return (at.replace(tzinfo=at.tzinfo or UTC) - utc_now()).total_seconds()
+        time = datetime.fromisoformat(str(text))
+        return (time.replace(tzinfo=time.tzinfo or UTC) - utc_now()).total_seconds()
 
     @property
     def revocations(self) -> list[str]:
@@ -91,7 +94,7 @@ class Run(Struct):
     """A running task. `next` is set if the task has submitted its own ID again, as `retry` and `replace` do."""
 
     about: AttemptInfo
-    next: Message | None = None
+    next: CeleryMessage | None = None
     pid: int = field(default_factory=os.getpid)
 
 
@@ -116,8 +119,11 @@ def service_at(url: str) -> Service:
 
 def connection_of(service: Service, *, can_relay: bool = True) -> Service:
     """Return the service to use in this thread. In a child process, only the task itself can use the worker's link."""
-    is_task = (run := current_run.get()) is not None and run.pid == os.getpid()
-    return _service(service.name, True) if is_child_process() and not (is_task and can_relay) else service
+    run = current_run.get()
+    is_task = run is not None and run.pid == os.getpid()
+    if is_child_process() and not (is_task and can_relay):
+        return _service(service.name, True)
+    return service
 
 
 def call(service: Service, function: Callable[[Link], Awaitable[T]]) -> T:
@@ -146,26 +152,31 @@ def is_broadcast(queue: Any) -> bool:
 
 def simplified(name: str) -> str:
     """Return a valid label or schedule name. If characters must be replaced, a hash keeps the result unique."""
-    return (
-        name
-        if LABEL.fullmatch(name)
-        else f"{re.sub(r'[^A-Za-z0-9]+', '-', name).strip('-')[:40]}-{_hash(name)}".lstrip("-")
-    )
+    if LABEL.fullmatch(name):
+        return name
+    stem = re.sub(r"[^A-Za-z0-9]+", "-", name).strip("-")[:_STEM_LIMIT]
+    return f"{stem}-{_hash(name)}".lstrip("-")
 
 
 def task_id_of(celery_id: object) -> str:
     """Return a task's ID. It differs from Celery's ID only if that is not a valid ID."""
-    return str(celery_id) if is_custom(str(celery_id)) else f"celery-{_hash(str(celery_id), 16)}"
+    text = str(celery_id)
+    return text if is_custom(text) else f"celery-{_hash(text, size=16)}"
 
 
 def revocation_of(*key: object) -> str:
-    return _hash(json.dumps(key), 12) + REVOCATION
+    return _hash(json.dumps(key), size=12) + REVOCATION
 
 
 def stamp_revocations(stamps: dict[str, Any]) -> list[str]:
     """Return a revocation ID for each value of each stamp."""
-    lists = {name: cast("list[Any]", it) if isinstance(it, list | tuple) else [it] for name, it in stamps.items()}
-    return [revocation_of(name, value) for name, values in lists.items() for value in values]
+    revocations: list[str] = []
+    for name, stamp in stamps.items():
+        if isinstance(stamp, list | tuple):
+            revocations += [revocation_of(name, value) for value in cast("list[Any]", stamp)]
+        else:
+            revocations.append(revocation_of(name, stamp))
+    return revocations
 
 
 def _hash(text: str, size: int = 4) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from billiard.einfo import ExceptionInfo
 from celery import exceptions, signals, states
@@ -15,7 +15,7 @@ from kombu.serialization import loads, prepare_accept_content
 from msgspec import Raw
 
 from fogactors.contrib.celery.internals import create_tracer
-from fogactors.contrib.celery.message import LEGACY_TIME_LIMIT_S, SIGNATURE, Message, Run, current_run, encodable
+from fogactors.contrib.celery.message import LEGACY_TIME_LIMIT_S, SIGNATURE, CeleryMessage, Run, current_run, encodable
 from fogactors.contrib.celery.transport import submit
 from fogactors.errors import TaskDefinitionError
 from fogactors.tasks.context import AttemptInfo
@@ -28,6 +28,8 @@ from fogactors.wire.messages import TaskMessage
 
 if TYPE_CHECKING:
     from fogactors.contrib.celery.worker import Worker
+
+_SIGKILL: Final = 9
 
 
 class CeleryTask(SyncTaskDef[..., str]):
@@ -59,13 +61,13 @@ class CeleryTask(SyncTaskDef[..., str]):
     def fill(
         self, raw: Raw | bytes, about: AttemptInfo, on_progress: Callable[[float, str], None] | None = None
     ) -> Decoded:
-        return (Message.decode(raw), Run(about)), {}
+        return (CeleryMessage.decode(raw), Run(about)), {}
 
     @cached_property
     def _trace(self) -> Callable[..., tuple[Any, Any]]:
         return create_tracer(self._worker.app, self._task, self._worker.hostname)
 
-    def _run(self, message: Message, run: Run, **_resources: object) -> str:
+    def _run(self, message: CeleryMessage, run: Run, **_resources: object) -> str:
         worker = self._worker
         task = self._task
         try:
@@ -73,15 +75,19 @@ class CeleryTask(SyncTaskDef[..., str]):
         except Exception as error:
             _fail(task, Context(message.headers), error)
             raise
-        if (rest_s := message.seconds_until("expires")) is not None and rest_s <= 0:
+        rest_s = message.seconds_until("expires")
+        if rest_s is not None and rest_s <= 0:
             _revoke(task, Context(request), "expired")
             raise Skip("the task expired before it could start")
-        soft_s = (request.get("timelimit") or (None, None))[1] or task.soft_time_limit or None
+
+        requested_soft_s = (request.get("timelimit") or (None, None))[1]
+        soft_s = requested_soft_s or task.soft_time_limit or None
         token = current_run.set(run)
         try:
             with soft_time_limit(soft_s if self.mode == "process" else None, exceptions.SoftTimeLimitExceeded):
                 state, value = self._trace(request["id"], request["args"], request["kwargs"], request)
-            if state == states.REJECTED and value.requeue and task.acks_late and run.next is None:
+            is_requeued = state == states.REJECTED and value.requeue and task.acks_late
+            if is_requeued and run.next is None:
                 message.properties["delivery_info"]["redelivered"] = True
                 submit(worker.service, worker.app, message, run.about.submission or "")
         except BaseException as error:  # The tracer does not record errors such as `SystemExit`.
@@ -89,6 +95,7 @@ class CeleryTask(SyncTaskDef[..., str]):
             raise
         finally:
             current_run.reset(token)
+
         if run.next is None and state == states.SUCCESS:
             return encodable(value)
         if run.next is None and state == states.REJECTED:
@@ -96,18 +103,18 @@ class CeleryTask(SyncTaskDef[..., str]):
         return _raise_outcome(run.next, state, value)
 
 
-def _raise_outcome(next_run: Message | None, state: str, value: Any) -> NoReturn:
+def _raise_outcome(next_run: CeleryMessage | None, state: str, value: Any) -> NoReturn:
     error = value if isinstance(value, BaseException) else None
     # A task that is replaced by a canvas continues later, because the last task of the canvas has its ID.
     if next_run is not None or (state == states.IGNORED and str(error).startswith("Replaced")):
-        delay_s = next_run and next_run.seconds_until("eta")
+        delay_s = None if next_run is None else next_run.seconds_until("eta")
         raise Resubmitted(min(max(delay_s or 0.0, 0.0), MAX_DELAY_S), str(value)) from error
     if state in (states.IGNORED, states.RETRY):  # During a rollback, the retry goes to the other broker.
         raise Skip(str(value))
     raise error or RuntimeError(value)
 
 
-def _request_of(worker: Worker, message: Message) -> dict[str, Any]:
+def _request_of(worker: Worker, message: CeleryMessage) -> dict[str, Any]:
     """Decode a message into the fields of Celery's `Context`. Its content type must be in `accept_content`."""
     body = message.body
     properties = message.properties
@@ -135,9 +142,12 @@ def report_abort(worker: Worker, aborted: Aborted) -> None:
     request = {"id": aborted.task.id, "task": aborted.task.name}
     error = aborted.error
     with suppress(Exception):  # Invalid arguments may have caused the failure.
-        request = (message := Message.decode(aborted.task.args)).headers
+        message = CeleryMessage.decode(aborted.task.args)
+        request = message.headers  # This is the fallback if the body cannot be decoded.
         request = _request_of(worker, message)
-    if (task := worker.app.tasks.get(aborted.task.name)) is None:
+
+    task = worker.app.tasks.get(aborted.task.name)
+    if task is None:
         worker.app.backend.mark_as_failure(
             request["id"], exceptions.NotRegistered(aborted.task.name), None, Context(request)
         )
@@ -152,8 +162,11 @@ def report_abort(worker: Worker, aborted: Aborted) -> None:
 
 def _revoke(task: Any, request: Any, reason: str) -> None:
     task.backend.mark_as_revoked(request.id, reason, request, store_result=_stores_errors(task))
-    flags = {"terminated": reason == "terminated", "expired": reason == "expired"}
-    signals.task_revoked.send(sender=task, request=request, signum=9 if flags["terminated"] else None, **flags)
+    is_terminated = reason == "terminated"
+    signum = _SIGKILL if is_terminated else None
+    signals.task_revoked.send(
+        sender=task, request=request, signum=signum, terminated=is_terminated, expired=reason == "expired"
+    )
 
 
 def _fail(task: Any, request: Any, error: BaseException) -> None:

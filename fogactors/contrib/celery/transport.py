@@ -18,7 +18,7 @@ from fogactors.contrib.celery.message import (
     LEGACY_TIME_LIMIT_S,
     SCHEME,
     SIGNATURE,
-    Message,
+    CeleryMessage,
     call,
     connection_of,
     current_run,
@@ -37,11 +37,13 @@ from fogactors.wire.messages import Priority
 
 _AMQP_PROPERTIES: Final = dict(amqp.Message.PROPERTIES)
 """The properties that an AMQP broker carries. Celery also passes any unknown option of `apply_async` as a property."""
+_HIGH_LEVEL: Final = 5
+"""The lowest level that a quorum queue treats as a high priority."""
 _replies: Final[dict[str, deque[Any]]] = {}
 """The replies to remote control commands, by queue. Each thread has its own queue, but may use several connections."""
 
 
-def submit(service: Service, app: Any, message: Message, submission: str) -> None:
+def submit(service: Service, app: Any, message: CeleryMessage, submission: str) -> None:
     """Submit a message, and wait for the broker's confirm. Raises the errors of `Service.submit`."""
     headers = message.headers
     run = current_run.get()
@@ -57,17 +59,22 @@ def submit(service: Service, app: Any, message: Message, submission: str) -> Non
         "priority": options.get("priority") or _priority_of(message.properties.get("priority"), app),
         **{name: options.get(name) for name in ("cpu", "memory_mb", "result_ttl")},
     }
-    if limit_s := (headers.get("timelimit") or [None])[0]:
+    limit_s = (headers.get("timelimit") or [None])[0]
+    if limit_s:
         fields["time_limit"] = min(limit_s, LEGACY_TIME_LIMIT_S)
         if limit_s >= LEGACY_TIME_LIMIT_S:
             fields["long_time_limit"] = limit_s
-    if (delay_s := message.seconds_until("eta") or 0.0) > 0:
+    delay_s = message.seconds_until("eta") or 0.0
+    if delay_s > 0:
         fields["delay_s"] = delay_s + MIN_STEP_S  # Delays can expire this much early, but Celery never starts early.
+
     if run is not None and (run.about.id != task_id or run.next is not None):
         run = None
     if run is not None:  # The task is resubmitting its own ID, so this is its next attempt.
+        attempt = run.about.attempt + 1
         fields |= {"submission": run.about.submission, "generation": run.about.generation}
-        fields["attempt"] = fields["max_attempts"] = run.about.attempt + 1
+        fields |= {"attempt": attempt, "max_attempts": attempt}
+
     args = message.encode()
     call(service, lambda link: link.submitter.submit_raw(headers["task"], args, **fields))
     if run is not None:
@@ -78,13 +85,18 @@ def _priority_of(level: int | None, app: Any) -> Priority:
     """Compare a priority with the default. Without a default, distinguish two levels, as a quorum queue does."""
     default = app.conf.task_default_priority
     level = level or 0
-    above = level - default if default is not None else int(level > 4)
-    if above and {"priority_steps", "queue_order_strategy"} & set(app.conf.broker_transport_options or ()):
+    if default is None:
+        above = 1 if level >= _HIGH_LEVEL else 0
+    else:
+        above = level - default
+    if above == 0:
+        return "normal"
+    if {"priority_steps", "queue_order_strategy"} & set(app.conf.broker_transport_options or ()):
         above = -above  # These options are for Redis, where 0 is the highest priority.
-    return "high" if above > 0 else "low" if above < 0 else "normal"
+    return "high" if above > 0 else "low"
 
 
-class Channel(virtual.Channel):
+class CeleryChannel(virtual.Channel):
     """A channel that submits tasks and replies to remote control commands locally."""
 
     def __init__(self, connection: Any, **options: Any) -> None:
@@ -94,10 +106,11 @@ class Channel(virtual.Channel):
     @cached_property
     def _app(self) -> Any:
         """The application that uses this channel. kombu does not identify it."""
-        own = (
-            app for app in (current_app, *active_apps()) if (url := url_of(app)) and service_at(url) is self._service
-        )
-        return next(own, current_app)
+        for app in (current_app, *active_apps()):
+            url = url_of(app)
+            if url and service_at(url) is self._service:
+                return app
+        return current_app
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         headers = dict(message["headers"])
@@ -110,6 +123,7 @@ class Channel(virtual.Channel):
             return self._reply(loads(body, kind, encoding, accept=[kind]))
         if "task" not in headers or "id" not in headers:
             raise ConfigError(f"{SCHEME} carries only Celery tasks, with task_protocol = 2")
+
         properties = {name: value for name, value in message["properties"].items() if name in _AMQP_PROPERTIES}
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         body = body.encode(encoding or "utf-8") if isinstance(body, str) else bytes(body)
@@ -117,7 +131,9 @@ class Channel(virtual.Channel):
         token = message["properties"].setdefault("submission", random_hex(8))
         service = connection_of(self._service)
         for number, queue in enumerate(self._route(exchange, routing_key)):
-            submit(service, self._app, Message(headers, properties, kind, encoding, queue, body), f"{token}{number}")
+            submit(
+                service, self._app, CeleryMessage(headers, properties, kind, encoding, queue, body), f"{token}{number}"
+            )
         return None
 
     def _route(self, exchange: str, routing_key: str) -> list[str]:
@@ -126,7 +142,8 @@ class Channel(virtual.Channel):
         for queue in self._app.amqp.queues.values():
             if not is_broadcast(queue):
                 queue(self).declare()  # On RabbitMQ, a worker would have declared the bindings.
-        if not (queues := sorted(map(str, self._lookup(exchange, routing_key)))):
+        queues = sorted(map(str, self._lookup(exchange, routing_key)))
+        if not queues:
             raise ConfigError(
                 f"no queue is bound to the exchange {exchange!r} with the key {routing_key!r}; add one to task_queues "
                 "(Broadcast queues are not supported)"
@@ -139,7 +156,7 @@ class Channel(virtual.Channel):
         )
         if command.get("ticket"):
             queue = "{routing_key}.{exchange}".format_map(command["reply_to"])
-            _replies[queue] = deque(self._reply_message(each, command["ticket"]) for each in replies)
+            _replies[queue] = deque(self._reply_message(reply, command["ticket"]) for reply in replies)
 
     def _reply_message(self, reply: object, ticket: str) -> Any:
         kind, encoding, body = dumps(reply, "json")
@@ -168,8 +185,9 @@ class Channel(virtual.Channel):
 class Transport(virtual.Transport):
     """The `fogactors://` transport. After a connection error, Celery applies `task_publish_retry_policy`."""
 
-    Channel = Channel
-    driver_type = driver_name = "fogactors"
+    Channel = CeleryChannel
+    driver_type = "fogactors"
+    driver_name = "fogactors"
     connection_errors = (BusUnavailable, StoreUnavailable, QueueFull)
 
     @property

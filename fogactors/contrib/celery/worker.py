@@ -36,6 +36,19 @@ NEVER: Final = 10**9
 """A task count that no child process reaches, which disables recycling."""
 SIGNAL_S: Final = 3.0
 """The timeout for the receivers of `worker_shutting_down`, in seconds."""
+_DAY_S: Final = 86_400
+
+
+def _find_app(target: str) -> Any:
+    try:
+        app = find_app(target)
+    except AttributeError as error:
+        if "has no attribute 'celery'" not in str(error):
+            raise
+        app = None
+    if not isinstance(app, Celery):
+        raise ConfigError(f"{target} has no Celery application; pass the value that you give to `celery --app`")
+    return app
 
 
 class Worker:
@@ -55,24 +68,20 @@ class Worker:
     def __init__(self, target: str, queues: Sequence[str] = (), pool: str | None = None, has_beat: bool = True) -> None:
         self.target = target
         self.hostname = default_nodename("")
-        try:
-            self.app: Any = find_app(target)
-        except AttributeError as error:
-            if "has no attribute 'celery'" not in str(error):
-                raise
-            self.app = None
-        if not isinstance(self.app, Celery):
-            raise ConfigError(f"{target} has no Celery application; pass the value that you give to `celery --app`")
+        self.app: Any = _find_app(target)
         self.app.set_current()
         self.app.set_default()
         self.app.loader.init_worker()
         self.app.finalize(auto=True)
+
         self.service: Service = service_at(url_of(self.app) or SCHEME)
         self.app.amqp.queues.select(queues)
         for task in self.app.tasks.values():  # Celery 5.4 leaves these defaults to its pool.
             task.time_limit = task.time_limit or self.app.conf.task_time_limit
             task.soft_time_limit = task.soft_time_limit or self.app.conf.task_soft_time_limit
-        self.pool_cls = pool or ("prefork" if self.app.conf.worker_pool in ("prefork", "processes") else "threads")
+        uses_processes = self.app.conf.worker_pool in ("prefork", "processes")
+        default_pool = "prefork" if uses_processes else "threads"
+        self.pool_cls = pool or default_pool
         self.has_beat = has_beat and not beat.uses_other_scheduler(self.app)
 
     def start(self) -> None:
@@ -80,43 +89,66 @@ class Worker:
         options = {"queues": list(self.app.amqp.queues.consume_from), "pool": self.pool_cls}
         signals.celeryd_init.send(sender=self.hostname, instance=self, conf=self.app.conf, options=options)
         signals.worker_init.send(sender=self)
-        is_prefork = self.pool_cls == "prefork"
-        uses = {"child": Use(Resource[None](self.celery_child))} if is_prefork else {}
+
+        uses: dict[str, Use] = {}
+        if self.pool_cls == "prefork":
+            uses["child"] = Use(Resource[None](self.celery_child))
         for task in self.app.tasks.values():
-            options = options_of(task)
-            if unknown := options.keys() - set(TASK_OPTIONS):
-                known = ", ".join(TASK_OPTIONS)
-                raise ConfigError(f"task {task.name}: unknown fogactors option {min(unknown)}; the options are {known}")
-            if task.rate_limit and not self.app.conf.worker_disable_rate_limits and (per_s := rate(task.rate_limit)):
-                options.setdefault("rate", f"{per_s * 86_400:.3f}/d")
-            limits: Any = {name: options.pop(name) for name in ("at_once", "rate") if name in options}
-            definition = CeleryTask(self, task, "process" if is_prefork else "thread", TaskOptions(**options), uses)
-            definition.limit = Limit.parse(limits, ())
-            definition.find_service = lambda: self.service.internals
-            self.service.internals.registry.add(definition)
+            self.service.internals.registry.add(self._define(task, uses))
+
+    def _define(self, task: Any, uses: dict[str, Use]) -> CeleryTask:
+        """Convert a Celery task and its options to a task definition."""
+        options = options_of(task)
+        if unknown := options.keys() - set(TASK_OPTIONS):
+            allowed = ", ".join(TASK_OPTIONS)
+            raise ConfigError(f"task {task.name}: unknown fogactors option {min(unknown)}; the options are {allowed}")
+        if task.rate_limit and not self.app.conf.worker_disable_rate_limits:
+            per_day = rate(task.rate_limit) * _DAY_S
+            if per_day:
+                options.setdefault("rate", f"{per_day:.3f}/d")
+        limits: Any = {name: options.pop(name) for name in ("at_once", "rate") if name in options}
+
+        mode = "process" if self.pool_cls == "prefork" else "thread"
+        definition = CeleryTask(self, task, mode, TaskOptions(**options), uses)
+        definition.limit = Limit.parse(limits, ())
+        definition.find_service = lambda: self.service.internals
+        return definition
 
     def prepare(self, settings: Settings) -> Service:
         """Finish configuring the service in a worker process, and derive its default settings from Celery's."""
-        conf = self.app.conf
         service = self.service
-        longest_s = settings.bus.max_time_limit_s
-        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=conf)  # This may add queues.
-        for each in service.internals.registry.definitions():
-            limit_s = each.mode == "process" and self.app.tasks[each.name].time_limit
-            each.settings = replace(each.settings, time_limit=limit_s or longest_s)
-        slots = 1 if conf.worker_pool == "solo" else conf.worker_concurrency or math.ceil(available_cores())
-        defaults = {"executor.concurrency": slots, "tasks.recycle_after": conf.worker_max_tasks_per_child or NEVER}
-        if settings.source("executor.drain_s") == settings.source("shutdown.timeout_s") == "default":
-            defaults |= {"executor.drain_s": longest_s, "shutdown.timeout_s": longest_s + SETTLE_MARGIN_S}
-        os.environ.update({env_name(key): str(it) for key, it in defaults.items() if settings.source(key) == "default"})
-        labels = {*settings.node.labels, *map(simplified, self.app.amqp.queues.consume_from)}
-        os.environ[env_name("node.labels")] = ",".join(labels)
+        # The receivers of this signal may add queues.
+        signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
+        for definition in service.internals.registry.definitions():
+            limit_s = None
+            if definition.mode == "process":
+                limit_s = self.app.tasks[definition.name].time_limit
+            definition.settings = replace(definition.settings, time_limit=limit_s or settings.bus.max_time_limit_s)
+        self._export_settings(settings)
+
         service.internals.registry.on_abort = self._report
         service.resource(self.celery_worker)
         service.background(self.celery_signals)
         if self.has_beat:
             beat.declare(self)
         return service
+
+    def _export_settings(self, settings: Settings) -> None:
+        """Set environment variables for the queues' labels, and for the settings that still have their defaults."""
+        conf = self.app.conf
+        slots = conf.worker_concurrency or math.ceil(available_cores())
+        if conf.worker_pool == "solo":
+            slots = 1
+        defaults = {"executor.concurrency": slots, "tasks.recycle_after": conf.worker_max_tasks_per_child or NEVER}
+        if settings.source("executor.drain_s") == settings.source("shutdown.timeout_s") == "default":
+            longest_s = settings.bus.max_time_limit_s
+            defaults |= {"executor.drain_s": longest_s, "shutdown.timeout_s": longest_s + SETTLE_MARGIN_S}
+        for key, value in defaults.items():
+            if settings.source(key) == "default":
+                os.environ[env_name(key)] = str(value)
+
+        labels = {*settings.node.labels, *map(simplified, self.app.amqp.queues.consume_from)}
+        os.environ[env_name("node.labels")] = ",".join(labels)
 
     def celery_worker(self) -> Iterator[None]:
         """Send the startup and shutdown signals of a worker process."""
@@ -145,9 +177,11 @@ class Worker:
 
     def _set_up_logging(self) -> None:
         options = {"loglevel": logging.root.level, "logfile": None, "colorize": False}
-        if (trace := logging.getLogger("celery.app.trace")).level == logging.NOTSET:
+        trace = logging.getLogger("celery.app.trace")
+        if trace.level == logging.NOTSET:
             trace.setLevel(logging.WARNING)  # By default, Celery does not log each success either.
-        if not signals.setup_logging.send(None, format=self.app.conf.worker_log_format, **options):
+        receivers = signals.setup_logging.send(None, format=self.app.conf.worker_log_format, **options)
+        if not receivers:
             signals.after_setup_logger.send(
                 None, logger=logging.root, format=self.app.conf.worker_log_format, **options
             )

@@ -59,7 +59,8 @@ class CompatTask:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the attributes as a dictionary, with the status as a string."""
-        return {each.name: getattr(self, each.name) for each in fields(CompatTask)} | {"status": self.status.value}
+        attributes = {attribute.name: getattr(self, attribute.name) for attribute in fields(CompatTask)}
+        return attributes | {"status": self.status.value}
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> CompatTask:
@@ -75,6 +76,7 @@ class CompatTask:
             TypeError: `task_type` or `data` is missing.
             ValueError: The status is unknown.
         """
-        task = CompatTask(**{each.name: data[each.name] for each in fields(CompatTask) if each.name in data})
+        names = [attribute.name for attribute in fields(CompatTask)]
+        task = CompatTask(**{name: data[name] for name in names if name in data})
         task.status = TaskStatus(task.status)
         return task

@@ -78,6 +78,8 @@ the number of retries.
 UNDO_S: Final = 10.0
 """The time allowed for cleaning up after a failed start, in addition to `drain_s`."""
 LEVELS_SINCE: Final = (4, 3)
+"""The first RabbitMQ version whose quorum queues have strict priorities."""
+MAX_PREFETCH: Final = 10_000
 MAX_RETRIES: Final = 1_000_000
 TYPE_LIMIT: Final = 200
 """The maximum length of a task type, in bytes. The type is used as the last part of a routing key."""
@@ -212,8 +214,10 @@ class TaskQueue(Connected, TaskQueueOptions):
         if not 0 <= self.unknown_for_s <= MAX_DELAY_S:
             raise ConfigError(f"{name}: unknown_for_s must be from 0 to {MAX_DELAY_S:.0f} s, not {self.unknown_for_s}")
         for option in ("result_ttl_s", "idempotency_ttl_s"):
-            if not 0 < (seconds := getattr(self, option)) < math.inf:
+            seconds = getattr(self, option)
+            if not 0 < seconds < math.inf:
                 raise ConfigError(f"{name}: {option} must be a positive, finite number of seconds, not {seconds}")
+
         if self.store is None and is_embedded:
             self.store = self.url
         self._routes = TaskRoutes((name,), name, self.exchange, self.declared, self.priority == "levels")
@@ -230,18 +234,22 @@ class TaskQueue(Connected, TaskQueueOptions):
         self._store: Store = create_store(self.store, client_name) or Storeless(self.name)
         stack.push_async_callback(close_store, self._store)
         self._has_history = not self._store.transport.is_local  # The console cannot read an in-process store.
+
         opened = Session.open(
             self.url, client_name, timeout=self.connect_timeout_s, max_body=self.max_body, events=self.events
         )
         session = await stack.enter_async_context(opened)
         await session.require_exchanges(self.exchange)
-        if self._routes.levels and (found := session.bus.version) < LEVELS_SINCE:
+        if self._routes.levels and session.bus.version < LEVELS_SINCE:
+            version = session.bus.version
             raise ConfigError(
                 f"{self.name}: priority='levels' requires RabbitMQ 4.3 or later, "
-                f"but the broker runs {found[0]}.{found[1]}; use priority='bands'"
+                f"but the broker runs {version[0]}.{version[1]}; use priority='bands'"
             )
         await session.ensure_queues(self._routes)
-        factory = SiteSubmitter if await is_forwarded(self._store, self._routes) else Submitter
+
+        is_central = await is_forwarded(self._store, self._routes)
+        factory = SiteSubmitter if is_central else Submitter
         submitter = factory(
             session.bus,
             self._store,
@@ -327,6 +335,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         except BAD_VALUE as error:
             raise WireError(f"task {task_type}: the data is not JSON serializable: {reason(error)}") from error
         TaskOptions(delay_s=delay, time_limit=time_limit, deadline_s=deadline)  # The constructor validates the values.
+
         handle = await self.submitter.submit_raw(
             task_type,
             raw,
@@ -420,7 +429,11 @@ class TaskQueue(Connected, TaskQueueOptions):
         Raises:
             BusUnavailable: The broker is unavailable.
         """
-        return sum([(await self.session.bus.inspect(queue)).ready for queue in self._routes.queues])
+        total = 0
+        for queue in self._routes.queues:
+            info = await self.session.bus.inspect(queue)
+            total += info.ready
+        return total
 
     # -- running tasks
 
@@ -502,9 +515,9 @@ class TaskQueue(Connected, TaskQueueOptions):
         """
         drain_s = to_seconds(drain_s)
         prefetch = concurrency if prefetch is None else prefetch
-        if not 1 <= concurrency <= prefetch <= 10_000:
+        if not 1 <= concurrency <= prefetch <= MAX_PREFETCH:
             raise ConfigError(
-                f"{self.name}: expected 1 <= concurrency <= prefetch <= 10,000, "
+                f"{self.name}: expected 1 <= concurrency <= prefetch <= {MAX_PREFETCH:,}, "
                 f"got concurrency {concurrency} and prefetch {prefetch}"
             )
         if not 0 <= drain_s < math.inf:
@@ -516,6 +529,7 @@ class TaskQueue(Connected, TaskQueueOptions):
         session = self.session
         if self._is_running:
             raise SpecError(f"the worker for {self.name} is already running; call stop() first", code="duplicate")
+
         config = ExecutorConfig(
             node=self.source,
             tier=self.name,
@@ -544,6 +558,7 @@ class TaskQueue(Connected, TaskQueueOptions):
             EXECUTOR_HOOKS,
             ref=session.independent_ref(EXECUTOR),
         )
+
         self._is_running = True
         try:
             # Start `control` first, so that every running task can be cancelled.
@@ -559,8 +574,10 @@ class TaskQueue(Connected, TaskQueueOptions):
 
         Running tasks have `drain_s` seconds to finish. The rest are requeued, which does not count as an attempt.
         """
-        if self._is_running and (session := self._session) is not None:
-            try:  # Stop `control` last, so that tasks can be inspected and cancelled while the worker drains.
+        session = self._session
+        if self._is_running and session is not None:
+            # Stop `control` last, so that tasks can be inspected and cancelled while the worker drains.
+            try:
                 await session.stop_independent(EXECUTOR)
             finally:
                 with suppress(NoSuchChild):  # A concurrent call may already have stopped the actor.
@@ -594,7 +611,7 @@ def check_task_type(task_type: str) -> None:
         raise ConfigError(
             f"the task type must be a string, as in `@queue.handler('report')`, not {task_type!r}", code="invalid_name"
         )
-    if not task_type or len(task_type.encode()) > TYPE_LIMIT or any(each.isspace() for each in task_type):
+    if not task_type or len(task_type.encode()) > TYPE_LIMIT or any(char.isspace() for char in task_type):
         raise ConfigError(
             f"invalid task type {task_type!r:.60}: use 1 to {TYPE_LIMIT} bytes without whitespace", code="invalid_name"
         )
@@ -608,10 +625,10 @@ class Handlers(Registry):
         self._queue = queue
 
     def _unknown(self, name: str) -> UnknownTask:
-        known = ", ".join(self.names()) or "none"
+        registered = ", ".join(self.names()) or "none"
         return UnknownTask(
-            f"the worker for {self._queue} has no handler for {name!r} (registered: {known}); every worker must handle "
-            "all of the queue's task types"
+            f"the worker for {self._queue} has no handler for {name!r} (registered: {registered}); "
+            "every worker must handle all of the queue's task types"
         )
 
 
@@ -651,7 +668,7 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
 
     def bind(self, task: TaskMessage) -> Decoded:
         (data,), _ = self.decode_args(task.args)
-        given = QueueTask(
+        queue_task = QueueTask(
             task.name,
             data,
             task.id,
@@ -665,5 +682,5 @@ class _Handler(TaskDef[[QueueTask[Any]], Any]):
             submitted=task.created,
             correlation_id=task.correlation_id,
         )
-        keep(task.id, given)
-        return (given,), {}
+        keep(task.id, queue_task)
+        return (queue_task,), {}

@@ -98,12 +98,18 @@ class State(Struct, kw_only=True, omit_defaults=True):
         """Convert the state to a Django `TaskResult`. `outcome` is the recorded result, if the task has finished."""
         status = TaskResultStatus(self.status)
         errors = self.errors
+        finished_at = None
         if outcome is not None:
-            status = TaskResultStatus.SUCCESSFUL if outcome.state == "succeeded" else TaskResultStatus.FAILED
-            if status == TaskResultStatus.FAILED != self.status:  # The task could not record its own failure.
+            finished_at = self._finished_at(outcome)
+            status = TaskResultStatus.SUCCESSFUL
+            if outcome.state != "succeeded":
+                status = TaskResultStatus.FAILED
+            if status == TaskResultStatus.FAILED and self.status != status:
+                # The task could not record its own failure.
                 kinds = {"cancelled": TaskCancelled, "expired": TaskExpired, "worker_lost": WorkerLost}
                 kind = kinds.get(outcome.state, TaskFailed)
                 errors = [*errors, _failure(kind, brief(outcome.error) or outcome.state)]
+
         result = TaskResult(
             task=replace(
                 task, priority=self.priority, queue_name=self.queue_name, backend=self.backend, run_after=self.run_after
@@ -112,12 +118,12 @@ class State(Struct, kw_only=True, omit_defaults=True):
             status=status,
             enqueued_at=self.enqueued_at,
             started_at=self.started_at,
-            finished_at=outcome and self._finished_at(outcome),
+            finished_at=finished_at,
             last_attempted_at=self.last_attempted_at,
             args=self.args,
             kwargs=self.kwargs,
             backend=self.backend,
-            errors=[TaskError(**each) for each in errors],
+            errors=[TaskError(**error) for error in errors],
             worker_ids=self.worker_ids,
         )
         if outcome is not None and outcome.value is not None:
@@ -152,12 +158,16 @@ class States:
         keep_s = {"READY": QUEUED_TTL_S, "RUNNING": self._running_ttl_s}.get(state.status, self._finished_ttl_s)
         if state.run_after is not None and state.status == "READY":
             keep_s += max(0.0, (_aware(state.run_after) - utc_now()).total_seconds())
+
+        # The store uses the generation to ignore stale writes. Each attempt writes when it starts and when it finishes.
+        generation = 2 * len(state.worker_ids)
+        if state.status == "RUNNING":
+            generation -= 1
         record = messages.TaskResult(
             task_id=id + DJANGO_STATE,
             name=task.module_path,
             state="succeeded",
-            # The store uses the generation to ignore stale writes.
-            generation=2 * len(state.worker_ids) - (state.status == "RUNNING"),
+            generation=generation,
             value=Raw(to_json(state)),
             finished=self._store.clock.now(),
         )
@@ -176,13 +186,16 @@ class States:
         record = await self._store.result(id + DJANGO_STATE)
         if record is None or record.value is None:
             return None
-        if (result := await self._store.result(id)) is not None and result.value is not None:
+        result = await self._store.result(id)
+        if result is not None and result.value is not None:
             result.value = await self._complete(result.value)
-        return record.name, from_json(await self._complete(record.value), State), result
+        encoded_state = await self._complete(record.value)
+        return record.name, from_json(encoded_state, State), result
 
     async def _complete(self, value: Raw) -> Raw:
         """Return JSON with the content of its payloads in place of their references."""
-        _pins = has_references(value) and await self._payloads.fetch(value)
+        if has_references(value):
+            _pins = await self._payloads.fetch(value)  # The payloads stay in the cache while this object exists.
         return Raw(inflate(value))
 
     async def has_expired(self, id: str) -> bool:  # noqa: A002
@@ -239,6 +252,12 @@ def _state_type(task: Task) -> type[State]:
     return MatchingState
 
 
+def _priority_of(level: int) -> Priority:
+    if level == 0:
+        return "normal"
+    return "high" if level > 0 else "low"
+
+
 def _as_json(name: str, value: Any) -> Any:
     """Round-trip arguments through JSON. Raises `TypeError` if the result differs from the original."""
     try:
@@ -254,15 +273,18 @@ def _run(task: Task, state: State, ctx: Context, states: States) -> Any:
 
     This sends Django's signals, and provides an event loop for an `async` function.
     """
-    with suppress(StoreError):
-        if ctx.attempt > 1 and (earlier := from_thread.run(states.find, ctx.id)) is not None:
-            state = earlier[1]
-    state.status, state.last_attempted_at = "RUNNING", timezone.now()
+    if ctx.attempt > 1:
+        with suppress(StoreError):
+            if earlier := from_thread.run(states.find, ctx.id):
+                _, state, _ = earlier
+    state.status = "RUNNING"
+    state.last_attempted_at = timezone.now()
     state.started_at = state.started_at or state.last_attempted_at
     state.worker_ids += [states.worker] * (ctx.attempt - len(state.worker_ids))
     from_thread.run(states.keep, task, ctx.id, state)
     result = state.result(task, ctx.id)
     task_started.send_robust(FogactorsBackend, task_result=result)
+
     outcome = messages.TaskResult(task_id=ctx.id, name=task.module_path, state="failed", finished=utc_now())
     try:
         context = [TaskContext(task_result=result)] if task.takes_context else []
@@ -356,11 +378,10 @@ class FogactorsBackend(BaseTaskBackend):
             run_after=task.run_after,
             enqueued_at=timezone.now(),
         )
-        priority: Priority = "high" if task.priority > 0 else "low" if task.priority < 0 else "normal"
         definition = self.site.define(task).options(
-            priority=priority,
+            priority=_priority_of(task.priority),
             tier=None if task.queue_name == "default" else task.queue_name,
-            not_before=task.run_after and _aware(task.run_after),
+            not_before=_aware(task.run_after) if task.run_after else None,
             retry=self._options.retry,
             time_limit=self._options.time_limit,
         )
@@ -370,7 +391,8 @@ class FogactorsBackend(BaseTaskBackend):
             await states.keep(task, handle.id, state)
             return handle.id
 
-        result = state.result(task, self.site.run_in_loop(submit))
+        task_id = self.site.run_in_loop(submit)
+        result = state.result(task, task_id)
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 
@@ -388,10 +410,10 @@ class FogactorsBackend(BaseTaskBackend):
             TaskResultDoesNotExist: The task does not exist, or its result has expired or was evicted.
             StoreUnavailable: The store is unavailable.
         """
-        found = self.site.run_in_loop(lambda states: states.find(result_id))
-        if found is None:
+        stored = self.site.run_in_loop(lambda states: states.find(result_id))
+        if stored is None:
             raise TaskResultDoesNotExist(result_id)
-        path, state, outcome = found
+        path, state, outcome = stored
         if outcome is None and self.site.run_in_loop(lambda states: states.has_expired(result_id)):
             raise TaskResultDoesNotExist(result_id)
         if outcome is None and state.status in ("SUCCESSFUL", "FAILED"):

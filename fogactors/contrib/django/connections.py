@@ -37,13 +37,13 @@ class ConnectionCleanup(Middleware):
     @contextmanager
     def execute(self, execution: Execution) -> Generator[None]:
         """Clean up before and after a synchronous function, as Django does under WSGI."""
-        in_transaction = [each for each in _databases() if each.in_atomic_block]
+        in_transaction = [database for database in _databases() if database.in_atomic_block]
 
         def close_old_connections() -> None:
-            for each in _databases():
-                if each not in in_transaction:
-                    each.queries_log.clear()
-                    _try_close(each.close_if_unusable_or_obsolete)
+            for database in _databases():
+                if database not in in_transaction:
+                    database.queries_log.clear()
+                    _try_close(database.close_if_unusable_or_obsolete)
 
         close_old_connections()
         try:
@@ -63,7 +63,8 @@ class ConnectionCleanup(Middleware):
         try:
             yield
         finally:
-            _closing.add(closing := asyncio.create_task(sync_to_async(_close_all)()))
+            closing = asyncio.create_task(sync_to_async(_close_all)())
+            _closing.add(closing)
             closing.add_done_callback(_closing.discard)
             await asyncio.wait([closing], timeout=CLOSE_S)
             # Exiting waits for the thread, which may be stuck in the query that exceeded the time limit. In that case,
@@ -79,9 +80,9 @@ def _databases() -> list[Any]:
 
 def _close_all() -> None:
     """Close the connections of a thread that is about to exit, regardless of `CONN_MAX_AGE`."""
-    for each in _databases():
-        if not each.in_atomic_block:
-            _try_close(each.close)
+    for database in _databases():
+        if not database.in_atomic_block:
+            _try_close(database.close)
     _close_caches()
 
 

@@ -57,13 +57,16 @@ def share_test_databases() -> None:
     The runner replaces the database names in memory, so a child that reads the settings would find the real databases.
     """
     os.environ.pop(_DATABASE_NAMES, None)
-    original = {alias: each.get("NAME") for alias, each in settings.DATABASES.items()}
+    original = {alias: database.get("NAME") for alias, database in settings.DATABASES.items()}
 
     def export(**_: object) -> None:
         changed: dict[str, str] = {}
         for alias, name in original.items():
             source = settings.DATABASES[alias].get("TEST", {}).get("MIRROR") or alias
-            if name and (current := settings.DATABASES[source]["NAME"]) != original[source]:
+            if not name:
+                continue
+            current = settings.DATABASES[source]["NAME"]
+            if current != original[source]:
                 changed[alias] = str(current)
         if changed:
             os.environ[_DATABASE_NAMES] = json.dumps(changed)
@@ -87,7 +90,8 @@ def import_task(name: str) -> None:
     module = name.rpartition(".")[0]
     packages = [app.name for app in apps.get_app_configs() if not app.name.startswith("django.")]
     packages.append(str(getattr(settings, "ROOT_URLCONF", "")).rpartition(".")[0])
-    if "__main__" not in module and any(each and f"{module}.".startswith(f"{each}.") for each in packages):
+    is_in_project = any(f"{module}.".startswith(f"{package}.") for package in packages if package)
+    if is_in_project and "__main__" not in module:
         _try_import(module, is_optional=True)
 
 

@@ -29,6 +29,7 @@ from fogactors.wire.calls import Function
 from fogactors.wire.topology import Binding, Queue, Topology
 
 PERSISTENT: Final = 2
+"""The AMQP delivery mode of a persistent message."""
 
 T = TypeVar("T")
 
@@ -190,6 +191,7 @@ class EventBus(ServingFacade[AsyncEventBus], EventBusOptions):
                 options["queue"] = queue
         elif queue_name:
             raise ConfigError(f"queue_name={queue_name!r} cannot be combined with group= or queue=")
+
         inner = self.run_in_loop(
             lambda bus: bus.subscribe(pattern, handler, group=group or None, data_type=data_type, **options)
         )
@@ -248,7 +250,8 @@ class EventBus(ServingFacade[AsyncEventBus], EventBusOptions):
             BusUnavailable: The background event loop has stopped.
         """
         if queue_name:
-            others = [each for each in self._subscriptions if not f"{each.queue}:".startswith(f"{queue_name}:")]
+            prefix = f"{queue_name}:"  # This also matches the queues of additional handlers, such as `name:2`.
+            others = [active for active in self._subscriptions if not f"{active.queue}:".startswith(prefix)]
             if others == self._subscriptions:
                 raise UsageError(f"{self!r} has no subscription to queue {queue_name!r}; call subscribe() first")
             for subscription in others:

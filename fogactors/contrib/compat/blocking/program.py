@@ -24,10 +24,10 @@ def broker_url(url: str | None = None, environment: Mapping[str, str] | None = N
     `RABBITMQ_VHOST` supplies the virtual host. The path `/%2F` selects the virtual host `/`.
     """
     env = os.environ if environment is None else environment
-    given = with_quoted_login(url or env.get("RABBITMQ_URL") or LOCAL)
-    scheme, separator, rest = given.partition("://")
+    url = with_quoted_login(url or env.get("RABBITMQ_URL") or LOCAL)
+    scheme, separator, rest = url.partition("://")
     if not separator or scheme not in ("amqp", "amqps"):
-        return given  # This is either `memory://` or an invalid URL, which is rejected when connecting.
+        return url  # This is either `memory://` or an invalid URL, which is rejected when connecting.
     rest, mark, query = rest.partition("?")
     netloc, _, path = rest.partition("/")
     user = env.get("RABBITMQ_USER")
