@@ -9,6 +9,8 @@ from fogactors.runtime.process import fork_from_init
 
 __all__ = ["main"]
 
+_EXIT_CTRL_C = 130
+
 
 def main() -> None:
     """Run the command line. `fogactors probe` takes a fast path that avoids importing the full CLI."""
@@ -27,7 +29,7 @@ def main() -> None:
 
         cli.preload(sys.argv[1:])
     except KeyboardInterrupt:
-        sys.exit(130)
+        sys.exit(_EXIT_CTRL_C)
     gc.freeze()
     gc.enable()
     cli.main()

@@ -44,7 +44,9 @@ class FogError(Exception):
 
     def __init__(self, message: str | None = None, *, code: ErrorCode | None = None) -> None:
         self.code: ErrorCode | None = code
-        super().__init__(message if message is not None else (type(self).__doc__ or "").strip().splitlines()[0])
+        if message is None:
+            message = (type(self).__doc__ or "").strip().splitlines()[0]
+        super().__init__(message)
 
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, a copy is created with `cls(*args)`, but the arguments of some subclasses differ from `args`.
@@ -425,8 +427,11 @@ def exit_code(error: BaseException) -> int:
     Returns:
         One of the codes listed in `fogactors.runtime.boot`, or 1 if the error has no specific code.
     """
-    seen = [link for leaf in leaves(error) for link in _chain(leaf)]
-    return next((code for kind, code in _CODES if any(isinstance(each, kind) for each in seen)), 1)
+    causes = [cause for leaf in leaves(error) for cause in _chain(leaf)]
+    for kind, code in _CODES:
+        if any(isinstance(cause, kind) for cause in causes):
+            return code
+    return 1
 
 
 def leaves(error: BaseException) -> list[BaseException]:
@@ -440,14 +445,14 @@ def leaves(error: BaseException) -> list[BaseException]:
     """
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
-        return [leaf for each in group.exceptions for leaf in leaves(each)]
+        return [leaf for member in group.exceptions for leaf in leaves(member)]
     return [error]
 
 
 def _chain(error: BaseException) -> list[BaseException]:
     links: list[BaseException] = []
-    at: BaseException | None = error
-    while at is not None and at not in links:
-        links.append(at)
-        at = at.__cause__
+    cause: BaseException | None = error
+    while cause is not None and cause not in links:
+        links.append(cause)
+        cause = cause.__cause__
     return links

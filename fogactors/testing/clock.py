@@ -43,7 +43,7 @@ class VirtualClock:
 
     def __init__(self, start: datetime | None = None) -> None:
         self.elapsed_s = 0.0
-        self.threads = set[asyncio.Future[Any]]()
+        self.threads: set[asyncio.Future[Any]] = set()
         self._start = unix_time() if start is None else start.timestamp()
 
     def monotonic(self) -> float:
@@ -100,12 +100,14 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Call a function in an executor, and let the clock run at real speed until it returns."""
-        self.clock.expect_thread(done := super().run_in_executor(executor, func, *args))
+        done = super().run_in_executor(executor, func, *args)
+        self.clock.expect_thread(done)
         return done
 
     async def shutdown_default_executor(self, *args: Any) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Wait in real time for the threads of the default executor to exit."""
-        self.clock.expect_thread(done := self.create_task(super().shutdown_default_executor(*args)))
+        done = self.create_task(super().shutdown_default_executor(*args))
+        self.clock.expect_thread(done)
         await done
 
     def wait(self, seconds: float) -> None:
@@ -135,7 +137,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             started = time.monotonic()
             events = select(timeout_s)
             self.clock.elapsed_s += min(time.monotonic() - started, timeout_s or math.inf)
-        elif not (events := select(0)):  # Signals still arrive through the loop's socket.
+            return events
+        events = select(0)  # Signals still arrive through the loop's socket.
+        if not events:
             self.wait(timeout_s or math.inf)
         return events
 

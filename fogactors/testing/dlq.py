@@ -78,10 +78,15 @@ class DeadLetters(Sequence[DeadLetter]):
         names = dead_letter_names(name) if callable(name) else {name}
         wanted = {"name": names, "task_id": {task_id}, "reason": {reason}}
         filters = {key: values for key, values in wanted.items() if None not in values}
-        with anyio.move_on_after(timeout := to_seconds(timeout)):
+
+        def matches(dead_letter: DeadLetter) -> bool:
+            return all(getattr(dead_letter, key) in values for key, values in filters.items())
+
+        timeout = to_seconds(timeout)
+        with anyio.move_on_after(timeout):
             while True:
                 change = self._broker.next_change()
-                matching = [each for each in self if all(getattr(each, key) in filters[key] for key in filters)]
+                matching = list(filter(matches, self))
                 if len(matching) >= count:
                     return matching[count - 1]
                 await change.wait()
@@ -94,12 +99,15 @@ class DeadLetters(Sequence[DeadLetter]):
             if message.type != DEAD_LETTER_TYPE:
                 continue  # Skip state updates.
             dead_letter = decode(message.body, DeadLetter, message.content_type)
-            known = dead_letters.get((dead_letter.id, dead_letter.generation))
-            if known is None or dead_letter.revision > known.revision:
-                dead_letters[dead_letter.id, dead_letter.generation] = dead_letter
+            key = dead_letter.id, dead_letter.generation
+            earlier = dead_letters.get(key)
+            if earlier is None or dead_letter.revision > earlier.revision:
+                dead_letters[key] = dead_letter
         return list(dead_letters.values())
 
 
 def _brief(dead_letter: DeadLetter) -> str:
-    error = "" if dead_letter.error is None else f" ({dead_letter.error.type}: {dead_letter.error.message})"
-    return f"{dead_letter.name or dead_letter.id} {dead_letter.reason}{error}"
+    text = f"{dead_letter.name or dead_letter.id} {dead_letter.reason}"
+    if dead_letter.error is not None:
+        text += f" ({dead_letter.error.type}: {dead_letter.error.message})"
+    return text

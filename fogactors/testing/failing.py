@@ -35,8 +35,10 @@ class Failures:
             error = self._armed[name].popleft()
         except (KeyError, IndexError):
             return
-        # Reset the traceback, which would otherwise grow each time the same exception is raised.
-        raise error.with_traceback(None) if isinstance(error, Exception) else error
+        if isinstance(error, Exception):
+            # Reset the traceback, which would otherwise grow each time the same exception is raised.
+            raise error.with_traceback(None)
+        raise error
 
     def wrap(self, name: str, call: Callable[..., Any]) -> Callable[..., Any]:
         """Return a function that raises the next injected error for an actor's method, or else calls the method."""

@@ -93,6 +93,10 @@ _SHORT_WAIT_S = 8.0
 """The longest wait for a rate limit that is skipped even if other tasks are running, in seconds."""
 _RATE_POLL_S = 0.02
 """The interval in seconds at which to check whether the wait for a rate limit can be skipped."""
+_POLL_S = 0.005
+_ACTOR_POLL_S = 0.001
+_ASYNC_POLL_S = 0.02
+"""The polling interval for an asynchronous condition, in seconds. Such conditions usually query a server."""
 _SUBSCRIBE_TURNS = 100
 """The maximum number of event loop iterations to wait for executors to subscribe.
 
@@ -140,7 +144,7 @@ class Fog:
     _runs: list[RunSubmitted]
 
     async def submit(self, task: TaskDef[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Handle[R]:
-        """Submit a task with `Submitter.submit`.
+        """Submit a task to the test system, and wait for the broker to confirm it.
 
         Args:
             task: The task to submit.
@@ -178,9 +182,10 @@ class Fog:
             name = self.registry.get(task.name).name
         else:
             name, *others = sorted(dead_letter_names(task))
-            if others or hasattr(task, QUERY):
-                why = f"{others[0]} is the same method" if others else "a query runs in its caller's process"
-                raise ConfigError(f"cannot inject a failure into {name}, because {why}")
+            if others:
+                raise ConfigError(f"cannot inject a failure into {name}, because {others[0]} is the same method")
+            if hasattr(task, QUERY):
+                raise ConfigError(f"cannot inject a failure into {name}, because a query runs in its caller's process")
         self.failures.arm(name, error, times)
 
     def now(self) -> datetime:
@@ -230,15 +235,20 @@ class Fog:
         # Cap the scheduler's clock at `end`. Otherwise, runs that take longer than their interval would loop forever.
         scheduler = replace(self.scheduler, client=ScheduleClient(self.scheduler.store, lambda: min(self.now(), end)))
         while True:
-            await scheduler.tick(await ScheduleStore(scheduler.store).ids("", sys.maxsize))
+            schedule_ids = await ScheduleStore(scheduler.store).ids("", sys.maxsize)
+            await scheduler.tick(schedule_ids)
             schedules = await scheduler.client.list()
-            if failed := next((each for each in schedules if each.error), None):
-                raise AssertionError(f"schedule {failed.id}: {failed.error}")
+            for schedule in schedules:
+                if schedule.error:
+                    raise AssertionError(f"schedule {schedule.id}: {schedule.error}")
+
             if runs := sorted(self._runs, key=lambda run: (run.due, run.schedule)):
                 self._runs.clear()
                 results += [await self._wait_for_run(run.task_id, timeout) for run in runs]
                 continue
-            due = min((each.next_run for each in schedules if each.next_run and each.next_run <= end), default=None)
+
+            next_runs = [schedule.next_run for schedule in schedules if schedule.next_run]
+            due = min((next_run for next_run in next_runs if next_run <= end), default=None)
             self.advance(max(0.0, ((due or end) - self.now()).total_seconds()))
             if due is None:
                 return results
@@ -263,22 +273,24 @@ class Fog:
         Raises:
             AssertionError: An actor still had messages after `timeout`.
         """
-        await self._wait_for_actors(timeout := to_seconds(timeout))
-        end = self.clock.monotonic() + timedelta(days, to_seconds(seconds), 0, 0, minutes, hours).total_seconds()
+        timeout = to_seconds(timeout)
+        await self._wait_for_actors(timeout)
+        period = timedelta(days=days, hours=hours, minutes=minutes, seconds=to_seconds(seconds))
+        end = self.clock.monotonic() + period.total_seconds()
         while True:
             timer_s = self.store.until_next_timer_s()
             rest_s = end - self.clock.monotonic()
             self.advance(max(0.0, min(timer_s, rest_s)))
             if timer_s > rest_s:
                 return
-            await anyio.sleep(0.001)
+            await anyio.sleep(_ACTOR_POLL_S)
             await self._wait_for_actors(timeout)
 
     async def _wait_for_actors(self, timeout: float) -> None:
         busy = partial(self.store.busy_actors, awaits=self.skips_delays)
         with anyio.move_on_after(timeout):
             while busy():  # noqa: ASYNC110 - the store emits no event when it becomes idle
-                await anyio.sleep(0.001)
+                await anyio.sleep(_ACTOR_POLL_S)
         if addresses := sorted(set(busy())):
             raise AssertionError(
                 f"actors still have messages or unfinished tasks after {timeout:g} s: {', '.join(addresses[:5])}; "
@@ -328,11 +340,13 @@ class Fog:
             load = await self.load(tier)
             return load.running == load.waiting == load.cpu_used == load.memory_used_mb == 0
 
-        with anyio.move_on_after(timeout := to_seconds(timeout)):
+        timeout = to_seconds(timeout)
+        with anyio.move_on_after(timeout):
             while not await idle():  # noqa: ASYNC110 - executors emit no event when their load changes
-                await anyio.sleep(0.005)
+                await anyio.sleep(_POLL_S)
             return
-        raise AssertionError(f"the {tier} executor is not idle after {timeout:g} s: {await self.load(tier)}")
+        load = await self.load(tier)
+        raise AssertionError(f"the {tier} executor is not idle after {timeout:g} s: {load}")
 
     async def stop(self) -> None:
         """Stop background jobs and roles as SIGTERM does, and let executors drain. Repeated calls have no effect."""
@@ -479,30 +493,24 @@ async def fog(
         raise ValueError(f"unknown role {unknown[0]!r}; the roles are: {', '.join(ROLES)}")
     events = Events()
     Log().attach(events)
+
     project = settings or load(None, os.environ, default_ok=True)
     tiers = tiers or project.tiers
     max_body = max_body or 4 * project.bus.max_body_bytes
-    serve = tuple(tier.name for tier in (tiers if service else tiers[:1])) if serve is None else serve
+    if serve is None:
+        served_tiers = tiers if service else tiers[:1]
+        serve = tuple(tier.name for tier in served_tiers)
     # Fail unknown tasks immediately, because there is no other worker that could run them.
     defaults = {"drain_s": 2.0, "unknown_for_s": 0.0, "payloads": structs.replace(project.payloads, url="")}
     executor = executor_settings(project) | defaults | executor
+
     clock = SkewedClock(start)
     failures = Failures()
     registry = FailingRegistry(registry, failures)
     broker = MemoryBroker(clock=clock.monotonic, skip=clock.advance if skip_delays else None)
     url = register_broker(broker)
-    settings = Settings(
-        bus=structs.replace(project.bus, url=url, publish_timeout_s=1.0),
-        store=structs.replace(project.store, url=url),
-        payloads=executor["payloads"],
-        tiers=tiers,
-        tasks=project.tasks,
-        events=project.events,
-        exchanges=project.exchanges,
-        queues=project.queues,
-        policies=project.policies,
-        history=HistoryConfig(retention_s=0.0),
-    )
+    settings = _in_memory(project, url, tiers, executor["payloads"])
+
     async with broker.running(), connect(settings, "roles") as role_clients, connect(settings, "submitter") as clients:
         # The kit runs a service's tasks on the tier queues, so they need the limit of a service's queues.
         limit = queue_limit(settings, service) if service else TIER_MAX_LENGTH
@@ -517,7 +525,7 @@ async def fog(
             return True
 
         keyspace = KitKeyspace(skipped_s=lambda: clock.skew_s, skip=skip_for_rate, defers_steps=False)
-        keyspace.max_memory = settings.store.memory_mb << 20
+        keyspace.max_memory = settings.store.memory_mb * 1024 * 1024
         register_keyspace(url, keyspace)
 
         def create_bus(name: str) -> Bus:
@@ -560,6 +568,7 @@ async def fog(
             await actors.start(up_tree(context, roles, serve))
             if "tier-executor" in roles:
                 await _wait_for_consumers(broker, context, serve)
+
             runs: list[Any] = []
             events.subscribe(runs.append, lambda kind: kind is RunSubmitted)
             scheduler = Scheduler(
@@ -574,23 +583,24 @@ async def fog(
                 time_limit_s=context.executor(tiers[0].name).time_limit_s,
             )
             await scheduler.declare()
+
             system = Fog(
-                actors,
-                broker,
-                keyspace,
-                submitter,
-                recorder,
-                bus,
-                context.tiers,
-                DeadLetters(broker),
-                clock,
-                registry,
-                failures,
-                url,
-                scheduler,
-                skip_delays,
-                settings,
-                runs,
+                actors=actors,
+                broker=broker,
+                store=keyspace,
+                submitter=submitter,
+                recorder=recorder,
+                bus=bus,
+                tiers=context.tiers,
+                dead_letters=DeadLetters(broker),
+                clock=clock,
+                registry=registry,
+                failures=failures,
+                url=url,
+                scheduler=scheduler,
+                skips_delays=skip_delays,
+                settings=settings,
+                _runs=runs,
             )
             async with OwnedTaskGroup("test system") as skipper:
                 if skip_delays:
@@ -602,10 +612,25 @@ async def fog(
         raise AssertionError(f"failures injected with fail_next were never used: {summary}")
 
 
-def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
-    from fogactors.runtime.observe.metrics import (
-        serve_metrics,  # Only tests that use metrics need the Prometheus client.
+def _in_memory(project: Settings, url: str, tiers: tuple[Tier, ...], payloads: Any) -> Settings:
+    """Return settings that have the project's limits and queues, but use the in-memory broker and store at `url`."""
+    return Settings(
+        bus=structs.replace(project.bus, url=url, publish_timeout_s=1.0),
+        store=structs.replace(project.store, url=url),
+        payloads=payloads,
+        tiers=tiers,
+        tasks=project.tasks,
+        events=project.events,
+        exchanges=project.exchanges,
+        queues=project.queues,
+        policies=project.policies,
+        history=HistoryConfig(retention_s=0.0),
     )
+
+
+def _serve_metrics(config: MetricsConfig, reports: Reports) -> MetricsServer:
+    # Only tests that use metrics need the Prometheus client.
+    from fogactors.runtime.observe.metrics import serve_metrics
 
     return serve_metrics(config.host, config.port, reports)
 
@@ -618,22 +643,26 @@ async def _skip_rate_waits(system: Fog, tiers: Iterable[str]) -> None:
     while True:
         await system.store.has_rate_waits.wait()
         change = system.broker.next_change()
-        limited = 0
         if not await stays_idle(change):
             continue
+        limited = 0
         for tier in tiers:
             with suppress(ActorError):  # The test may have stopped or killed the executor.
-                limited += (await system.load(tier)).limited
+                load = await system.load(tier)
+                limited += load.limited
         seconds = min(system.broker.idle_s(limited), system.store.until_next_start_s())
-        system.advance(seconds if limited and not change.is_set() and seconds < math.inf else 0.0)
+        can_skip = limited and not change.is_set() and seconds < math.inf
+        system.advance(seconds if can_skip else 0.0)
         with anyio.move_on_after(_RATE_POLL_S):
             await change.wait()
 
 
 async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve: tuple[str, ...]) -> None:
     """Wait for the executors to subscribe. Otherwise, the broker would appear idle and the clock would skip ahead."""
-    routes = {tier: context.executor(tier).routes or TaskRoutes(context.tiers.names) for tier in serve}
-    queues = [each.of(each.priorities[-1], tier).queue for tier, each in routes.items()]
+    queues: list[str] = []
+    for tier in serve:
+        routes = context.executor(tier).routes or TaskRoutes(context.tiers.names)
+        queues.append(routes.of(routes.priorities[-1], tier).queue)
     for _ in range(_SUBSCRIBE_TURNS):
         declared = broker.queues
         if all(queue in declared and declared[queue].depth().consumers for queue in queues):
@@ -652,9 +681,15 @@ async def eventually(condition: Callable[[], object], what: str, timeout: Durati
     Raises:
         AssertionError: The condition was still false after `timeout`.
     """
-    with anyio.move_on_after(timeout := to_seconds(timeout)):
-        # Asynchronous conditions usually query a server, so they are polled less often.
-        while not (await result if isawaitable(result := condition()) else result):  # noqa: ASYNC110
-            await anyio.sleep(0.02 if isawaitable(result) else 0.005)
-        return
+    timeout = to_seconds(timeout)
+    with anyio.move_on_after(timeout):
+        while True:
+            result = condition()
+            interval_s = _POLL_S
+            if isawaitable(result):
+                result = await result
+                interval_s = _ASYNC_POLL_S
+            if result:
+                return
+            await anyio.sleep(interval_s)
     raise AssertionError(f"timed out after {timeout:g} s waiting for: {what}")

@@ -38,7 +38,8 @@ class EventRecorder:
     def __init__(self, source: ActorSystem | Events) -> None:
         self.events: list[object] = []
         self._changed = anyio.Event()
-        self._unsubscribe = (source.events if isinstance(source, ActorSystem) else source).subscribe(self._record)
+        events = source.events if isinstance(source, ActorSystem) else source
+        self._unsubscribe = events.subscribe(self._record)
 
     def __enter__(self) -> EventRecorder:
         return self
@@ -95,7 +96,8 @@ class EventRecorder:
         Raises:
             AssertionError: The timeout expired. The message lists the recorded events.
         """
-        with anyio.move_on_after(timeout := to_seconds(timeout)):
+        timeout = to_seconds(timeout)
+        with anyio.move_on_after(timeout):
             while True:
                 matching = (event for event in self.of(kind, path) if _matches(event, fields))
                 matches = [event for event in matching if where is None or where(event)]
@@ -104,8 +106,10 @@ class EventRecorder:
                 if self._changed.is_set():
                     self._changed = anyio.Event()
                 await self._changed.wait()
-        given = {"path": path, **fields} if path is not None else fields
-        wanted = ", ".join(f"{name}={value!r}" for name, value in given.items())
+
+        if path is not None:
+            fields = {"path": path, **fields}
+        wanted = ", ".join(f"{name}={value!r}" for name, value in fields.items())
         seen = "\n".join(f"  {event}" for event in self.events) or "  nothing"
         raise AssertionError(
             f"expected {count} {kind.__name__}({wanted}) event(s) within {timeout:g} s; recorded events:\n{seen}"

@@ -115,12 +115,12 @@ class Script:
         self.messages: list[Any] = []
         self.overlaps: list[str] = []
         self.alive: dict[str, int] = {}
-        self._parts: dict[str, Behavior] = {}
+        self._behaviors: dict[str, Behavior] = {}
         self._released = anyio.Event()
 
     def __getitem__(self, id: str) -> Behavior:  # noqa: A002
         """Return the behavior of the child with this ID."""
-        return self._parts[id]
+        return self._behaviors[id]
 
     def child(
         self,
@@ -143,8 +143,9 @@ class Script:
         Returns:
             The child's spec.
         """
-        part = self._parts[id] = Behavior(fail_starts, start_takes_s, stop_takes_s)
-        return ChildSpec(id=id, factory=lambda: ScriptedChild(self, part), **spec)
+        behavior = Behavior(fail_starts, start_takes_s, stop_takes_s)
+        self._behaviors[id] = behavior
+        return ChildSpec(id=id, factory=lambda: ScriptedChild(self, behavior), **spec)
 
     def ids(self, what: Literal["started", "start failed", "stopped"], start: int = 0) -> list[str]:
         """List the children for which the journal records a given lifecycle event.
@@ -156,7 +157,7 @@ class Script:
         Returns:
             The child ID of each matching entry, in order.
         """
-        return [life.id for life in self.journal[start:] if life.what == what]
+        return [entry.id for entry in self.journal[start:] if entry.what == what]
 
     def release(self) -> None:
         """Release all children that are blocked by a `Shield` command."""
@@ -204,10 +205,10 @@ class ScriptedChild(Actor[Any]):
                 self.part.fail_starts -= 1
                 raise self.part.error(f"{self.ctx.path} was scripted to fail on startup")
         except BaseException:
-            self._note("start failed")
+            self._record("start failed")
             self.script.record_stop(self.ctx.path)
             raise
-        self._note("started")
+        self._record("started")
 
     async def run(self) -> None:
         while True:
@@ -239,8 +240,8 @@ class ScriptedChild(Actor[Any]):
         try:
             await anyio.sleep(self.part.stop_takes_s)
         finally:
-            self._note("stopped")
+            self._record("stopped")
             self.script.record_stop(self.ctx.path)
 
-    def _note(self, what: Literal["started", "start failed", "stopped"]) -> None:
+    def _record(self, what: Literal["started", "start failed", "stopped"]) -> None:
         self.script.journal.append(LifecycleEntry(what, self.ctx.path, self.ctx.incarnation))

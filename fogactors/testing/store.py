@@ -97,12 +97,20 @@ class KitKeyspace(Keyspace):
         """
         prefix = {"results": result_key, "claims": claim_key, "leases": fence_key}[what]("")
         if what == "claims":
-            for lock in [_LOCK + key] if key else self.keys(f"{_LOCK}*"):
+            locks = [_LOCK + key] if key else self.keys(f"{_LOCK}*")
+            for lock in locks:
                 self.execute("DEL", lock)
-        for name in [key] if key else [each.removeprefix(prefix) for each in self.keys(f"{prefix}*")]:
-            if what == "results" and (result := self.result(name)):
+
+        names = [key] if key else self._suffixes(prefix)
+        for name in names:
+            result = self.result(name) if what == "results" else None
+            if result:
                 self.execute("DEL", attempt_key(result.generation, name))
             self.execute("DEL", name if what == "leases" else prefix + name)
+
+    def _suffixes(self, prefix: str) -> list[str]:
+        """Return the keys that start with a prefix, without that prefix."""
+        return [key.removeprefix(prefix) for key in self.keys(f"{prefix}*")]
 
     def mark_crashed(self, worker: str) -> None:
         """Simulate a worker crash.
@@ -132,22 +140,29 @@ class KitKeyspace(Keyspace):
                     self._age(_LOCK + key.decode().removeprefix(claim_key("")))
                 reply = super().execute(*command)
                 if reply and _name_of(sha) == "limits/acquire":
-                    position, retry_after_s, rate_s = map(float, reply[:3])
-                    if position == 0 and retry_after_s == rate_s and self._skip(rate_s):
-                        return self.execute(*command)
-                    if rate_s:
-                        _, limit_key, _, channel = to_bytes(command[5:9])
-                        self._rate_waits[channel, limit_key] = self._skewed_now() + rate_s
-                        self.has_rate_waits.set()
+                    return self._after_acquire(command, reply)
                 return reply
             case _:
                 return super().execute(*command)
+
+    def _after_acquire(self, command: tuple[Argument, ...], reply: Any) -> Any:
+        """If a task must wait for a rate limit, either skip the wait and repeat the command, or record the wait."""
+        position, retry_after_s, rate_s = map(float, reply[:3])
+        if position == 0 and retry_after_s == rate_s and self._skip(rate_s):
+            return self.execute(*command)
+        if rate_s:
+            _, limit_key, _, channel = to_bytes(command[5:9])
+            self._rate_waits[channel, limit_key] = self._skewed_now() + rate_s
+            self.has_rate_waits.set()
+        return reply
 
     def _time(self) -> list[bytes]:
         """Return the reply to `TIME`. Within an actor script, it includes the skipped time."""
         if not self._skew_s:
             return super()._time()
-        return [b"%d" % part for part in divmod(round((self.database.now + self._skew_s) * 1e6), 1_000_000)]
+        now_us = round((self.database.now + self._skew_s) * 1e6)
+        seconds, microseconds = divmod(now_us, 1_000_000)
+        return [b"%d" % seconds, b"%d" % microseconds]
 
     def until_next_start_s(self) -> float:
         """Return the time until a rate limit lets a waiting task start, or infinity if no task is waiting for one."""
@@ -166,8 +181,10 @@ class KitKeyspace(Keyspace):
 
     def busy_actors(self, *, awaits: bool = False) -> list[str]:
         """Return the addresses of the actors that have messages. With `awaits`, include those with pending outcomes."""
-        prefixes = [f"{actors.PREFIX}box:", *[holder_key(actors.HOLDER)] * awaits]
-        return [key.removeprefix(each).partition("\n")[0] for each in prefixes for key in self.keys(f"{each}*")]
+        suffixes = self._suffixes(f"{actors.PREFIX}box:")
+        if awaits:
+            suffixes += self._suffixes(holder_key(actors.HOLDER))
+        return [suffix.partition("\n")[0] for suffix in suffixes]
 
     def until_next_timer_s(self) -> float:
         """Return the time until an actor's timer is due. It is negative if one is overdue, and may be infinite."""
@@ -176,13 +193,15 @@ class KitKeyspace(Keyspace):
         return min(map(float, due), default=math.inf) / 1000 - self.database.now - self._skipped_s()
 
     def _actor_services(self) -> set[str]:
-        return {each.decode().partition("/")[0] for each in self.execute("SMEMBERS", f"{actors.PREFIX}types")}
+        return {path.decode().partition("/")[0] for path in self.execute("SMEMBERS", f"{actors.PREFIX}types")}
 
     def _age_actor_keys(self) -> None:
         """Age the idempotency keys of actors' messages by the skipped time."""
         shift_ms = math.ceil(self._skipped_s() * 1000) - self._keys_aged_ms
+        if not shift_ms:
+            return
         self._keys_aged_ms += shift_ms
-        for key in self.keys(f"{actors.PREFIX}reply:*") if shift_ms else ():
+        for key in self.keys(f"{actors.PREFIX}reply:*"):
             self.execute("PEXPIRE", key, self.execute("PTTL", key) - shift_ms)
 
     def _skewed_now(self) -> float:
@@ -208,4 +227,5 @@ class KitKeyspace(Keyspace):
 
 
 def _name_of(sha: bytes) -> str | None:
-    return script.name if (script := find_script(sha.decode())) else None
+    script = find_script(sha.decode())
+    return script.name if script else None
