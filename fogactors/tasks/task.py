@@ -932,7 +932,7 @@ class Registry:
             pass
         self.import_missing(name)
         if name not in self._tasks:
-            raise UnknownTask(f"no task is named {name!r}; {self._hint_for(name)}")
+            raise self._unknown(name)
         return self._tasks[name]
 
     def definitions(self) -> tuple[TaskDef[..., Any], ...]:
@@ -960,6 +960,10 @@ class Registry:
                 raise ConfigError(f"cannot import the task module {name!r}: {cause}") from error
         for definition in self.definitions():
             definition.validate()
+
+    def _unknown(self, name: str) -> UnknownTask:
+        """Return the error for an unknown task. The registry of a `TaskQueue` overrides this method."""
+        return UnknownTask(f"no task is named {name!r}; {self._hint_for(name)}")
 
     def _hint_for(self, unknown: str) -> str:
         """Return advice for a caller who has requested an unknown task."""

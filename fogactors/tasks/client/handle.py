@@ -114,7 +114,7 @@ class Handle(str, Generic[R]):
         """Create a handle for the same task that uses a different client.
 
         Args:
-            submitter: The service or task queue that the new handle uses.
+            submitter: The client that the new handle uses.
 
         Returns:
             The new handle.
