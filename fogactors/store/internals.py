@@ -19,7 +19,8 @@ NO_CLIENT_INFO: Final[dict[str, Any]] = dict.fromkeys(
 )
 """The options that skip `CLIENT SETINFO`. Redis 7.0 lacks this command, and rejects an ACL that lists it."""
 
-LOCKS_POOL_WHILE_CONNECTING: Final = (5, 3) <= redis.VERSION[:2] < (7, 2)
+_VERSION: Final = tuple(map(int, redis.__version__.split(".")[:2]))
+LOCKS_POOL_WHILE_CONNECTING: Final = (5, 3) <= _VERSION < (7, 2)
 """Whether `ConnectionPool.get_connection` lets one slow handshake delay all requests (redis-py issue 3692)."""
 
 _HAS_CHECK_HEALTH: Final = hasattr(Connection, "connect_check_health")
