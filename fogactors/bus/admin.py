@@ -22,8 +22,9 @@ from fogactors.bus.amqp.bus import DECLARE_TIMEOUT_S
 from fogactors.bus.amqp.connection import CloseReason, describe
 from fogactors.bus.amqp.connector import CLOSE_S
 from fogactors.bus.amqp.login import CLIENT, connect_any, login_error, login_mechanism, socket_error, tls_context
-from fogactors.bus.base import Message, WireMessage, fits_property
+from fogactors.bus.base import Message, fits_property
 from fogactors.bus.hosts import Hosts, parse_hosts
+from fogactors.bus.wire_message import WireMessage
 from fogactors.errors import (
     AccessRefused,
     BusError,

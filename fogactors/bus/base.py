@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol, runtime_checkable
+from typing import Literal, Protocol, runtime_checkable
 
 from msgspec import Struct
 
@@ -63,19 +63,6 @@ class Message(Struct, frozen=True):
     expiration: float | None = None
     persistent: bool = True
     user_id: str | None = None
-
-
-class WireMessage(Message, frozen=True):
-    """A message from an AMQP client. `header` is the raw content header, which preserves all message properties."""
-
-    header: bytes = b""
-
-    @property
-    def properties(self) -> dict[str, Any]:
-        # Import lazily, because programs without external clients do not need the AMQP code.
-        from fogactors.bus.amqp.frames import read_properties
-
-        return read_properties(self.header) if self.header else {}
 
 
 @dataclass(slots=True, frozen=True)

@@ -9,7 +9,8 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from fogactors.bus.base import Death, WireMessage
+from fogactors.bus.base import Death
+from fogactors.bus.wire_message import WireMessage
 from fogactors.embedded.broker.channel import StoredMessage
 from fogactors.embedded.journal import DEFAULT_PRIORITY, Journal, SavedMessage
 from fogactors.wire.topology import Binding, Exchange, Queue, Topology

@@ -8,7 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
-from fogactors.bus.base import Message, WireMessage
+from fogactors.bus.base import Message
+from fogactors.bus.wire_message import WireMessage
 from fogactors.wire.topology import Binding, Exchange
 
 _CACHED_KEYS = 4096

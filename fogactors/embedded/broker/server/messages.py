@@ -8,7 +8,8 @@ from typing import Any, Final
 from pamqp import commands, encode
 
 from fogactors.bus.amqp.frames import read_properties
-from fogactors.bus.base import WireMessage, fits_property
+from fogactors.bus.base import fits_property
+from fogactors.bus.wire_message import WireMessage
 from fogactors.embedded.broker.channel import MemoryDelivery
 
 _CONTENT: Final = Struct(">HHQ")
