@@ -99,6 +99,10 @@ class TaskApi(ABC):
             self._store_url = self._store_url.replace(f"{url.hostname}:{url.port}", f"127.0.0.1:{proxy.port}")
         self.client = await self._connect(stack)
 
+    def handle(self, task_id: str) -> Any:
+        """Return a new handle for a task."""
+        return self.client.handle(task_id)
+
     @abstractmethod
     async def _connect(self, stack: AsyncExitStack) -> Any:
         """Return the connected client."""
@@ -143,6 +147,9 @@ class SubmitterApi(TaskApi):
         self._define(task, registry=self._registry)
         program = await stack.enter_async_context(Program.start(self._settings(), (), registry=self._registry))
         return await stack.enter_async_context(program.submitter())
+
+    def handle(self, task_id):
+        return self.client.results.handle(task_id)
 
     async def submit(self, handler, data=0, *, retries=0, **options):
         retry = replace(self._definition["retry"], attempts=retries + 1)
@@ -193,6 +200,9 @@ class ServiceApi(SubmitterApi):
         self._define(service.task)
         await stack.enter_async_context(hosting(settings, [service], None))
         return await stack.enter_async_context(service)
+
+    def handle(self, task_id):
+        return self.client.handle(task_id)
 
 
 class TaskQueueApi(TaskApi):

@@ -119,9 +119,9 @@ async def test_handle_can_be_recreated_from_task_id(open_api):
     async with open_api(echo) as api, api.worker():
         handle = await api.submit(echo, 7)
         assert handle == f"{handle}" == handle.id
-        assert await api.client.handle(handle.id).result(TIMEOUT_S, returns=int) == 7
+        assert await api.handle(handle.id).result(TIMEOUT_S, returns=int) == 7
         with pytest.raises(WireError):
-            await api.client.handle(handle.id).result(TIMEOUT_S, returns=str)
+            await api.handle(handle.id).result(TIMEOUT_S, returns=str)
         assert await result_of(api.submit(echo, {"task": handle})) == {"task": handle.id}
 
 

@@ -34,7 +34,7 @@ STRUCTS = {
     "tree": "core.system:ActorNode",
     "task_failure": "features.actors.outcomes:TaskFailure",
     "flow_failure": "features.flows.results:FlowFailure",
-    "celery_message": "contrib.celery.message:Message",
+    "celery_message": "contrib.celery.message:CeleryMessage",
     # Store records and notifications.
     "actor_record": "features.actors.turn:ActorRecord",
     "actor_problem": "features.actors.turn:ActorProblem",

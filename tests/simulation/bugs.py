@@ -46,10 +46,7 @@ BUGS = {
         "if known == body then",
     ),
     "delete-shared-payload": Bug("entry.count = math.max(0, entry.count - 1)", "entry.count = 0"),
-    "forward-without-confirm": Bug(
-        "Settlement.RELEASE if errors is None or errors[index] else",
-        "Settlement.RELEASE if errors and errors[index] else",
-    ),
+    "forward-without-confirm": Bug("if errors is None or errors[index]:", "if errors and errors[index]:"),
     "forget-offloaded-task": Bug("        self._restore()\n", ""),
     "start-twice": Bug('if state == "claimed" or not is_once:', "if True:"),
     "timer-behind-messages": Bug("self._yield_to_timer(message.sent_ms, index)", "pass"),
