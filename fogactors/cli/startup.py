@@ -206,7 +206,7 @@ async def _serve_up(
             await process.start_background(partial(restart_if_damaged, journal, process.stopping))
         await process.enter(_console(program, reachable, is_guest=True))
 
-        # A resource that does not open must not delay the broker's clients.
+        # Limit the wait, so that a worker that cannot open a resource does not delay the broker's clients.
         await process.start_workers(workers, reachable, WORKERS_START_S)
         if site is not None:
             # The workers have started, so the first report does not list them as missing.

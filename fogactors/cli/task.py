@@ -49,7 +49,7 @@ _SEARCH_CHARS: Final = 200
 FOLLOW_S: Final = 0.5
 """The interval at which `logs --follow` polls for new output, in seconds."""
 FOLLOW_HISTORY_S: Final = 4 * WRITE_EVERY_S
-"""The interval at which it polls the history instead, while no attempt is running."""
+"""The interval at which `logs --follow` polls the history while no attempt is running, in seconds."""
 STACK_WAIT_S: Final = 3.0
 CONCURRENCY: Final = 100
 """The number of tasks to cancel concurrently. Each cancellation may wait up to one second for an executor's reply."""

@@ -1,7 +1,7 @@
 """Actors, mailboxes and supervisors, modeled on Erlang/OTP.
 
 Start reading at `actor`, then `spec` for the restart policies and `supervisor` for their implementation. `system` runs
-the trees of one process. This package knows nothing about tasks, the broker or the store.
+the trees of one process. This package does not depend on tasks, the broker or the store.
 """
 
 from fogactors.core.actor import Actor, ActorContext, Stop, StopRequested

@@ -36,7 +36,7 @@ BackgroundFunction = Callable[[], Coroutine[object, None, object]]
 
 @dataclass(slots=True)
 class MainProcess:
-    """The main process of a long-running command. Whatever a step starts is stopped in reverse order on exit.
+    """The main process of a long-running command. On exit, its components stop in reverse order of startup.
 
     Attributes:
         name: `up`, `worker-<service>` or the name of a role.

@@ -37,7 +37,7 @@ slow.
 
 
 class PooledClient(Redis):
-    """A client that closes its idle connections after a failover, because they lead to the former primary."""
+    """A client that closes its idle connections after a failover, because they still use the former primary."""
 
     async def parse_response(self, connection: Any, command_name: str | bytes, **options: Any) -> Any:
         try:

@@ -7,7 +7,7 @@ To follow a message, read the modules in this order:
 
 1. `define`: `Durable` and `ActorRef`, which validate and encode the message.
 2. `sender`: appends batches of messages to the mailboxes, and waits for replies.
-3. `host`: claims actors that have messages, and commits their turns. `fogactors.features.actors.store` has the scripts.
+3. `host`: claims actors that have messages, and commits their turns. `store` has the scripts.
 4. `activation`: runs the turns of one claimed actor. `turn` collects the effects of each turn, and `context`
    provides `self.ctx` to the running method.
 

@@ -1,4 +1,4 @@
-"""Get results before their callers ask for them, and cache them on the handles.
+"""Read results before their callers request them, and cache them on the handles.
 
 A caller with many handles then needs few requests to the store. A blocking caller also needs few calls into the event
 loop.

@@ -15,6 +15,6 @@ Decisions are separate from I/O. These modules are pure, so tests and simulation
 3. `runner.py` starts a job for the attempt, and `attempt.py` calls the task's function in it.
 4. `settle.py` records the outcome, and then acknowledges the delivery. `result_writer.py` batches the successes.
 
-`components.py` creates these parts and connects them, and `drain.py` finishes the tasks when the executor stops.
+`components.py` creates and connects most of these parts, and `drain.py` finishes the tasks when the executor stops.
 Features such as flows and limits take part in these steps only through `hooks.py`.
 """

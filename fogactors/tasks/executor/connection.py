@@ -14,7 +14,7 @@ from fogactors.tasks.executor.state import WorkerState
 
 
 class ConnectionMonitor:
-    """The part of an executor that starts and stops its consumption as the broker connection is opened and lost.
+    """The part of an executor that starts consuming when the broker connection opens, and stops when it is lost.
 
     Args:
         executor: The executor's shared parts.

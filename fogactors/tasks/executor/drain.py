@@ -42,7 +42,7 @@ class Drain:
             self._drained.set()
 
     async def run(self, handle_messages: Callable[[], Awaitable[None]]) -> Exception | None:
-        """Finish or requeue all tasks within `drain_s` plus `KILL_S`. Return any error that ended the drain early.
+        """Finish or requeue all tasks within `drain_s` plus `KILL_S`. Return any error that interrupts the drain.
 
         `handle_messages` runs meanwhile, because operators can inspect and cancel tasks during a drain.
         """

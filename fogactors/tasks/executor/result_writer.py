@@ -96,7 +96,7 @@ class ResultWriter:
 
     async def _write(self, batch: list[_Success]) -> None:
         acknowledged: set[HeldTask] = set()
-        with suppress(Exception):  # One task caused this error, and it must not affect the others.
+        with suppress(Exception):  # An error that one task causes must not affect the others.
             await self._settler.settle_successes(batch, acknowledged.add)
 
         settled = [held for held, _ in batch if held in acknowledged]

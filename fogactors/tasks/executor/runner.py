@@ -165,7 +165,7 @@ class Runner:
 
 
 def _release(held: HeldTask, slot: TaskSlot) -> None:
-    """Release what an attempt has held, now that its function and all its threads have exited."""
+    """Release an attempt's resources after its function and all its threads have exited."""
     slot.is_over = True
     slot.directory.close()
     for hooks in held.hooks:

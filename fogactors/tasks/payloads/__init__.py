@@ -18,5 +18,5 @@ Encoding and decoding are therefore synchronous, and work in child processes, wh
 | `readers` | The check that a client and its workers use the same store |
 | `index`, `reaper` | The record of what needs each payload, the memory budget, and deletion |
 
-Tasks, flows, steps, events and calls all depend on this package, so it is below the task kernel.
+Tasks, flows, steps, events and calls all depend on this package, so it imports neither the client nor the executor.
 """
