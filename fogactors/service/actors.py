@@ -184,7 +184,8 @@ async def _publish(own: ServiceInternals, session: Session, message: ActorMessag
     if not session.bus.is_open and kind != RELEASE_KIND:
         raise BusUnavailable("the broker is unavailable")
     if kind == OUTGOING[DeadLetter]:
-        return await publish_dead_letter(session.bus, DLX, decode(body, DeadLetter), timeout=PUBLISH_TIMEOUT_S)
+        await publish_dead_letter(session.bus, DLX, decode(body, DeadLetter), timeout=PUBLISH_TIMEOUT_S)
+        return
 
     async def publish(link: Link) -> None:
         from fogactors.service import outcomes
@@ -199,7 +200,7 @@ async def _publish(own: ServiceInternals, session: Session, message: ActorMessag
             await outcomes.publish_work(link, message, is_flow=kind == FLOW_KIND)
 
     service = own if name == own.name else _find(name)
-    return await service.connection.run(publish)
+    await service.connection.run(publish)
 
 
 async def _read_outcome(

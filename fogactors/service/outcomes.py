@@ -102,7 +102,8 @@ async def publish_work(link: Link, message: ActorMessage, *, is_flow: bool) -> N
     await _hold(link, message.holder, message.id)
     try:
         if is_flow:
-            return await submit_in_worker(lambda: _publish_flow(link, message))
+            await submit_in_worker(lambda: _publish_flow(link, message))
+            return
         body = bytes(message.args)
         task = decode(body, TaskMessage)
         with relayed((task.headers, task.traceparent)):
@@ -115,7 +116,7 @@ async def publish_work(link: Link, message: ActorMessage, *, is_flow: bool) -> N
         raise
     if handle.id != message.id:
         await _hold(link, message.holder, handle.id)
-    return None
+    return
 
 
 async def _publish_flow(link: Link, message: ActorMessage) -> None:

@@ -167,7 +167,8 @@ class Resource(Generic[T]):
             # Suppress the cancellation that this asyncio task receives when a task group inside the generator fails. An
             # external cancellation is not lost, because the sleep below raises it again.
             with suppress(asyncio.CancelledError):
-                return await close.wait()
+                await close.wait()
+                return
 
             reopened = anyio.Event()
             self._reopened[loop] = reopened
@@ -330,7 +331,8 @@ async def _open_with_retry(resource: Resource[Any], stack: AsyncExitStack) -> No
     wait_s = MIN_RETRY_S
     while True:
         try:
-            return await resource.open(stack)
+            await resource.open(stack)
+            return
         except Exception as error:
             text = "cannot open resource %s: %s: %s; tasks that use it cannot start; retrying in %g s"
             # Log a traceback only for the first failure, because later failures usually have the same traceback.

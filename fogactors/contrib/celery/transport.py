@@ -118,9 +118,10 @@ class CeleryChannel(virtual.Channel):
         kind = message["content-type"]
         encoding = message["content-encoding"]
         if exchange and (exchange == self._app.conf.event_exchange or exchange.startswith("reply.")):
-            return None  # These exchanges have no consumer.
+            return  # These exchanges have no consumer.
         if exchange.endswith(".pidbox"):
-            return self._reply(loads(body, kind, encoding, accept=[kind]))
+            self._reply(loads(body, kind, encoding, accept=[kind]))
+            return
         if "task" not in headers or "id" not in headers:
             raise ConfigError(f"{SCHEME} carries only Celery tasks, with task_protocol = 2")
 
@@ -134,7 +135,7 @@ class CeleryChannel(virtual.Channel):
             submit(
                 service, self._app, CeleryMessage(headers, properties, kind, encoding, queue, body), f"{token}{number}"
             )
-        return None
+        return
 
     def _route(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:

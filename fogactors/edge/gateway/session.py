@@ -118,7 +118,8 @@ class SiteSession:
             if not self._has_warned:
                 self._has_warned = True
                 _log.warning("rejected a message in %s that has no valid user_id or correlation_id", delivery.queue)
-            return await delivery.reject()
+            await delivery.reject()
+            return
         correlation_id = match[0]
         instance = match[1]
 
@@ -139,7 +140,7 @@ class SiteSession:
         )
         with suppress(BusError):  # The site reconnects if it receives no reply.
             await self._center.bus.publish(REPLIES, reply_queue(name), reply, mandatory=False)
-        return await delivery.ack()
+        await delivery.ack()
 
     async def _reply_to(self, delivery: Delivery, instance: str) -> object:
         try:

@@ -493,11 +493,12 @@ class Offloader:
                 while task.accepted_at is None:
                     await self._try_offer(task)
                     if not task.may_have_left:
-                        return None
+                        return
                 await anyio.sleep_forever()
             while task.may_have_left:
                 with suppress(StoreError):
-                    return await self._finish(task)
+                    await self._finish(task)
+                    return
                 await anyio.sleep(RETRY_S)
         finally:
             self._uploading.discard(task)

@@ -107,9 +107,11 @@ class Keyspace:
         """
         match commands:
             case [[name, argument]] if name in self.extensions:
-                return self.extensions[name](argument, lambda reply: respond([reply]))
+                self.extensions[name](argument, lambda reply: respond([reply]))
+                return
             case _:
-                return self._submit(commands, respond, durable)
+                self._submit(commands, respond, durable)
+                return
 
     def _submit(self, commands: Sequence[Sequence[bytes]], respond: Callable[[Any], None], durable: bool) -> None:
         database = self.database

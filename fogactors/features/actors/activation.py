@@ -191,29 +191,33 @@ class Activation:
             message = _decode_message(body)
         except (MessageTooLarge, *BAD_VALUE) as error:
             message = ActorMessage(id=random_hex(12), method="", args=Raw(to_json(body[:MAX_MESSAGE_BYTES])))
-            return await self._fail(body, message, WireError(f"the message is malformed: {reason(error)}"), "malformed")
+            await self._fail(body, message, WireError(f"the message is malformed: {reason(error)}"), "malformed")
+            return
         message.address = self.address
         join(message.correlation_id or message.id, message.id, message.traceparent)
 
         unreadable = None if self._is_loaded else self._load()
         if message.due_ms is not None and unreadable is None:
             if not await self._fill_from_timer(body, message, message.due_ms):
-                return None
+                return
         elif self._record.timers and message.sent_ms is not None:
             self._yield_to_timer(message.sent_ms, index)
 
         # Skipping a tick would lose its timer, because an unreadable record cannot be updated.
         if self._problem is not None and self._problem.skip and (unreadable is None or message.due_ms is None):
             error = ActorError(f"an operator skipped the message; {self._problem.error}")
-            return await self._fail(body, message, error, "rejected")
+            await self._fail(body, message, error, "rejected")
+            return
         if unreadable is not None:
             raise self._block(message, unreadable)
         if self.is_outbox:
-            return await self._publish(body, message)
+            await self._publish(body, message)
+            return
         if self._claim.crashes >= MAX_CRASHES:
             error = WorkerLost(f"{self._claim.crashes} workers died or froze while they held this message")
-            return await self._fail(body, message, error, "worker_lost")
-        return await self._run_turn(body, message)
+            await self._fail(body, message, error, "worker_lost")
+            return
+        await self._run_turn(body, message)
 
     async def _fill_from_timer(self, body: bytes, message: ActorMessage, due_ms: int) -> bool:
         """Fill in a due timer's message from the record. If nothing should run, remove it and return `False`."""
@@ -306,10 +310,11 @@ class Activation:
         try:
             await self._host.config.publish(message)
         except (TaskError, MessageTooLarge, WireError) as error:  # A retry would fail in the same way.
-            return await self._fail(body, message, error, "rejected")
+            await self._fail(body, message, error, "rejected")
+            return
         except Exception as error:
             raise self._block(message, error) from None
-        return self._remove(body)
+        self._remove(body)
 
     async def _run_turn(self, body: bytes, message: ActorMessage) -> None:
         kind = self._kind
@@ -320,12 +325,15 @@ class Activation:
                 raise UnknownMethod(f"actor {kind.name} has no method {message.method!r} on this worker")
             args, kwargs = method.arguments.decode(message.args)
         except UnknownMethod as error:
-            return await self._postpone(body, message, error, "unknown_task")
+            await self._postpone(body, message, error, "unknown_task")
+            return
         except Exception as error:  # A user's validator may raise anything.
             mismatch = TaskArgumentError(f"{kind.name}.{message.method}: {reason(error)}")
-            return await self._postpone(body, message, mismatch, "bad_arguments")
+            await self._postpone(body, message, mismatch, "bad_arguments")
+            return
         if message.delay_ms:
-            return await self._delay(body, message, turn)
+            await self._delay(body, message, turn)
+            return
 
         interceptor = self._intercept(message, is_started=True)
         running.set(turn)
@@ -521,13 +529,15 @@ class Activation:
         if isinstance(error, StartFailed):  # As with tasks, an unavailable resource does not use up an attempt.
             raise self._block(message, error)
         if isinstance(error, Skip) and not message.reply_to:
-            return self._discard(body, message, self._new_turn(message), ActorReply(id=reply_id(message)))
+            self._discard(body, message, self._new_turn(message), ActorReply(id=reply_id(message)))
+            return
 
         attempt = self._attempts + 1
         cause = reason_of(type(error).__name__)
         delay_s = delay_after(error, self._retry_policy(message), attempt, self._host.ctx.system.rng)
         if delay_s is None:
-            return await self._fail(body, message, error, cause, attempts=attempt, interceptor=interceptor)
+            await self._fail(body, message, error, cause, attempts=attempt, interceptor=interceptor)
+            return
 
         info = error_info(error)
         timer = self._timer
@@ -547,7 +557,7 @@ class Activation:
             raise self._pause(ActorProblem(brief(info), attempt), delay_s)
         # Ticks are interchangeable, so the other messages do not need to wait for the retry.
         retry = rescheduled(timer, self._now_ms + round(delay_s * 1000))
-        return self._reschedule(body, message, replace(retry, attempts=attempt))
+        self._reschedule(body, message, replace(retry, attempts=attempt))
 
     def _retry_policy(self, message: ActorMessage) -> RetryPolicy:
         return NO_RETRIES if message.reply_to else self._kind.retry
@@ -562,7 +572,8 @@ class Activation:
         """Release a message for a compatible worker, or fail it if it has already waited for `unknown_for_s`."""
         if self._timer is not None and self._timer.was_skipped:
             # Fail immediately. Otherwise, a periodic timer for a removed method would block its actor on every tick.
-            return await self._fail(body, message, error, cause)
+            await self._fail(body, message, error, cause)
+            return
 
         # Unknown messages in a backlog share one timeout. Otherwise, each would block the actor for the full timeout.
         waited_s = self._unknown_s
@@ -580,7 +591,7 @@ class Activation:
             message.reply_to = None
             message.timeout_s = 0.0
         self._expired = ActorProblem(str(error), waited_s=waited_s, unknown_s=waited_s)
-        return await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
+        await self._fail(body, message, type(error)(unmatched(str(error), waited_s)), cause)
 
     async def _fail(
         self,

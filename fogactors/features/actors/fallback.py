@@ -81,15 +81,17 @@ class FallbackConsumer(ConsumerActor):
         try:
             batch = self._read(delivery.body)
         except (WireError, *BAD_VALUE):
-            return await delivery.reject()  # The broker dead-letters it.
+            await delivery.reject()  # The broker dead-letters it.
+            return
         while not self.ctx.stop_requested:
             try:
                 await self._store.post_queued(self._service, batch)
             except StoreError:  # The host reports the outage.
                 await anyio.sleep(RETRY_S)
             else:
-                return await delivery.ack()
-        return None
+                await delivery.ack()
+                return
+        return
 
     def _read(self, body: bytes) -> Batch:
         batch = decode(body, ActorBatch)

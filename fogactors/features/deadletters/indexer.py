@@ -233,7 +233,8 @@ class DLQIndexer(Actor[IndexerMessage]):
                 is_recreated = await self._is_recreated(batch[0])
                 self._unverified_since = None
                 if is_recreated:
-                    return await self._open(self._position, rewind=True)
+                    await self._open(self._position, rewind=True)
+                    return
 
             last_applied = -1 if self._rewound or self._position is None else self._position
             fresh = [delivery for delivery in batch if stream_offset(delivery) > last_applied]
@@ -245,7 +246,7 @@ class DLQIndexer(Actor[IndexerMessage]):
             for delivery in batch:
                 self._waiting.popleft()
                 await delivery.ack()
-        return None
+        return
 
     async def _is_recreated(self, first: Delivery) -> bool:
         """Return whether the first record of a new consumer shows that the index was built from another stream."""

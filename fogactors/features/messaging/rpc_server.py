@@ -404,18 +404,20 @@ class _ServerActor(ConcurrentConsumer):
     async def _serve(self, received: _Received) -> None:
         delivery = received.delivery
         if not await self._take_slot():
-            return await delivery.requeue()
+            await delivery.requeue()
+            return
         try:
             async with private_directory():
                 has_started = await self._execute(received)
             if not has_started:
-                return await delivery.requeue()
+                await delivery.requeue()
+                return
         except Exception as error:  # An internal error fails this request but must not stop the server.
             with suppress(Exception):
                 await self._reject(delivery, error)
         finally:
             self._slots.release()
-        return await delivery.ack()
+        await delivery.ack()
 
     async def _take_slot(self) -> bool:
         """Wait for a free slot. Return `False` if the server stops first."""

@@ -370,10 +370,12 @@ class Subscriber(ConcurrentConsumer):
         survived = self._spec.count_survived(delivery) if failed else 0
         try:
             if failed >= RECYCLE_AFTER and 0 < survived < MAX_SURVIVED:
-                return await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])
+                await self._delay(delivery, delivery.body, delivery.correlation_id, RETRY_STEPS_S[0])
+                return
             if failed < SUSPECT:
                 async with self._slots:
-                    return await self._handle(delivery, start_by)
+                    await self._handle(delivery, start_by)
+                    return
             # This event may crash the process, so handle it in isolation.
             async with self._isolation, AsyncExitStack() as slots:
                 for _ in range(self._spec.concurrency):
@@ -385,21 +387,22 @@ class Subscriber(ConcurrentConsumer):
     async def _handle(self, delivery: Delivery, start_by: float) -> None:
         """Handle an event and settle its delivery. Raises `BusError` if the delivery cannot be settled."""
         if self.is_stopping:
-            return None
+            return
         if not self._spec.queue:
             # Acknowledge now. The queue is exclusive, and local retries must not count toward the prefetch limit.
             await delivery.ack()
         try:
             wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
-            return await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._options.source))
+            await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._options.source))
+            return
         try:
             await self._handle_once(delivery, wire, start_by)
         except BusError:
             raise
         except Exception as error:  # An internal error fails this event but must not stop the subscription.
             await self._reject(delivery, unhandled(delivery, error, utc_now(), self._options.source))
-        return None
+        return
 
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
         while wire.event_id in self._in_progress:
@@ -412,14 +415,17 @@ class Subscriber(ConcurrentConsumer):
         try:
             if await self._spec.seen.handled(wire.event_id):
                 self._spec.stats.duplicates += 1
-                return await self._ack(delivery)
+                await self._ack(delivery)
+                return
             crashes = delivery.delivery_count or 0
             if crashes >= CRASH_LIMIT and not self._has_dead_lettered:
                 # Dead-letter only the first event that reaches the limit. The others may not have caused the crashes.
                 self._has_dead_lettered = True
                 error = ErrorInfo(type="WorkerLost", message=f"the worker crashed or disconnected {crashes} times")
-                return await self._fail_permanently(delivery, wire, "worker_lost", error)
-            return await self._attempt(delivery, wire, start_by)
+                await self._fail_permanently(delivery, wire, "worker_lost", error)
+                return
+            await self._attempt(delivery, wire, start_by)
+            return
         finally:
             self._spec.seen.leave(wire.event_id)
             del self._in_progress[wire.event_id]
@@ -442,11 +448,14 @@ class Subscriber(ConcurrentConsumer):
                 )  # This keeps the payloads until the method returns.
             event = spec.decode(wire)
         except PERMANENT as error:
-            return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
+            await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
+            return
         except StoreError as error:
-            return await self._postpone(delivery, wire, error, "failed", DOWNLOAD_RETRY_S)
+            await self._postpone(delivery, wire, error, "failed", DOWNLOAD_RETRY_S)
+            return
         except WireError as error:
-            return await self._republish_unknown(delivery, wire, str(error))
+            await self._republish_unknown(delivery, wire, str(error))
+            return
 
         slot: ThreadSlot | None = None
         if not spec.function.is_async:
@@ -456,9 +465,10 @@ class Subscriber(ConcurrentConsumer):
                 slot = await spec.threads.acquire(self.pool, wire.event_id)
             if waiting.cancelled_caught:
                 if self.is_stopping:
-                    return None
+                    return
                 error = TimeLimitExceeded(f"no thread is free: earlier calls to {spec.function.name} have not returned")
-                return await self._postpone(delivery, wire, error, "time_limit", RETRY_STEPS_S[0])
+                await self._postpone(delivery, wire, error, "time_limit", RETRY_STEPS_S[0])
+                return
 
         join(event.correlation_id or event.event_id, event.event_id, wire.traceparent)
         interceptor = self._intercept(wire, is_started=True)
@@ -473,13 +483,14 @@ class Subscriber(ConcurrentConsumer):
             if failure is None:
                 raise
             try:
-                return await self._failed(delivery, wire, failure, interceptor)
+                await self._failed(delivery, wire, failure, interceptor)
+                return
             finally:
                 del failure  # Break the reference cycle between the exception and this frame.
 
         self._spec.stats.handled += 1
         await self._spec.seen.mark(wire.event_id)
-        return await self._ack(delivery)
+        await self._ack(delivery)
 
     def _intercept(self, wire: EventMessage, *, is_started: bool) -> Interceptor | None:
         mode = "async" if self._spec.function.is_async else "thread"
@@ -495,7 +506,8 @@ class Subscriber(ConcurrentConsumer):
         wait_s = delay_after(error, self._spec.retry, wire.attempt, self.ctx.system.rng)
         if wait_s is None:
             reason: Reason = "time_limit" if isinstance(error, TimeLimitExceeded) else "failed"
-            return await self._fail_permanently(delivery, wire, reason, error_info(error), interceptor)
+            await self._fail_permanently(delivery, wire, reason, error_info(error), interceptor)
+            return
 
         if interceptor is not None:
             await interceptor.report(error_info(error), reason_of(type(error).__name__), is_final=False)
@@ -504,7 +516,7 @@ class Subscriber(ConcurrentConsumer):
             await self._retry_later(delivery, wire, wait_s, wire.attempt + 1)
         else:
             self.start_job(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
-        return self._retried(wire, error, wait_s)
+        self._retried(wire, error, wait_s)
 
     async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
         """Requeue an event with a delay, so that a process with a compatible handler can receive it.
@@ -514,7 +526,8 @@ class Subscriber(ConcurrentConsumer):
         timeout_s = self._options.unknown_for_s or 0.0
         if not self._spec.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))
-            return await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
+            await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
+            return
 
         now = self.ctx.now()
         if now >= self._next_mismatch_report:
@@ -522,16 +535,17 @@ class Subscriber(ConcurrentConsumer):
             fields = self._event_fields(wire.event_id, wire.event_type, wire)
             self.ctx.emit(MessageUnknown(**fields, mismatch=mismatch, timeout_s=timeout_s))
         step = step_for(min(timeout_s - wire.unknown_s, next_delay_s(wire.unknown_s)), RETRY_STEPS_S)
-        return await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
+        await self._retry_later(delivery, wire, step, wire.attempt, wire.unknown_s + step)
 
     async def _postpone(
         self, delivery: Delivery, wire: EventMessage, error: Exception, reason: Reason, step: int
     ) -> None:
         """Delay an event whose handler cannot start, without using an attempt."""
         if not self._spec.queue:
-            return await self._fail_permanently(delivery, wire, reason, error_info(error))
+            await self._fail_permanently(delivery, wire, reason, error_info(error))
+            return
         await self._retry_later(delivery, wire, step, wire.attempt)
-        return self._retried(wire, error, step)
+        self._retried(wire, error, step)
 
     def _retried(self, wire: EventMessage, error: BaseException, wait_s: float) -> None:
         self._spec.stats.retried += 1

@@ -206,7 +206,8 @@ class DLQReaper(ConsumerActor):
             task = try_decode_task(delivery)
             death = delivery.death
             if task is not None and death and death.reason == "delivery_limit" and task.crashes < CRASHES_ALLOWED:
-                return await self._requeue(delivery, task, death.queue)
+                await self._requeue(delivery, task, death.queue)
+                return
             result = result_of(dead_letter, task)
             if result is not None and task is not None:
                 await self._finish(result, task.reply_to)
@@ -221,7 +222,7 @@ class DLQReaper(ConsumerActor):
                 self.ctx.emit(dead_lettered(dead_letter, self._worker))
         if self._dlq.policy(dead_letter.reason).replays(dead_letter):
             await self._replay(held, dead_letter)
-        return await delivery.ack()
+        await delivery.ack()
 
     async def _requeue(self, delivery: Delivery, task: TaskMessage, queue: str) -> None:
         starts = await self._breaker.try_call(self._store.count_starts, start_of(task))

@@ -148,7 +148,8 @@ class Stopper(SentinelActor):
         deadline = loop_time() + timeout
         while True:
             try:
-                return await self._state.ctl.await_quorum_plus_one(deadline - loop_time())
+                await self._state.ctl.await_quorum_plus_one(deadline - loop_time())
+                return
             except CtlFailed as error:
                 if error.kind != "failed" or loop_time() + POLL_S >= deadline:
                     raise

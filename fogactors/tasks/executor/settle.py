@@ -200,9 +200,11 @@ class Settler:
             case Recorded():
                 pass
             case Crashed(error):
-                return await self._crashed(held, error)
+                await self._crashed(held, error)
+                return
             case Returned(reason):
-                return await self._return(held, reason)
+                await self._return(held, reason)
+                return
             case NotRun(reason):
                 await self._requeue_copy(held, backoff_for_hops(held.task.hops))
                 self._requeued(held, reason)
@@ -213,10 +215,11 @@ class Settler:
             case Recycled():
                 await self._recycle(held)
             case Mismatch() | TooLarge():
-                return await self._pass_on(held, outcome)
+                await self._pass_on(held, outcome)
+                return
             case _:
                 assert_never(outcome)
-        return await held.delivery.ack()
+        await held.delivery.ack()
 
     async def _cancel(self, held: HeldTask, outcome: Cancelled) -> None:
         result = self._result(held, "cancelled")

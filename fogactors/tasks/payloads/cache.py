@@ -396,7 +396,8 @@ class Cache:
         deadline = monotonic() + SPACE_WAIT_S
         while True:
             try:
-                return self.free_space(size)
+                self.free_space(size)
+                return
             except StoreFull:
                 from fogactors.util.bridge import in_event_loop  # Child processes start without anyio.
 
