@@ -31,7 +31,7 @@ async def list_(
 ) -> None:
     """List the schedules with their next and last runs."""
     settings = remote_settings()
-    async with _connected(settings) as client:
+    async with _open_client(settings) as client:
         statuses = await client.list(service)
         now = await client.now()
     if json:
@@ -50,7 +50,7 @@ async def list_(
 @in_loop
 async def run(schedule_id: Id, json: Json = False) -> None:
     """Trigger an extra run and print its task ID."""
-    async with _connected(remote_settings()) as client:
+    async with _open_client(remote_settings()) as client:
         task_id = await client.run(schedule_id)
     print_result(json, {"task_id": task_id}, task_id)
 
@@ -59,7 +59,7 @@ async def run(schedule_id: Id, json: Json = False) -> None:
 @in_loop
 async def pause(schedule_id: Id, json: Json = False) -> None:
     """Pause a schedule until it is resumed. The pause persists across deployments."""
-    async with _connected(remote_settings()) as client:
+    async with _open_client(remote_settings()) as client:
         status = await client.pause(schedule_id)
     print_result(json, status, f"{status.id} is paused")
 
@@ -68,7 +68,7 @@ async def pause(schedule_id: Id, json: Json = False) -> None:
 @in_loop
 async def resume(schedule_id: Id, json: Json = False) -> None:
     """Resume a paused schedule. Runs that were due during the pause are not submitted."""
-    async with _connected(remote_settings()) as client:
+    async with _open_client(remote_settings()) as client:
         status = await client.resume(schedule_id)
     print_result(json, status, f"{status.id} runs next at {_time(status.next_run)} UTC")
 
@@ -77,14 +77,14 @@ async def resume(schedule_id: Id, json: Json = False) -> None:
 @in_loop
 async def remove(schedule_id: Id, json: Json = False) -> None:
     """Remove a schedule that was added at runtime or whose service no longer has workers."""
-    async with _connected(remote_settings()) as client:
+    async with _open_client(remote_settings()) as client:
         if not await client.remove(schedule_id):
             raise no_schedule(schedule_id)
     print_result(json, {"removed": schedule_id}, f"removed {schedule_id}")
 
 
 @asynccontextmanager
-async def _connected(settings: Settings) -> AsyncGenerator[ScheduleClient]:
+async def _open_client(settings: Settings) -> AsyncGenerator[ScheduleClient]:
     async with connect(settings, "schedule") as clients:
         store = await clients.open_store()
         yield ScheduleClient(store)

@@ -59,7 +59,7 @@ async def add(
 ) -> None:
     """Enroll a site, and print its token for `fogactors up --join`."""
     grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
-    async with _connected() as clients:
+    async with _open_clients() as clients:
         token = await enrollment.add_site(clients, name, addresses or (), **grants)
         _print_token(name, token, json)
     if not (runs or submits or publishes):
@@ -80,7 +80,7 @@ async def update(
 
     Each option replaces its previous values. To remove all of them, pass an empty string."""
     grants = _grants(runs=runs, submits=submits, publishes=publishes, labels=labels)
-    async with _connected() as clients:
+    async with _open_clients() as clients:
         previous = await enrollment.find_site(clients, name)
         updated = enrollment.checked(replace(previous, **grants))
         await clients.store.sites.write(updated)
@@ -95,7 +95,7 @@ async def update(
 @in_loop
 async def rotate(name: Name, addresses: Addresses = None, json: Json = False) -> None:
     """Print a new token for a site. The old token is revoked immediately."""
-    async with _connected() as clients:
+    async with _open_clients() as clients:
         enrolled = await enrollment.find_site(clients, name)
         token = await enrollment.issue_token(clients, enrolled, addresses or ())
         _print_token(name, token, json)
@@ -105,7 +105,7 @@ async def rotate(name: Name, addresses: Addresses = None, json: Json = False) ->
 @in_loop
 async def remove(name: Name, json: Json = False) -> None:
     """Disconnect a site immediately, and revoke its token."""
-    async with _connected() as clients:
+    async with _open_clients() as clients:
         with suppress(StoreUnavailable):  # A stolen site must be revocable during a store outage.
             await enrollment.find_site(clients, name)
         await enrollment.remove_site(clients, name)
@@ -133,7 +133,7 @@ async def list_sites(json: Json = False) -> None:
 @in_loop
 async def show(name: Name, json: Json = False) -> None:
     """Show a site's grants, problems and recent failures, with tracebacks."""
-    async with _connected() as clients:
+    async with _open_clients() as clients:
         await enrollment.find_site(clients, name)
     sites, now = await _read_sites()
     enrolled, node, report = sites[name]
@@ -155,7 +155,7 @@ async def show(name: Name, json: Json = False) -> None:
 
 
 @asynccontextmanager
-async def _connected() -> AsyncGenerator[Clients]:
+async def _open_clients() -> AsyncGenerator[Clients]:
     async with connect(remote_settings(), "site") as clients:
         yield clients
 

@@ -257,7 +257,7 @@ async def _complete(value: Raw, client: TaskClient, output: _Output) -> bytes:
         reference.encode() for reference in find_references(value) if output.save or reference.kind != "file"
     )
     with progress_bars():
-        _pins = await client.fetch(Raw(wanted))
+        _pins = await client.fetch(Raw(wanted))  # The payloads stay in the cache while this reference exists.
     if output.save:
         return save_result(inflate(value), output.returns, output.save)
     complete = inflate(value)

@@ -92,7 +92,7 @@ class _Reporter(Middleware):
             yield
             return
         # The suppressed exceptions must not mark the span as failed. They still reach the worker.
-        with _isolated(execution) as scope, _start_span(execution), suppress(Skip, CancelledError):
+        with _isolate_attempt(execution) as scope, _start_span(execution), suppress(Skip, CancelledError):
             execution.state[self] = scope, sentry_sdk.get_current_scope().fork()
             yield
 
@@ -113,7 +113,7 @@ class _Reporter(Middleware):
             with use_isolation_scope(isolation_scope), use_scope(current_scope):
                 sentry_sdk.capture_event(event, hint)
         else:
-            with _isolated(execution):
+            with _isolate_attempt(execution):
                 sentry_sdk.capture_event(event, hint)
 
 
@@ -129,7 +129,7 @@ def _add_trace_headers(outgoing: Outgoing) -> None:
 
 
 @contextmanager
-def _isolated(execution: Execution) -> Generator[sentry_sdk.Scope]:
+def _isolate_attempt(execution: Execution) -> Generator[sentry_sdk.Scope]:
     """Enter a new isolation scope that describes an attempt and continues the trace of its message."""
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()

@@ -56,7 +56,7 @@ class Incarnation:
         self.is_up = False
         self.exit: Exit | None = None
         self.actor: Actor[Any] | None = None
-        mailbox = Mailbox(ref.path, spec.mailbox, spec.overflow, system.new_waiter, self._overflowed)
+        mailbox = Mailbox(ref.path, spec.mailbox, spec.overflow, system.new_waiter, self._on_overflow)
         self.context: ActorContext[Any] = ActorContext(ref, mailbox, number, system, is_restart=is_restart)
 
     async def run(self, on_exit: Callable[[Incarnation], None]) -> None:
@@ -160,7 +160,7 @@ class Incarnation:
         self.start_finished.set()
         self.done.set()
 
-    def _overflowed(self, dropped: Any, total: int) -> None:
+    def _on_overflow(self, dropped: Any, total: int) -> None:
         if type(dropped) is Ask:
             text = f"{self.ref.path}: the mailbox is full; this request was the oldest and was dropped"
             dropped.fail(MailboxFull(text, code="dropped"))

@@ -372,7 +372,7 @@ class SiteInbox:
             name=task.name,
             generation=task.generation,
             worker=f"{self._uplink.name}/uplink",
-            origin=routes_of(self._settings, command.service).of(task.priority, task.tier).queue,
+            origin=routes_of(self._settings, command.service).route_for(task.priority, task.tier).queue,
             first=task.created,
             last=failure.finished,
         )

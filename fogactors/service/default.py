@@ -20,10 +20,10 @@ class _DefaultService(Service):
         self.internals.origin = Path()
         self.task = TaskDecorator(default_registry, lambda: self.internals)
 
-    def _unsupported(self, *args: Any, **kwargs: Any) -> NoReturn:
+    def _reject_feature(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise TaskDefinitionError("the default service can only run tasks; create a `Service` for this feature")
 
-    resource = every = on = rpc = background = actor = nodes = _unsupported
+    resource = every = on = rpc = background = actor = nodes = _reject_feature
 
 
 default_service: Final[Service] = _DefaultService()

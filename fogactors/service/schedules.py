@@ -62,7 +62,7 @@ class Schedules:
             ScheduleError: The schedule is invalid, or a worker's code or settings define a schedule with this name.
         """
         schedule_id = self._id(name)
-        with _named(schedule_id):
+        with _prefix_errors(schedule_id):
             definition = self._define(call, create_timing(cron, options))
         await self._run(lambda link: link.schedules.add(schedule_id, definition))
 
@@ -141,7 +141,7 @@ class Schedules:
     ) -> None:
         """Register a schedule that is defined in code. Raises `ScheduleError` if it is invalid or a duplicate."""
         schedule_id = self._id(name)
-        with _named(schedule_id):
+        with _prefix_errors(schedule_id):
             if schedule_id in self._declared:
                 earlier, _, _ = self._declared[schedule_id]
                 is_reloaded = earlier.name == task.name and earlier.fn is not task.fn
@@ -158,11 +158,11 @@ class Schedules:
         """
         definitions: dict[str, Definition] = {}
         for schedule_id, (task, args, timing) in self._declared.items():
-            with _named(schedule_id):
+            with _prefix_errors(schedule_id):
                 definitions[schedule_id] = self._define(task.call(**args), timing)
         for table in tables:
             if service_of(table.name) == self._service.name:
-                with _named(table.name):
+                with _prefix_errors(table.name):
                     task = self._find(table.task)
                     positional, named = task.decode_args(to_json(table.args or {}))
                     definitions[table.name] = self._define(task.call(*positional, **named), table.timing())
@@ -217,7 +217,7 @@ class Schedules:
 
 
 @contextmanager
-def _named(schedule_id: str) -> Generator[None]:
+def _prefix_errors(schedule_id: str) -> Generator[None]:
     """Prefix the errors raised in the block with the schedule's ID."""
     try:
         yield

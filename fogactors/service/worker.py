@@ -59,7 +59,8 @@ async def serve(service: Service, program: Program, store: str | None) -> AsyncG
             await stack.enter_async_context(serve_messages(service, session, store, settings.tasks.unknown_for_s))
 
         if any(handler.group for handler in internals.event_handlers):
-            factory = partial(background.CoroutineActor, partial(_list_subscriptions, service, program))
+            list_subscriptions = partial(_list_subscriptions, service, program)
+            factory = partial(background.CoroutineActor, list_subscriptions)
             await program.system.start(ChildSpec(id=f"subscriptions-{service.name}", factory=factory))
         if internals.registry.names():
             await program.serve(service.name, internals.registry, service.schedules.declared(settings.schedules))

@@ -149,7 +149,7 @@ class RedisTransport(Transport):
 
     def _execute(self, operation: str, command: Sequence[Argument], durable: bool) -> Awaitable[Any]:
         if durable and self.min_replicas:
-            return self._replicated(operation, command)
+            return self._run_and_replicate(operation, command)
         return self._client.execute_command(*command)
 
     @asynccontextmanager
@@ -167,7 +167,11 @@ class RedisTransport(Transport):
         finally:
             self._subscriptions.discard(notifications)
             notifications.close()
-            with suppress(StoreUnavailable), _translated("listen"), anyio.move_on_after(REPLY_TIMEOUT_S, shield=True):
+            with (
+                suppress(StoreUnavailable),
+                _translate_errors("listen"),
+                anyio.move_on_after(REPLY_TIMEOUT_S, shield=True),
+            ):
                 await pubsub.aclose()
 
     def blocking(self) -> BlockingTransport:
@@ -193,7 +197,7 @@ class RedisTransport(Transport):
             can_end = any(command[0] not in SERVED_WHILE_LOADING for command in commands)
             with (
                 self._monitor.watch(operation, can_end=can_end),
-                _translated(operation),
+                _translate_errors(operation),
                 discovery.watch() if discovery else nullcontext(),
                 current_client().pipeline(transaction=len(commands) > 1) as pipeline,
             ):
@@ -208,7 +212,7 @@ class RedisTransport(Transport):
             notifications.close()
         if self._discovery:
             self._discovery.close()
-        with anyio.move_on_after(REPLY_TIMEOUT_S), _translated("disconnect from Redis"):
+        with anyio.move_on_after(REPLY_TIMEOUT_S), _translate_errors("disconnect from Redis"):
             for client in list(self._clients.values()):
                 await client.aclose()
 
@@ -278,7 +282,7 @@ class RedisTransport(Transport):
         is_bounded = anyio.current_effective_deadline() < queued_at + timeout_s  # The caller's timeout is shorter.
         timeout = nullcontext() if is_bounded else _request_timeout(operation, timeout_s)
 
-        with self._monitor.watch(operation, can_end=can_end), timeout, _translated(operation):
+        with self._monitor.watch(operation, can_end=can_end), timeout, _translate_errors(operation):
             async with self._slots:
                 sent_at = loop_time()
                 if sent_at - queued_at > QUEUE_TIMEOUT_S:
@@ -315,7 +319,7 @@ class RedisTransport(Transport):
         if client is not self._client:
             raise StoreUnavailable("listen: Redis Sentinel has promoted another primary")
 
-    async def _replicated(self, operation: str, command: Sequence[Argument]) -> Any:
+    async def _run_and_replicate(self, operation: str, command: Sequence[Argument]) -> Any:
         """Run a command, and return its reply once the replicas have everything that the command wrote or read.
 
         `WAIT` covers only writes sent on the same connection. That is insufficient for a command that finds an
@@ -377,7 +381,7 @@ class _Notifications:
     async def __anext__(self) -> str:
         self._received_at = loop_time()  # Only time spent waiting here counts toward the timeout.
         while not self._is_closed:
-            with _translated("listen"):
+            with _translate_errors("listen"):
                 if self._check_primary is not None:
                     with _request_timeout("listen"):
                         await self._check_primary()
@@ -440,7 +444,7 @@ def _check_options(url: RedisUrl) -> None:
 
 
 @contextmanager
-def _translated(operation: str) -> Generator[None]:
+def _translate_errors(operation: str) -> Generator[None]:
     """Convert redis-py errors to `StoreRejected` or `StoreUnavailable`, prefixing the message with `operation`."""
     try:
         yield

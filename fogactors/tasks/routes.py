@@ -57,7 +57,7 @@ class TaskRoutes(Struct, frozen=True):
     @property
     def topology(self) -> Topology | None:
         """The queues and bindings to declare on first use, or `None` if `fogactors topology apply` declares them."""
-        if self.declared or not self.name:
+        if self.declared or self._uses_system_queues:
             return None
         return sum(map(self.topology_of, self.tiers), Topology())
 
@@ -67,7 +67,7 @@ class TaskRoutes(Struct, frozen=True):
 
     def queues_of(self, placement: str) -> tuple[str, ...]:
         """Return the names of the queues for one placement, except the delay queues."""
-        return tuple(self.of(priority, placement).queue for priority in self.priorities)
+        return tuple(self.route_for(priority, placement).queue for priority in self.priorities)
 
     def is_fixed(self, placement: str) -> bool:
         """Return whether a placement uses a tier's fixed queues, which exist before the first task is submitted."""
@@ -81,13 +81,14 @@ class TaskRoutes(Struct, frozen=True):
             return bool(placement.label)
         return placement.least is not None
 
-    def of(self, priority: Priority, tier: str) -> Route:
-        """Return the route for tasks with the given priority and tier. `tier` may be any placement."""
-        if not self.name and self.is_fixed(tier):
-            return Route(TASKS, task_key(priority, tier, self.tiers[0]), task_queue(priority, tier, self.tiers[0]))
+    def route_for(self, priority: Priority, placement: str) -> Route:
+        """Return the route for tasks with the given priority and placement."""
+        if self._uses_system_queues and self.is_fixed(placement):
+            lightest = self.tiers[0]
+            return Route(TASKS, task_key(priority, placement, lightest), task_queue(priority, placement, lightest))
         if self.levels:
             priority = "normal"
-        queue = work_queue(self._base_name(tier), priority, declared=self.declared)
+        queue = work_queue(self._base_name(placement), priority, declared=self.declared)
         return Route(self.exchange, queue, queue)
 
     def to_queue(self, queue: str) -> tuple[str, str]:
@@ -98,13 +99,17 @@ class TaskRoutes(Struct, frozen=True):
 
     def retry_routing_key(self, queue: str) -> str:
         """Return the routing key that sends a message back to `queue` after a delay."""
-        return work_delay_queue(queue) if self.name else due_queue(queue)
+        return due_queue(queue) if self._uses_system_queues else work_delay_queue(queue)
 
-    def _base_name(self, tier: str) -> str:
-        if not self.is_fixed(tier):
-            return f"{self.service}.{tier}"
-        if tier in self.tiers[1:]:
-            return f"{self.name}.{tier}"
+    @property
+    def _uses_system_queues(self) -> bool:
+        return not self.name
+
+    def _base_name(self, placement: str) -> str:
+        if not self.is_fixed(placement):
+            return f"{self.service}.{placement}"
+        if placement in self.tiers[1:]:
+            return f"{self.name}.{placement}"
         return self.name
 
 

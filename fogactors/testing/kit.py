@@ -662,7 +662,7 @@ async def _wait_for_consumers(broker: MemoryBroker, context: RoleContext, serve:
     queues: list[str] = []
     for tier in serve:
         routes = context.executor(tier).routes or TaskRoutes(context.tiers.names)
-        queues.append(routes.of(routes.priorities[-1], tier).queue)
+        queues.append(routes.route_for(routes.priorities[-1], tier).queue)
     for _ in range(_SUBSCRIBE_TURNS):
         declared = broker.queues
         if all(queue in declared and declared[queue].depth().consumers for queue in queues):

@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from fogactors.errors import StoreUnavailable
-from fogactors.store.redis import _translated
+from fogactors.store.redis import _translate_errors
 
 
 def write_with(guard: AbstractContextManager[None], writer: asyncio.StreamWriter) -> None:
@@ -31,11 +31,11 @@ def test_write_on_connection_closed_by_uvloop_raises_unavailable() -> None:
             with anyio.fail_after(5):
                 await writer.wait_closed()
             with pytest.raises(StoreUnavailable):
-                write_with(_translated("record a result"), writer)
+                write_with(_translate_errors("record a result"), writer)
 
     uvloop.run(write())
 
 
 def test_other_runtime_errors_are_not_translated() -> None:
-    with pytest.raises(RuntimeError, match="no such loop"), _translated("record a result"):
+    with pytest.raises(RuntimeError, match="no such loop"), _translate_errors("record a result"):
         raise RuntimeError("no such loop")

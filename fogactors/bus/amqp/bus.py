@@ -165,7 +165,7 @@ class AmqpBus:
             else:
                 await pair.close()
 
-    def _owned(self, channel: C) -> C:
+    def _register_channel(self, channel: C) -> C:
         """Register a new channel, so that it is closed with this bus."""
         self._channels.add(channel)
         return channel
@@ -211,7 +211,7 @@ class AmqpBus:
         with suppress(BusError):
             await self.publish(exchange, key, message, mandatory=False)
             if self._pair is not None and (self._sender is None or self._sender.close_reason is not None):
-                self._sender = self._owned(UnconfirmedChannel(self._pair.upload))
+                self._sender = self._register_channel(UnconfirmedChannel(self._pair.upload))
                 await self._sender.open()
 
     def _is_expendable(self, message: Message) -> bool:
@@ -240,7 +240,7 @@ class AmqpBus:
             while (pair := self._pair) is None:
                 await self._opened.wait()
         if self._publisher is None or self._publisher.close_reason is not None:
-            self._publisher = self._owned(Publisher(pair.upload))
+            self._publisher = self._register_channel(Publisher(pair.upload))
         return self._publisher
 
     # -- consuming
@@ -256,9 +256,11 @@ class AmqpBus:
         offset: int | Literal["first", "next"] | None = None,
         consumer_timeout_s: float | None = None,
     ) -> Consumer:
-        connection = self._connected(f"consume from {queue}")
+        connection = self._require_connection(f"consume from {queue}")
         is_quorum = connection.is_rabbitmq and offset is None and queue not in self._exclusive_queues
-        consumer = self._owned(AmqpConsumer(connection, queue, on_delivery, on_lost, self.stats, is_quorum=is_quorum))
+        consumer = self._register_channel(
+            AmqpConsumer(connection, queue, on_delivery, on_lost, self.stats, is_quorum=is_quorum)
+        )
         try:
             with _written(consumer.purpose):
                 await consumer.start(prefetch, priority, offset, consumer_timeout_s)
@@ -267,7 +269,7 @@ class AmqpBus:
             raise
         return consumer
 
-    def _connected(self, purpose: str) -> AmqpConnection:
+    def _require_connection(self, purpose: str) -> AmqpConnection:
         if self._pair is None:
             raise BusUnavailable(f"{purpose}: not connected")
         return self._pair.consuming
@@ -276,7 +278,7 @@ class AmqpBus:
 
     @asynccontextmanager
     async def _channel(self, purpose: str) -> AsyncGenerator[AmqpChannel]:
-        channel = self._owned(AmqpChannel(self._connected(purpose), purpose))
+        channel = self._register_channel(AmqpChannel(self._require_connection(purpose), purpose))
         try:
             with _written(purpose):
                 channel.start_opening()

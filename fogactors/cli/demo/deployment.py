@@ -84,7 +84,7 @@ async def deploy(narrator: Narrator, urls: ServerUrls | None = None) -> AsyncGen
         servers = None
         if urls is None:
             servers = commands.servers()
-            await stack.enter_async_context(_started(servers))
+            await stack.enter_async_context(_run_command(servers))
             narrator.report("info", SERVERS, "started the embedded broker and store")
             urls = _urls_of_instance(directory / "data" / INSTANCE_FILE)
 
@@ -100,7 +100,7 @@ async def deploy(narrator: Narrator, urls: ServerUrls | None = None) -> AsyncGen
 
         links: dict[str, str] = {}
         try:
-            await stack.enter_async_context(_started(console))
+            await stack.enter_async_context(_run_command(console))
         except CommandFailed as error:  # The console needs an optional extra, and the job can run without it.
             narrator.report("warning", MANAGER, str(error))
         else:
@@ -176,7 +176,7 @@ async def _supervising(commands: Sequence[SupervisedCommand]) -> AsyncGenerator[
 
 
 @asynccontextmanager
-async def _started(command: SupervisedCommand) -> AsyncGenerator[None]:
+async def _run_command(command: SupervisedCommand) -> AsyncGenerator[None]:
     async with _supervising([command]):
         await command.wait_started()
         yield

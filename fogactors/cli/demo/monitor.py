@@ -54,7 +54,7 @@ class DeploymentMonitor:
             with anyio.move_on_after(TIMEOUT_S), suppress(BusError):
                 bus = await self._clients.open_bus(TIMEOUT_S)
                 for tier in self.tiers:
-                    names = [self._routes.of(priority, tier).queue for priority in PRIORITIES]
+                    names = [self._routes.route_for(priority, tier).queue for priority in PRIORITIES]
                     queues[tier] = [(await bus.inspect(name)).ready for name in names]
             self.queues = queues
             await anyio.sleep(INTERVAL_S)

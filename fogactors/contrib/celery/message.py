@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import cache
 from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
@@ -128,7 +128,11 @@ def connection_of(service: Service, *, can_relay: bool = True) -> Service:
 
 def call(service: Service, function: Callable[[Link], Awaitable[T]]) -> T:
     """Run a function on the service's connection. Like Celery's API, this blocks even in an event loop."""
-    run = partial(service.blocking.run_in_loop, lambda _: service.internals.connection.run(function))
+    blocking = service.blocking
+
+    def run() -> T:
+        return blocking.run_in_loop(lambda _: service.internals.connection.run(function))
+
     if not in_event_loop():
         return run()
     with ThreadPoolExecutor(1) as pool:

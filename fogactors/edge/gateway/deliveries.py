@@ -153,7 +153,7 @@ class Deliveries:
         await self._consume([service for service in request.services if service in self._peer.enrollment.runs])
         commands = await self._commands(request.receiving)
         results = await self._results()
-        cancelled = await self._cancelled()
+        cancelled = await self._take_cancelled_ids()
         return Mail(commands, results, cancelled)
 
     def _check_interval_s(self, elapsed_s: float) -> float:
@@ -259,7 +259,7 @@ class Deliveries:
             return await self._peer.pack(body)
         return None
 
-    async def _cancelled(self) -> list[str]:
+    async def _take_cancelled_ids(self) -> list[str]:
         """Return the IDs of the site's commands that have been cancelled, and stop watching them."""
         if not self._tickets:
             return []

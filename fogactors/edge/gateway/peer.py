@@ -216,7 +216,7 @@ class SitePeer:
             return parcel
         if parcel.size > MAX_BODY_BYTES:
             raise MessageTooLarge(f"a message of {format_size(parcel.size)} is too large for the site's gateway")
-        return blobs.take_body(parcel, self._uploaded(parcel))
+        return blobs.take_body(parcel, self._require_upload(parcel))
 
     def require_payloads(self, body: bytes) -> None:
         """Check that the site has uploaded the payloads that a message refers to, so that it cannot use any others.
@@ -232,7 +232,7 @@ class SitePeer:
         try:
             for data, depth in pending:  # The loop also visits the payloads that it appends.
                 for reference in iter_untrusted(data):
-                    path = self._uploaded(Blob(reference.id, reference.size))
+                    path = self._require_upload(Blob(reference.id, reference.size))
                     if reference.kind != "file":
                         remaining -= max(reference.size, REFERENCE_BYTES)
                     if remaining < 0 or depth > MAX_DEPTH:
@@ -243,7 +243,7 @@ class SitePeer:
         except BAD_VALUE as error:
             raise WireError(f"a payload is invalid: {error}") from None
 
-    def _uploaded(self, blob: Blob) -> Path:
+    def _require_upload(self, blob: Blob) -> Path:
         path = blobs.received(blob, self.name)
         if path is None:
             raise FogError("the gateway does not have a large value, so the site will upload it again")

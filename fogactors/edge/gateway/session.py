@@ -286,7 +286,8 @@ class SiteSession:
         while True:
             await anyio.sleep(CHECK_S)
             is_offline = loop_time() > self._online_until
-            if not self._owner or is_offline == self._is_holding:
+            has_owner = bool(self._owner)
+            if not has_owner or is_offline == self._is_holding:
                 continue
             with suppress(StoreError):
                 if is_offline:

@@ -531,7 +531,7 @@ class MemoryBroker:
             faults=self.faults,
             dead_letter=self._dead_letter,
             dead_letter_retry_s=self._retry_s,
-            unused=self._unused,
+            unused=self._on_queue_unused,
             exclusive_to=owner,
             auto_delete=auto_delete,
         )
@@ -539,7 +539,7 @@ class MemoryBroker:
         self.on_create(created)
         return created
 
-    def _unused(self, queue: MemoryQueue) -> None:
+    def _on_queue_unused(self, queue: MemoryQueue) -> None:
         if self._queues.get(queue.name) is queue:
             self.delete_queue(queue.name)
 

@@ -144,7 +144,7 @@ class MemoryBus:
         consumer_timeout_s: float | None = None,
     ) -> Consumer:
         return self._broker.subscribe(
-            self._connected(),
+            self._require_connection(),
             queue,
             on_delivery,
             prefetch=prefetch,
@@ -154,23 +154,24 @@ class MemoryBus:
         )
 
     async def inspect(self, queue: str) -> QueueInfo:
-        return self._broker.queue(queue, self._connected()).info()
+        return self._broker.queue(queue, self._require_connection()).info()
 
     async def purge(self, queue: str) -> int:
         """Delete a queue's ready messages and return how many were deleted. Raises `BusError` for a stream."""
-        return self._broker.queue(queue, self._connected()).purge()
+        return self._broker.queue(queue, self._require_connection()).purge()
 
     async def delete(self, queue: str) -> None:
         with suppress(QueueMissing):
-            self._broker.queue(queue, self._connected())  # Fails if the queue is exclusive to another connection.
+            # This fails if the queue is exclusive to another connection.
+            self._broker.queue(queue, self._require_connection())
             self._broker.delete_queue(queue)
 
     async def declare(self, topology: Topology, *, policies_as_arguments: bool = False) -> None:
-        self._connected()
+        self._require_connection()
         self._broker.declare(topology)
 
     async def check(self, topology: Topology) -> list[str]:
-        self._connected()
+        self._require_connection()
         return self._broker.missing(topology)
 
     async def open_exclusive(
@@ -182,11 +183,11 @@ class MemoryBus:
             AccessRefused: A queue with this name exists and does not belong to this connection.
             TopologyMismatch: One of the exchanges does not exist.
         """
-        name = self._broker.declare_exclusive(self._connected(), name, Policy(max_length=max_length))
+        name = self._broker.declare_exclusive(self._require_connection(), name, Policy(max_length=max_length))
         self._broker.declare(Topology(bindings=tuple(Binding(exchange, key, name) for exchange, key in bindings)))
         return name
 
-    def _connected(self) -> MemoryConnection:
+    def _require_connection(self) -> MemoryConnection:
         connection = self._connection
         if connection is None:
             raise BusUnavailable("not connected")
@@ -199,7 +200,7 @@ class MemoryBus:
         with self._broker.publish_waits(), anyio.move_on_after(timeout) as scope:
             await self.wait_open()
         try:
-            return self._connected(), max(0.0, scope.deadline - loop_time())
+            return self._require_connection(), max(0.0, scope.deadline - loop_time())
         except BusUnavailable as error:
             raise BusUnavailable(f"{error}; waited {timeout:g} s", unsent=message) from None
 

@@ -307,7 +307,7 @@ class Host(Actor[Any]):
         replies = self._take_replies()
         self._pending = step
 
-        stepped = await self._until_stored(step, replies)
+        stepped = await self._store_step(step, replies)
 
         if replies and not self.config.store.transport.publishes_after_commit:
             self._committed_replies += replies
@@ -418,7 +418,7 @@ class Host(Actor[Any]):
             replies.append(Replies(reply_channel(sender), id_, ttl_ms(max(timeouts.values())), body))
         return replies
 
-    async def _until_stored(self, step: HostStep, replies: list[Replies]) -> Stepped:
+    async def _store_step(self, step: HostStep, replies: list[Replies]) -> Stepped:
         store = self.config.store
         outage = ComponentOutage("actors", self.config.service, self.ctx.emit)
         actors = ActorStore(store, self.config.idempotency_ttl_s)

@@ -409,7 +409,7 @@ class Plan:
             handler=exits.handler,
             name=step.task.name,
         )
-        yield self._planned(node, step, before)
+        yield self._plan_step(node, step, before)
         return _Output(node.number, {step.task.returns: node.name}, step.task.returns_flow)
 
     def _guard(self, flow: _Guarded[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
@@ -421,7 +421,7 @@ class Plan:
             name=flow.handler.task.name,
             handles="flow" if covers_whole_flow else "part",
         )
-        yield self._planned(node, flow.handler, _Output(node.number, {FlowFailure: "on_error"}))
+        yield self._plan_step(node, flow.handler, _Output(node.number, {FlowFailure: "on_error"}))
         return (yield from self._part(flow.flow, before, exits._replace(handler=node.number)))
 
     def _gather(self, flow: _Gather[Any], before: _Output, exits: _Exits) -> Generator[Planned, None, _Output]:
@@ -447,7 +447,7 @@ class Plan:
             types = {Outcome[kind]: name for kind, name in types.items()}
         return _Output(number, {list[kind]: f"gather({name})" for kind, name in types.items()}, may_be_gather=True)
 
-    def _planned(self, node: FlowNode, call: TaskCall[Any] | PartialCall[Any], before: _Output) -> Planned:
+    def _plan_step(self, node: FlowNode, call: TaskCall[Any] | PartialCall[Any], before: _Output) -> Planned:
         task = call.task
         first = self._flow.first or call.task
         if task.service is not first.service:

@@ -126,7 +126,7 @@ async def read_items(read: ReadPage, node: int, payloads: Payloads) -> AsyncGene
         if page.is_gather:
             yield item
         else:  # The step returned a plain list instead of a gather.
-            _pins = await fetch_payloads(item, payloads)
+            _pins = await fetch_payloads(item, payloads)  # The payloads stay in the cache while this reference exists.
             for element in from_json(inflate(item), list[Raw]):
                 yield bytes(element)
 

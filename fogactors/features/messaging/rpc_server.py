@@ -451,7 +451,7 @@ class _ServerActor(ConcurrentConsumer):
         deadline = received.at + request.timeout_s
         left = deadline - self.ctx.now()
         if left <= 0:
-            self._dropped(request, "expired")
+            self._report_drop(request, "expired")
             return True
 
         try:
@@ -460,7 +460,7 @@ class _ServerActor(ConcurrentConsumer):
                     _pins = await self._session.fetch(request.args)  # This keeps the payloads until the method returns.
             call = handler.decode(request.args)
         except TimeoutError:
-            self._dropped(request, "expired")
+            self._report_drop(request, "expired")
             return True
         except (StoreError, *PERMANENT) as error:
             await self._reply(request, error_info(error), left)
@@ -476,7 +476,7 @@ class _ServerActor(ConcurrentConsumer):
             if waiting.cancelled_caught:
                 if self.is_stopping:
                     return False
-                self._dropped(request, "expired")
+                self._report_drop(request, "expired")
                 return True
 
         join(request.correlation_id or request.id, request.id, request.traceparent)
@@ -494,7 +494,7 @@ class _ServerActor(ConcurrentConsumer):
         if outcome is None:
             if interceptor is not None:
                 await interceptor.report(_LATE, "time_limit", is_final=True)
-            self._dropped(request, "late")
+            self._report_drop(request, "late")
             return
 
         if isinstance(outcome, ErrorInfo) and interceptor is not None:
@@ -515,13 +515,13 @@ class _ServerActor(ConcurrentConsumer):
                 raise
             info = error_info(failure)
             del failure  # Break the reference cycle between the exception and this frame.
-            self._failed(request, brief(info), info.traceback)
+            self._report_failure(request, brief(info), info.traceback)
             return info
         try:
             return Raw(self._handler.result_codec.encode_result(value))
         except BAD_VALUE as error:
             text = f"{self._handler.name} ran, but its reply cannot be encoded: {reason(error)}"
-            self._failed(request, text)
+            self._report_failure(request, text)
             return ErrorInfo(type=BAD_REPLY, message=text)
 
     async def _reject(self, delivery: Delivery, error: Exception) -> None:
@@ -541,11 +541,11 @@ class _ServerActor(ConcurrentConsumer):
     async def _reply(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> ErrorInfo | None:
         """Send a reply. If it is too large, send an error instead, and return that error."""
         if not request.reply_to:
-            return self._dropped(request, "malformed")
+            return self._report_drop(request, "malformed")
         try:
             await self._send(request, outcome, left)
         except (StoreError, *PERMANENT) as error:
-            self._failed(request, f"{type(error).__name__}: {error}")
+            self._report_failure(request, f"{type(error).__name__}: {error}")
             problem = "is too large" if isinstance(error, MessageTooLarge) else "cannot be stored"
             text = f"{self._handler.name} ran, but its reply {problem}: {error}"
             rejected = ErrorInfo(type=BAD_REPLY, message=text)
@@ -553,7 +553,7 @@ class _ServerActor(ConcurrentConsumer):
                 await self._send(request, rejected, left)
             return rejected
         except BusError:
-            self._dropped(request, "unsent")
+            self._report_drop(request, "unsent")
         return None
 
     async def _send(self, request: RpcRequest, outcome: Raw | ErrorInfo, left: float) -> None:
@@ -574,10 +574,10 @@ class _ServerActor(ConcurrentConsumer):
         # Publish without the `mandatory` flag, because the caller may already have disconnected.
         await self._session.publish(REPLIES, request.reply_to, message, mandatory=False, timeout=timeout)
 
-    def _failed(self, request: RpcRequest, error: str, traceback: str | None = None) -> None:
+    def _report_failure(self, request: RpcRequest, error: str, traceback: str | None = None) -> None:
         self.ctx.emit(RequestFailed(**self._event_fields(request), error=error, traceback=traceback))
 
-    def _dropped(self, request: RpcRequest, reason: Literal["expired", "late", "malformed", "unsent"]) -> None:
+    def _report_drop(self, request: RpcRequest, reason: Literal["expired", "late", "malformed", "unsent"]) -> None:
         self.ctx.emit(RequestDropped(**self._event_fields(request), reason=reason))
 
     def _event_fields(self, request: RpcRequest) -> dict[str, Any]:

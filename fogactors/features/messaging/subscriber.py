@@ -145,7 +145,7 @@ class Deduplicator:
 
     async def handled(self, event_id: str) -> bool:
         """Return whether an event was already handled by this process or is recorded as handled in the store."""
-        self._forget()
+        self._evict_old_ids()
         if event_id in self._until:
             return True
         store = self._store
@@ -171,7 +171,7 @@ class Deduplicator:
         if store is not None and holder is not None:
             await self._breaker.try_call(lambda: store.confirm(self._key(event_id), holder, ttl_s=self._window_s))
 
-    def leave(self, event_id: str) -> None:
+    def discard_claim(self, event_id: str) -> None:
         """Discard the local copy of the claim for an event that was not handled. The store keeps the claim."""
         self._claim_owners.pop(event_id, None)
 
@@ -182,9 +182,9 @@ class Deduplicator:
         if self._window_s > 0:
             self._until[event_id] = self._clock() + self._window_s
             self._until.move_to_end(event_id)
-            self._forget()
+            self._evict_old_ids()
 
-    def _forget(self) -> None:
+    def _evict_old_ids(self) -> None:
         now = self._clock()
         while self._until:
             earliest_expiry = next(iter(self._until.values()))
@@ -311,7 +311,7 @@ class Subscriber(ConcurrentConsumer):
 
     def __init__(self, bus: Bus, spec: Subscription, drain_s: float) -> None:
         super().__init__(bus, drain_s)
-        self._options = spec.bus
+        self._event_bus = spec.bus
         self._spec = spec
         self._queue = spec.queue
         self._slots = anyio.Semaphore(spec.concurrency)
@@ -321,16 +321,21 @@ class Subscriber(ConcurrentConsumer):
         self._next_mismatch_report = -math.inf
         self._in_progress: dict[str, anyio.Event] = {}
 
+    @property
+    def _is_durable(self) -> bool:
+        """Whether the queue outlives the connection. If not, it is an exclusive queue that this actor opens."""
+        return bool(self._spec.queue)
+
     async def on_start(self) -> None:
         spec = self._spec
-        exchange = self._options.exchange
+        exchange = self._event_bus.exchange
         if spec.is_ours:
             binding = Binding(exchange, spec.pattern, spec.queue)
             await self.bus.declare(Topology(queues=(Queue(spec.queue),), bindings=(binding,)))
-        elif not spec.queue:
+        elif not self._is_durable:
             # Limit the queue length, so that a slow subscriber cannot exhaust the broker's memory.
             name = f"{LIVE_PREFIX}{random_hex(8)}"
-            limit = self._options.max_length
+            limit = self._event_bus.max_length
             self._queue = await self.bus.open_exclusive(name, ((exchange, spec.pattern),), max_length=limit)
         await self.consume(self._queue, self.put, spec.prefetch)
 
@@ -344,9 +349,9 @@ class Subscriber(ConcurrentConsumer):
         Queues that the application declared itself are not monitored, because their length limits are unknown.
         """
         spec = self._spec
-        limit = self._options.max_length
-        while limit and (spec.is_ours or not spec.queue):
-            await anyio.sleep(self._options.depth_poll_s)
+        limit = self._event_bus.max_length
+        while limit and (spec.is_ours or not self._is_durable):
+            await anyio.sleep(self._event_bus.depth_poll_s)
             if not (self._has_received or self._slots.value < spec.concurrency):
                 continue  # The subscriber would not be idle if the queue had messages.
             self._has_received = False
@@ -388,20 +393,20 @@ class Subscriber(ConcurrentConsumer):
         """Handle an event and settle its delivery. Raises `BusError` if the delivery cannot be settled."""
         if self.is_stopping:
             return
-        if not self._spec.queue:
+        if not self._is_durable:
             # Acknowledge now. The queue is exclusive, and local retries must not count toward the prefetch limit.
             await delivery.ack()
         try:
             wire = decode(delivery.body, EventMessage, delivery.content_type)
         except WireError:
-            await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._options.source))
+            await self._reject(delivery, unreadable(delivery, EventMessage, utc_now(), self._event_bus.source))
             return
         try:
             await self._handle_once(delivery, wire, start_by)
         except BusError:
             raise
         except Exception as error:  # An internal error fails this event but must not stop the subscription.
-            await self._reject(delivery, unhandled(delivery, error, utc_now(), self._options.source))
+            await self._reject(delivery, unhandled(delivery, error, utc_now(), self._event_bus.source))
         return
 
     async def _handle_once(self, delivery: Delivery, wire: EventMessage, start_by: float) -> None:
@@ -427,7 +432,7 @@ class Subscriber(ConcurrentConsumer):
             await self._attempt(delivery, wire, start_by)
             return
         finally:
-            self._spec.seen.leave(wire.event_id)
+            self._spec.seen.discard_claim(wire.event_id)
             del self._in_progress[wire.event_id]
             done.set()
 
@@ -443,9 +448,8 @@ class Subscriber(ConcurrentConsumer):
         spec = self._spec
         try:
             if has_references(wire.data):
-                _pins = await self._options.session.fetch(
-                    wire.data
-                )  # This keeps the payloads until the method returns.
+                # This reference keeps the payloads in the cache until the method returns.
+                _pins = await self._event_bus.session.fetch(wire.data)
             event = spec.decode(wire)
         except PERMANENT as error:
             await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
@@ -483,7 +487,7 @@ class Subscriber(ConcurrentConsumer):
             if failure is None:
                 raise
             try:
-                await self._failed(delivery, wire, failure, interceptor)
+                await self._retry_or_fail(delivery, wire, failure, interceptor)
                 return
             finally:
                 del failure  # Break the reference cycle between the exception and this frame.
@@ -497,10 +501,10 @@ class Subscriber(ConcurrentConsumer):
         return intercept(wire, self._queue, self._spec.retry, is_started=is_started, mode=mode)
 
     async def _ack(self, delivery: Delivery) -> None:
-        if self._spec.queue:  # Deliveries from an exclusive queue were already acknowledged on arrival.
+        if self._is_durable:  # Deliveries from an exclusive queue were already acknowledged on arrival.
             await delivery.ack()
 
-    async def _failed(
+    async def _retry_or_fail(
         self, delivery: Delivery, wire: EventMessage, error: BaseException, interceptor: Interceptor | None
     ) -> None:
         wait_s = delay_after(error, self._spec.retry, wire.attempt, self.ctx.system.rng)
@@ -511,20 +515,20 @@ class Subscriber(ConcurrentConsumer):
 
         if interceptor is not None:
             await interceptor.report(error_info(error), reason_of(type(error).__name__), is_final=False)
-        if self._spec.queue:
+        if self._is_durable:
             wait_s = step_for(wait_s, RETRY_STEPS_S)
             await self._retry_later(delivery, wire, wait_s, wire.attempt + 1)
         else:
             self.start_job(self._retry_here, delivery, replace(wire, attempt=wire.attempt + 1), wait_s)
-        self._retried(wire, error, wait_s)
+        self._report_retry(wire, error, wait_s)
 
     async def _republish_unknown(self, delivery: Delivery, wire: EventMessage, mismatch: str) -> None:
         """Requeue an event with a delay, so that a process with a compatible handler can receive it.
 
         This does not count as an attempt.
         """
-        timeout_s = self._options.unknown_for_s or 0.0
-        if not self._spec.queue or wire.unknown_s >= timeout_s or not is_json(wire.data):
+        timeout_s = self._event_bus.unknown_for_s or 0.0
+        if not self._is_durable or wire.unknown_s >= timeout_s or not is_json(wire.data):
             error = WireError(unmatched(mismatch, wire.unknown_s))
             await self._fail_permanently(delivery, wire, "bad_arguments", error_info(error))
             return
@@ -541,13 +545,13 @@ class Subscriber(ConcurrentConsumer):
         self, delivery: Delivery, wire: EventMessage, error: Exception, reason: Reason, step: int
     ) -> None:
         """Delay an event whose handler cannot start, without using an attempt."""
-        if not self._spec.queue:
+        if not self._is_durable:
             await self._fail_permanently(delivery, wire, reason, error_info(error))
             return
         await self._retry_later(delivery, wire, step, wire.attempt)
-        self._retried(wire, error, step)
+        self._report_retry(wire, error, step)
 
-    def _retried(self, wire: EventMessage, error: BaseException, wait_s: float) -> None:
+    def _report_retry(self, wire: EventMessage, error: BaseException, wait_s: float) -> None:
         self._spec.stats.retried += 1
         info = error_info(error)
         self.ctx.emit(
@@ -612,20 +616,20 @@ class Subscriber(ConcurrentConsumer):
             error=error,
             name=wire.event_type,
             attempts=wire.attempt,
-            worker=self._options.source,
+            worker=self._event_bus.source,
             origin=self._queue,
             first=wire.timestamp,
             last=utc_now(),
             correlation_id=wire.correlation_id,
             traceparent=wire.traceparent,
         )
-        payloads = self._options.session.payloads
-        if self._spec.queue and payloads is not None and has_references(wire.data):
-            await payloads.renew(payloads.known(wire.data), Holder(dead_letter.id, "dead", ttl_s=0))
+        payloads = self._event_bus.session.payloads
+        if self._is_durable and payloads is not None and has_references(wire.data):
+            await payloads.renew(payloads.known_references(wire.data), Holder(dead_letter.id, "dead", ttl_s=0))
         await self._dead_letter(delivery, dead_letter, wire.event_id, wire.event_type)
 
     async def _dead_letter(self, delivery: Delivery, dead_letter: DeadLetter, event_id: str, event_type: str) -> None:
-        kept = bool(self._spec.queue)
+        kept = self._is_durable
         if kept:
             await self._publish(publish_dead_letter, self.bus, DLX, dead_letter)
             self._spec.stats.dead_lettered += 1
@@ -645,7 +649,7 @@ class Subscriber(ConcurrentConsumer):
         await self._ack(delivery)
 
     async def _publish(self, publish: Callable[..., Awaitable[None]], *args: object) -> None:
-        await retry_publish(self.bus, partial(publish, *args, timeout=self._options.publish_timeout_s))
+        await retry_publish(self.bus, partial(publish, *args, timeout=self._event_bus.publish_timeout_s))
 
     def _event_fields(self, event_id: str, event_type: str, message: EventMessage | DeadLetter) -> dict[str, Any]:
         return {

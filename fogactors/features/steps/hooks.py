@@ -61,7 +61,7 @@ class StepHooks(ExecutorHooks):
         self._loop = asyncio.get_running_loop()
 
         self._pins: defaultdict[str, list[object]] = defaultdict(list)
-        """The pins of the payloads that each task's steps have returned."""
+        """The pins that keep the payloads of each task's step results in the cache."""
         self._tasks_with_steps: set[str] = set()
         """The IDs of the tasks that have run steps and are not yet settled."""
         self._is_writable = True
@@ -102,7 +102,7 @@ class StepHooks(ExecutorHooks):
         value = await _with_retry(name, self._timings, partial(self._get, task_id, name))
         if not value:
             return value
-        return await self._fetched(task_id, name, value)
+        return await self._fetch_result(task_id, name, value)
 
     async def put(self, task_id: str, name: str, value: str) -> str:
         """Store a step's result. The step has had its effects, so the write continues if the caller is cancelled."""
@@ -142,9 +142,9 @@ class StepHooks(ExecutorHooks):
         except (StoreError, *PERMANENT) as error:
             raise TaskResultError(f"step {name!r} ran, but its result cannot be stored: {error}") from error
         stored = await _with_retry(name, self._timings, partial(self._put, task_id, name, value, task_ids))
-        return await self._fetched(task_id, name, stored)
+        return await self._fetch_result(task_id, name, stored)
 
-    async def _fetched(self, task_id: str, name: str, value: str) -> str:
+    async def _fetch_result(self, task_id: str, name: str, value: str) -> str:
         """Download the payloads of a step's result, and return the result."""
         raw = value.encode()
         if has_references(raw):

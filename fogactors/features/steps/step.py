@@ -82,7 +82,7 @@ class Step:
 
     async def run(self) -> Any:
         """Return the stored result, or call the function and store its result."""
-        with self._named():
+        with self._reserve_name():
             if self._store is not None:
                 stored = await self._store.get(self._task_id, self._stored_name)
                 if stored is not None:
@@ -127,7 +127,7 @@ class Step:
         store = self._store
         if self._function.is_async or (store is not None and in_event_loop()):
             raise self._function.definition_error("blocking_step is for synchronous code; use `await ctx.step(...)`")
-        with self._named():
+        with self._reserve_name():
             value = None
             if store is not None:
                 value = store.from_thread(store.get, self._task_id, self._stored_name)
@@ -142,7 +142,7 @@ class Step:
         return self._store.from_thread(self._store.put, self._task_id, self._stored_name, value)
 
     @contextmanager
-    def _named(self) -> Generator[None]:
+    def _reserve_name(self) -> Generator[None]:
         """Reserve the step's name for this attempt. If the step fails, release the name so the step can be retried."""
         if self._name in self._taken:
             raise self._function.definition_error(

@@ -81,13 +81,15 @@ class MetricsSink(ConsumerActor):
         try:
             report = decode(message.body, NodeMetrics, message.content_type)
             if self._reports.take(report) == "rejected":
-                self._rejected(message, "the report has an unknown role, tier or queue, or an invalid histogram")
+                self._report_rejection(
+                    message, "the report has an unknown role, tier or queue, or an invalid histogram"
+                )
         except Exception as error:  # The message is not a report, or cannot be compared with the previous one.
             self._reports.reject()
-            self._rejected(message, str(error))
+            self._report_rejection(message, str(error))
         await message.ack()
 
-    def _rejected(self, delivery: Delivery, error: str) -> None:
+    def _report_rejection(self, delivery: Delivery, error: str) -> None:
         total = self._reports.counts["rejected"]
         if total.bit_count() == 1:  # The total is a power of two.
             self.ctx.emit(ReportRejected(at=utc_now(), key=delivery.routing_key, error=error, total=total))

@@ -227,7 +227,7 @@ class Facade(Generic[A]):
 
     # -- calls
 
-    def _connected(self) -> _OpenContext[A]:
+    def _ensure_connection(self) -> _OpenContext[A]:
         """Return the open context, connecting on first use. Raises `UsageError` after `disconnect()`."""
         held = self._held
         if held is not None and held.is_open:
@@ -272,7 +272,7 @@ class Facade(Generic[A]):
             UsageError: This object was disconnected, or the call would block a running event loop.
             BusUnavailable: The connection could not be opened or was lost permanently.
         """
-        held = self._connected()
+        held = self._ensure_connection()
         try:
             return held.loop.call(function, held.inner)
         except (ActorError, UsageError, RuntimeError) as error:
@@ -325,7 +325,7 @@ class ServingFacade(Facade[A]):
         `method` is the name of the calling method, for error messages.
         """
         check_can_consume(method)
-        held = self._connected()
+        held = self._ensure_connection()
         self._check_outside_handler(method, "call it from the main thread")
         wait: queue.SimpleQueue[str] = queue.SimpleQueue()  # gevent may replace this class after it is imported.
         with stopped_by_signals(wait.put):

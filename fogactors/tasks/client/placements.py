@@ -65,7 +65,7 @@ class PlacementClient:
         return loop_time() < self._valid_until.get(placement, -math.inf)
 
     async def _prepare(self, placement: str) -> None:
-        queue = self._routes.of("normal", placement).queue
+        queue = self._routes.route_for("normal", placement).queue
         is_recorded = placement in self._valid_until
         with suppress(QueueMissing):
             if (await self._bus.inspect(queue)).consumers:

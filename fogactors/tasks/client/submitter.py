@@ -161,7 +161,7 @@ class Submitter:
         self._max_body = max_body
 
         self._routes = routes or TaskRoutes(tiers.names)
-        self._route = lru_cache(self._routes.of)
+        self._route = lru_cache(self._routes.route_for)
         self._select_tier = lru_cache(partial(place, tiers, is_service=bool(self._routes.service)))
         self._placements = PlacementClient(bus, store, self._routes, timings)
 

@@ -213,7 +213,7 @@ class Attempt:
                 value = await self.uploader.payloads.retry_transfer(encode)
                 return Succeeded(value)
         except (TaskResultError, StoreError) as error:
-            return self._not_stored(held, error)
+            return self._handle_unstored_result(held, error)
 
     def _classify_error(self, held: HeldTask, error: BaseException) -> AttemptOutcome:
         """Return the outcome of an attempt that has raised an exception."""
@@ -228,13 +228,19 @@ class Attempt:
             case TaskArgumentError():
                 return _bad_arguments(held, error)
             case TimeLimitExceeded():
-                return self._failed(held, error_info(error), retryable=policy.retries(error), reason="time_limit")
+                return self._apply_retry_policy(
+                    held, error_info(error), retryable=policy.retries(error), reason="time_limit"
+                )
             case MemoryLimitExceeded():
-                return self._failed(held, error_info(error), retryable=policy.retries(error), reason="memory_limit")
+                return self._apply_retry_policy(
+                    held, error_info(error), retryable=policy.retries(error), reason="memory_limit"
+                )
             case _:
                 error = unwrap_step_outage(error)
                 requested_s = error.delay_s if isinstance(error, Retry) else None
-                return self._failed(held, error_info(error), retryable=policy.retries(error), requested_s=requested_s)
+                return self._apply_retry_policy(
+                    held, error_info(error), retryable=policy.retries(error), requested_s=requested_s
+                )
 
     async def _classify_reply(
         self, held: HeldTask, slot: TaskSlot, reply: Done | Failed | Mismatched
@@ -247,7 +253,7 @@ class Attempt:
                 return Succeeded(_NULL, skipped=True)
             case Done(value, error):
                 if error is not None:
-                    return self._not_stored(held, error.exception())
+                    return self._handle_unstored_result(held, error.exception())
                 return Succeeded(Raw(value))
             case Mismatched(reason):
                 return Mismatch(reason)
@@ -260,19 +266,19 @@ class Attempt:
                     return FailedPermanently("bad_arguments", error)
                 is_late = error.type == SoftTimeLimitExceeded.__name__
                 reason = "time_limit" if is_late else "failed"
-                return self._failed(
+                return self._apply_retry_policy(
                     held, error, retryable=reply.retryable, requested_s=reply.retry_after_s, reason=reason
                 )
 
-    def _not_stored(self, held: HeldTask, error: FogError) -> AttemptOutcome:
+    def _handle_unstored_result(self, held: HeldTask, error: FogError) -> AttemptOutcome:
         """Return the outcome of an attempt whose value cannot be stored. It is retried only if that could help."""
         text = f"the task ran, but its result cannot be stored: {error}"
         if isinstance(error, StoreUnreachable):  # This worker may be cut off, and another may have finished the task.
             return NotRun(text)
         info = ErrorInfo(type=TaskResultError.__name__, message=text[:MESSAGE_LIMIT])
-        return self._failed(held, info, retryable=isinstance(error, StoreError))
+        return self._apply_retry_policy(held, info, retryable=isinstance(error, StoreError))
 
-    def _failed(
+    def _apply_retry_policy(
         self,
         held: HeldTask,
         error: ErrorInfo,
@@ -311,7 +317,7 @@ class Attempt:
         try:
             stored = await self.uploader.upload(held.task, slot, value)
         except FogError as error:
-            return self._not_stored(held, error)
+            return self._handle_unstored_result(held, error)
         return Succeeded(stored)
 
 

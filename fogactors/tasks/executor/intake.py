@@ -88,7 +88,7 @@ class Intake:
                 case CloseChannel():
                     await self._close(subscription)
         except BusError as error:
-            self._failed(subscription, error)
+            self._handle_consumer_error(subscription, error)
         self._changed()
 
     async def close(self) -> None:
@@ -133,7 +133,7 @@ class Intake:
             with suppress(BusError):
                 await consumer.close()
 
-    def _failed(self, subscription: QueueConsumer[HeldTask], error: BusError) -> None:
+    def _handle_consumer_error(self, subscription: QueueConsumer[HeldTask], error: BusError) -> None:
         """Handle a failure to start or cancel a consumer, as happens while a queue is electing a new leader."""
         source = subscription.source
         if isinstance(error, QueueMissing) and source in self._declarations:

@@ -80,7 +80,7 @@ class Jobs:
         guarded = cast("Coroutine[Any, Any, None]", _GuardedCoroutine(work))
         job = asyncio.Task(guarded, loop=self.loop, name=name, context=self._context.copy())
         self._jobs.add(job)
-        job.add_done_callback(self._finished)
+        job.add_done_callback(self._on_job_done)
         return job
 
     def call_soon(self, function: Callable[[], object]) -> None:
@@ -114,7 +114,7 @@ class Jobs:
         except Exception as error:
             self._failed(error)
 
-    def _finished(self, job: Job) -> None:
+    def _on_job_done(self, job: Job) -> None:
         self._jobs.discard(job)
         collector.check()
         error = None if job.cancelled() else job.exception()

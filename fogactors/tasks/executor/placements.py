@@ -96,7 +96,7 @@ class Placements(Loader):
     async def _exists(self, placement: str) -> bool:
         while not self._has_loaded:
             try:
-                await self._bus.inspect(self._routes.of("normal", placement).queue)
+                await self._bus.inspect(self._routes.route_for("normal", placement).queue)
             except (QueueMissing, AccessRefused):
                 break
             except BusError:
@@ -140,7 +140,7 @@ class Placements(Loader):
 
         return [
             Source(
-                self._routes.of(priority, str(placement)).queue,
+                self._routes.route_for(priority, str(placement)).queue,
                 tier.name,
                 priority,
                 need,

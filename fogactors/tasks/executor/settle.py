@@ -200,14 +200,14 @@ class Settler:
             case Recorded():
                 pass
             case Crashed(error):
-                await self._crashed(held, error)
+                await self._settle_crash(held, error)
                 return
             case Returned(reason):
                 await self._return(held, reason)
                 return
             case NotRun(reason):
                 await self._requeue_copy(held, backoff_for_hops(held.task.hops))
-                self._requeued(held, reason)
+                self._report_requeue(held, reason)
             case Postponed(delay_s):
                 await self._requeue_copy(held, delay_s, unknown_s=0)
             case Early(rest_s):
@@ -289,7 +289,7 @@ class Settler:
                 self._history.add(task, delivery.queue, result.state, result.finished, error=result.error)
         await delivery.ack()
 
-    async def _crashed(self, held: HeldTask, error: str) -> None:
+    async def _settle_crash(self, held: HeldTask, error: str) -> None:
         await _report(held, ErrorInfo(type=ChildCrashed.__name__, message=error), "worker_lost", is_final=False)
         self._emit(WorkerCrashed(**self._event_fields(held), error=error))
         self._add_history(held, "crashed", ErrorInfo(type="WorkerCrashed", message=error))
@@ -315,9 +315,9 @@ class Settler:
             await self._requeue_copy(held, 0)
             await held.delivery.ack()
         if reason:
-            self._requeued(held, reason, was_waiting=held.started is None)
+            self._report_requeue(held, reason, was_waiting=held.started is None)
 
-    def _requeued(self, held: HeldTask, reason: str, *, was_waiting: bool = False) -> None:
+    def _report_requeue(self, held: HeldTask, reason: str, *, was_waiting: bool = False) -> None:
         self._emit(TaskRequeued(**self._event_fields(held), reason=reason, was_waiting=was_waiting))
         if held.started is not None:
             self._add_history(held, "handed_back", ErrorInfo(type="HandedBack", message=reason))

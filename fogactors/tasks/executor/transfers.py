@@ -65,6 +65,7 @@ class Downloads(ExecutorHooks):
         super().__init__(executor)
         self._payloads = executor.payloads
         self._pins: dict[HeldTask, dict[Reference, Pin]] = {}
+        """The pins that keep each task's payloads in the cache."""
         self._jobs: dict[HeldTask, Job] = {}
         self._permits: dict[HeldTask, ExitStack] = {}
 
@@ -84,7 +85,7 @@ class Downloads(ExecutorHooks):
     def _take_permit(self, held: HeldTask) -> bool:
         """Try to get a disk permit for a task, and return whether it has one."""
         if held not in self._permits:
-            references = set(self._payloads.known(held.task.args))
+            references = set(self._payloads.known_references(held.task.args))
             new = references.difference(*self._pins.values())
             # A file that other tasks are using, such as a model, needs no download, but the task may copy it.
             shared_bytes = sum(reference.size for reference in references - new if reference.kind == "file")
@@ -146,7 +147,7 @@ class Downloads(ExecutorHooks):
             delay_s = outcome.delay_s
         elif isinstance(outcome, Early):
             delay_s = outcome.rest_s
-        references = self._pins.get(held) or self._payloads.known(held.task.args)
+        references = self._pins.get(held) or self._payloads.known_references(held.task.args)
         await self._payloads.renew(references, Holder(held.task.id, generation=held.task.generation, delay_s=delay_s))
 
     def forget(self, held: HeldTask) -> None:

@@ -139,16 +139,16 @@ class Log:
         match event:
             case ActorExited(exit=Exit(is_failure=True, error=error)) | RestartFailed(error=error):
                 if is_link or self._is_connected():
-                    return self._failed(key, event, type(error))
+                    return self._record_failure(key, event, type(error))
                 return logging.DEBUG, {}
             case ActorStarted():
-                return self._started(key, event)
+                return self._record_start(key, event)
             case SupervisorPaused() if event.pauses > 1 or event.child == "link" or not self._is_connected():
                 return logging.DEBUG, {}
             case _:
                 return _level_of(event), {}
 
-    def _started(self, key: str, event: ActorStarted) -> tuple[int, dict[str, float]]:
+    def _record_start(self, key: str, event: ActorStarted) -> tuple[int, dict[str, float]]:
         outage = self._outages.pop(key, None)
         if outage is None or outage.since is None:
             return _level_of(event), {}
@@ -157,7 +157,7 @@ class Log:
         level = logging.INFO if outage.warned_at >= outage.since else logging.DEBUG
         return level, {"downtime_s": round(event.at - outage.since, 1)}
 
-    def _failed(self, key: str, event: ActorEvent, error: type) -> tuple[int, dict[str, float]]:
+    def _record_failure(self, key: str, event: ActorEvent, error: type) -> tuple[int, dict[str, float]]:
         outage = self._outages.setdefault(key, _Outage())
         if outage.since is None:
             outage.since = event.at

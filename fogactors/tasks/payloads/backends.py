@@ -290,16 +290,16 @@ class ObjectStore(ExternalBackend):
             login = unquote(parts.username or ""), unquote(parts.password)
             config |= dict(zip(_LOGINS.get(parts.scheme, ()), login, strict=False))
         options: Any = {"allow_http": True, "timeout": timedelta(seconds=REQUEST_S)}
-        with self._explained(StoreUnsupported):
+        with self._translate_errors(StoreUnsupported):
             retries: Any = {"max_retries": 1}  # `Payloads` has a separate, longer retry loop.
             return from_url(self._name, config=config, client_options=options, retry_config=retries)
 
     async def write(self, copy: str, number: int, rest: int, data: bytearray) -> None:
-        with self._explained():
+        with self._translate_errors():
             await self._bucket.put_async(f"{copy}.{number}", data, use_multipart=False)
 
     async def read(self, copy: str, number: int) -> bytes | None:
-        with self._explained():
+        with self._translate_errors():
             try:
                 response = await self._bucket.get_async(f"{copy}.{number}")
                 return await response.bytes_async()
@@ -312,7 +312,7 @@ class ObjectStore(ExternalBackend):
         names = [f"{copy}.{number}" for number in range(math.ceil(size / self.part_bytes))]
         if not names:
             names = await self._objects(copy)
-        with self._explained(), suppress(FileNotFoundError):
+        with self._translate_errors(), suppress(FileNotFoundError):
             await self._bucket.delete_async(names)
 
     async def copies(self, prefix: str) -> list[str]:
@@ -325,14 +325,14 @@ class ObjectStore(ExternalBackend):
         return self._name.rstrip("/")
 
     async def exists(self, copy: str) -> bool:
-        with self._explained(), suppress(FileNotFoundError):
+        with self._translate_errors(), suppress(FileNotFoundError):
             await self._bucket.head_async(f"{copy}.0")
             return True
         return False
 
     async def _objects(self, prefix: str) -> list[str]:
         names: list[str] = []
-        with self._explained():
+        with self._translate_errors():
             async for page in self._bucket.list(offset=prefix or None, chunk_size=_LIST_PAGE):
                 names += [entry["path"] for entry in page if entry["path"].startswith(prefix)]
                 if not page[-1]["path"].startswith(prefix):  # Objects are listed in alphabetical order.
@@ -340,7 +340,7 @@ class ObjectStore(ExternalBackend):
         return names
 
     @contextmanager
-    def _explained(self, kind: type[StoreError] = StoreUnavailable) -> Generator[None]:
+    def _translate_errors(self, kind: type[StoreError] = StoreUnavailable) -> Generator[None]:
         """Convert obstore's exceptions to `StoreError`. `kind` is the class for errors that have no known cause."""
         ObjectStore._first_pid = ObjectStore._first_pid or os.getpid()
         if ObjectStore._first_pid != os.getpid():

@@ -249,7 +249,7 @@ class Payloads:
                 continue
             path = cache.find(reference)
             if path is None:  # The value was evicted after an earlier upload.
-                pending += await self._cached(reference, may_borrow=True)
+                pending += await self._cache_payload(reference, may_borrow=True)
             else:
                 with writing(cache.root):
                     pending += await run_local(reference.size, _references_in, path)
@@ -260,14 +260,14 @@ class Payloads:
             await self._check_readers(holder)
             await for_each(references, self._check_external_copy)
         ids = list(dict.fromkeys(reference.id for reference in references))
-        hold = partial(self._retry, "hold", partial(self.index.hold, holder, self._ttl_s(holder), ids))
-        if await hold():  # All the payloads are already stored.
+        hold = partial(self.index.hold, holder, self._ttl_s(holder), ids)
+        if await self._retry("hold", hold):  # All the payloads are already stored.
             return
 
         total = sum(reference.size for reference in references)
         async with self._lease(holder) as lease:
             await for_each(references, partial(self._upload, lease=lease, total=total))
-            if not await hold():
+            if not await self._retry("hold", hold):
                 raise StoreUnavailable("a payload was deleted during its upload, because the upload stalled")
         await self.keeper.count(total)
 
@@ -360,8 +360,11 @@ class Payloads:
                 await backend.write(copy.name, number, reference.size - number * size, data)
             advance(len(data) - CHECKSUM_BYTES)
 
-        # A part waits without a slot, because a smaller upload may still fit.
-        await for_each(_part_numbers(reference, size), lambda number: self._retry("write", partial(send, number)))
+        async def send_with_retries(number: int) -> None:
+            # A part waits without a slot, because a smaller upload may still fit.
+            await self._retry("write", partial(send, number))
+
+        await for_each(_part_numbers(reference, size), send_with_retries)
         is_intact = await run_local(reference.size, has_content, path, reference, hashed)
         await self._retry("index", partial(self.index.mark, copy, is_complete=is_intact))
         return is_intact
@@ -369,12 +372,11 @@ class Payloads:
     async def _admit(self, reference: Reference, lease: Holder, total: int) -> StoredCopy:
         """Start an upload. If memory is short, wait in line for as long as the uploads ahead make progress."""
         request = partial(self.index.start, reference, lease, self._ttl_s(lease), has_url=bool(self.config.url))
-        start = partial(self._retry, "start", lambda: request(random_hex(4)))
         started_at = loop_time()
         kind = lease.kind
         line = self._waiting_lines[kind]
         if not line.locked():
-            reply = await start()
+            reply = await self._retry("start", lambda: request(random_hex(4)))
             if isinstance(reply, StoredCopy):
                 return reply
 
@@ -383,7 +385,7 @@ class Payloads:
             wait_s /= EVENT_WAIT_DIVISOR
         async with line:
             while True:
-                reply = await start()
+                reply = await self._retry("start", lambda: request(random_hex(4)))
                 if isinstance(reply, StoredCopy):
                     self._admitted_at[kind] = loop_time()
                     return reply
@@ -405,7 +407,7 @@ class Payloads:
     def pin(self, raw: Raw | bytes) -> dict[Reference, Pin]:
         """Pin cached payloads, as `fetch` does. Raises `LookupError` if any must first be downloaded or verified."""
         cache = local_cache()
-        pins = {reference: Pin(cache, reference.id) for reference in self.known(raw)}
+        pins = {reference: Pin(cache, reference.id) for reference in self.known_references(raw)}
         for reference in pins:
             if cache.find(reference) is None or self._needs_verification(reference):
                 raise LookupError(reference)
@@ -413,7 +415,7 @@ class Payloads:
                 cache.entry(reference.id)
         return pins
 
-    def known(self, raw: Raw | bytes) -> list[Reference]:
+    def known_references(self, raw: Raw | bytes) -> list[Reference]:
         """Return the references in `raw`, and those inside the values that this client has fetched."""
         references = find_references(raw)
         for reference in references:  # The loop also visits the references that it appends.
@@ -436,7 +438,7 @@ class Payloads:
         async def fetch_one(reference: Reference) -> None:
             if reference not in pins:
                 pins[reference] = Pin(local_cache(), reference.id)
-                nested = await self._cached(reference, may_borrow=may_borrow)
+                nested = await self._cache_payload(reference, may_borrow=may_borrow)
                 await for_each(nested, fetch_one)
 
         try:
@@ -461,7 +463,7 @@ class Payloads:
 
         return parts()
 
-    async def _cached(self, reference: Reference, *, may_borrow: bool) -> list[Reference]:
+    async def _cache_payload(self, reference: Reference, *, may_borrow: bool) -> list[Reference]:
         """Ensure that the cache has an intact copy of a payload. Return the references that the payload contains."""
         cache = local_cache()
         while True:
@@ -471,7 +473,7 @@ class Payloads:
             await anyio.sleep(POLL_S)  # This wait is bounded, because the other download has timeouts.
 
     async def _reuse_or_download(self, reference: Reference, *, may_borrow: bool) -> list[Reference]:
-        """Do the work of `_cached`. The caller must have claimed the payload."""
+        """Do the work of `_cache_payload`. The caller must have claimed the payload."""
         cache = local_cache()
         if reference.kind == "file":
             await run_local(reference.size, reuse_snapshot, reference)

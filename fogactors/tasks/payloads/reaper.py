@@ -92,7 +92,7 @@ class PayloadReaper(Actor[None]):
             try:
                 await for_each(sorted(self._unused, key=lambda copy: copy.name), self._delete)
             except StoreError as error:
-                await self._failed(error)
+                await self._report_failure(error)
 
     async def _delete(self, copy: StoredCopy) -> None:
         await self._payloads.backend(copy.location).delete(copy.name, copy.size)
@@ -109,7 +109,7 @@ class PayloadReaper(Actor[None]):
             for location in locations:
                 await self._adopt_copies(location)
         except StoreError as error:
-            await self._failed(error)
+            await self._report_failure(error)
             return False
         self._error = ""
         return True
@@ -124,7 +124,7 @@ class PayloadReaper(Actor[None]):
             for name in replaced:
                 await backend.delete(name)
 
-    async def _failed(self, error: StoreError) -> None:
+    async def _report_failure(self, error: StoreError) -> None:
         await self._payloads.index.report(str(error))  # This raises an error if the store itself is unavailable.
         if not self._error:
             self.ctx.emit(PayloadCleanupFailed(error=str(error)))

@@ -150,11 +150,11 @@ def _initialize(setup: Initialize) -> ChildReady | Failed:
     for module in setup.modules:
         reply = _load(module)
         if isinstance(reply, Failed):
-            return _failed(StartFailed(f"importing {module} failed"))
+            return _describe_failure(StartFailed(f"importing {module} failed"))
     if not fork_safe.issuperset(setup.modules):
         unshareable = _find_generator(setup.modules) or _find_unshareable()
         if unshareable:
-            return _failed(StartFailed(f"importing it {unshareable}, which is unsafe to fork"))
+            return _describe_failure(StartFailed(f"importing it {unshareable}, which is unsafe to fork"))
     return ChildReady()
 
 
@@ -264,7 +264,7 @@ def _load(module: str) -> ChildReady | Failed:
     try:
         import_module(module)
     except BaseException as error:
-        return replace(_failed(error), is_import=True)
+        return replace(_describe_failure(error), is_import=True)
     return ChildReady()
 
 
@@ -276,7 +276,7 @@ def _open(command: OpenResource, resources: ProcessResources) -> ChildReady | Fa
     except UnknownTask:  # This error is reported later, when the task runs.
         pass
     except BaseException as error:
-        return _failed(error)
+        return _describe_failure(error)
     return ChildReady()
 
 
@@ -322,7 +322,7 @@ def _run(job: RunTask, resources: ProcessResources) -> Outcome | ResourceFailed:
         release_locals(skip)
         return Done(skipped=True)
     except BaseException as error:  # Even SystemExit and KeyboardInterrupt must not terminate this process.
-        return _failed(error, policy, interceptor)
+        return _describe_failure(error, policy, interceptor)
 
     try:
         return Done(_encode_result(definition, returned))
@@ -383,7 +383,7 @@ def _find(module: str, name: str) -> TaskDef[..., Any]:
     raise UnknownTask(f"module {module!r} has no task named {name!r}")
 
 
-def _failed(
+def _describe_failure(
     error: BaseException, policy: RetryPolicy = _DEFAULT_POLICY, interceptor: Interceptor | None = None
 ) -> Failed:
     release_locals(error)

@@ -53,7 +53,7 @@ async def test_processes_share_handled_events_through_the_store():
     store = Keyspace()
     one, two, other_group = seen(store), seen(store), Deduplicator("event b", 60, local_store(store))
     assert not await one.handled("e")
-    one.leave("e")  # its handler failed, or its process died
+    one.discard_claim("e")  # its handler failed, or its process died
     assert not await two.handled("e")
     await two.mark("e")
     assert await one.handled("e")
