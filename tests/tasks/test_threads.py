@@ -119,3 +119,22 @@ async def test_stopped_subscription_releases_its_threads():
             await bus.publish("a.b")
             await handled.wait()
         await asyncio.gather(*(asyncio.all_tasks() - before), return_exceptions=True)  # Each thread has a host task.
+
+
+async def test_task_cancellation_does_not_wait_for_the_thread():
+    """This behavior of anyio lets a worker exit while a thread is stuck. It changed in anyio 4.17."""
+    has_started = threading.Event()
+    may_finish = threading.Event()
+
+    def block() -> None:
+        has_started.set()
+        may_finish.wait(60)
+
+    waiting = asyncio.create_task(ThreadScope().run_sync(block))
+    try:
+        await asyncio.to_thread(has_started.wait, 60)
+        waiting.cancel()
+        await asyncio.wait([waiting], timeout=10)
+        assert waiting.cancelled()
+    finally:
+        may_finish.set()
