@@ -172,6 +172,9 @@ class RedisTransport(Transport):
                 _translate_errors("listen"),
                 anyio.move_on_after(REPLY_TIMEOUT_S, shield=True),
             ):
+                # If `aclose` were cancelled while it waits for the socket to close, it would leak the connection.
+                if pubsub.connection is not None:
+                    await pubsub.connection.disconnect(nowait=True)
                 await pubsub.aclose()
 
     def blocking(self) -> BlockingTransport:
