@@ -76,7 +76,6 @@ if TYPE_CHECKING:
     from types import FrameType
 
 _DEFAULT_POLICY: Final = RetryPolicy()
-_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STDERR: Final = 2
 _MAX_OOM_SCORE: Final = "1000"
 _GENERATORS: Final = {"random.Random", "numpy.random._generator.Generator", "numpy.random.mtrand.RandomState"}
@@ -85,7 +84,7 @@ _GENERATORS: Final = {"random.Random", "numpy.random._generator.Generator", "num
 def main() -> None:
     """Import the application and fork. Each child runs tasks until the worker closes its channel."""
     # systemd and Heroku signal every process. The worker stops them.
-    for number in _STOP_SIGNALS:
+    for number in _stop_signals():
         signal.signal(number, _ignore)  # The task's subprocesses reset a handler, but would inherit `SIG_IGN`.
     requests = _take_socket()
     channel.open(requests.fileno())
@@ -127,6 +126,11 @@ def _serve_commands() -> None:
 
 
 # -- Process setup
+
+
+def _stop_signals() -> tuple[signal.Signals, ...]:
+    """Return the signals that stop a worker. This is not a constant, because Windows has no SIGHUP."""
+    return signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
 def _take_socket() -> socket.socket:
@@ -207,7 +211,7 @@ def _set_up_child(descriptor: int) -> None:
     if numpy_random is not None:
         numpy_random.seed()  # Unlike `random`, NumPy would generate the same numbers in every child.
 
-    for number in _STOP_SIGNALS:
+    for number in _stop_signals():
         signal.siginterrupt(number, False)  # C libraries may not retry an interrupted system call.
     block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
     unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
