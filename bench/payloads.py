@@ -39,7 +39,10 @@ service = Service("bench")
 @service.task(name="copy")
 def copy(source: File) -> File:
     with tempfile.TemporaryDirectory() as folder:
-        return File(source.save(folder))
+        path = source.save(folder)
+        with path.open("ab") as stream:
+            stream.write(b"\0")  # A file with the same content would already be in the client's cache.
+        return File(path)
 
 
 def timed(function: Callable[[], object]) -> float:
@@ -88,7 +91,8 @@ async def run_chain(source: Path, processes: list[psutil.Process]) -> dict[str, 
             handle = await chain(copy.call(File(source)), copy).submit()
             await handle.outcome(1000)
             times["finished"] = time.perf_counter()
-            assert (await handle.result(1000)).size == size
+            assert (await handle.result(1000)).size == size + 2
+            times["download"] = time.perf_counter()  # `up` links the file into the cache, which reports no progress.
 
     before = [process.memory_info().rss for process in processes]
     peaks = before
