@@ -1,7 +1,6 @@
 """The asyncio tasks of an executor and their time limits."""
 
 import asyncio
-import sys
 
 import anyio
 import anyio.lowlevel
@@ -80,17 +79,21 @@ async def test_only_timed_out_job_is_cancelled():
     long.cancel()
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
 @pytest.mark.asyncio
-async def test_job_starts_later_even_with_an_eager_task_factory():
-    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+async def test_job_bypasses_the_task_factory():
+    """A factory such as `asyncio.eager_task_factory` would run the job before `start` returns."""
+    loop = asyncio.get_running_loop()
     group = Jobs(lambda error: pytest.fail(repr(error)))
     started = asyncio.Event()
 
     async def work() -> None:
         started.set()
 
-    group.start(work())
+    loop.set_task_factory(lambda *_, **__: pytest.fail("the job was passed to the task factory"))
+    try:
+        group.start(work())
+    finally:
+        loop.set_task_factory(None)
     assert not started.is_set()
     await group.wait_idle(5)
     assert started.is_set()
