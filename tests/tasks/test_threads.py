@@ -122,7 +122,7 @@ async def test_stopped_subscription_releases_its_threads():
 
 
 async def test_task_cancellation_does_not_wait_for_the_thread():
-    """This behavior of anyio lets a worker exit while a thread is stuck. It changed in anyio 4.17."""
+    """Check the anyio behavior that lets a worker exit while a thread is stuck. It changed in anyio 4.17."""
     has_started = threading.Event()
     may_finish = threading.Event()
 

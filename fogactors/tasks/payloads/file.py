@@ -98,7 +98,7 @@ class File:
         self.name = reference.name
         self._reference = reference
         self._source = source
-        self._pin = Pin(local_cache(), reference.id)  # This keeps the cache entry while this object exists.
+        self._pin = Pin(local_cache(), reference.id)  # The pin prevents eviction while this object exists.
         self._directories = DirectoryFinder()
         # Several attempts may use one object, for example if it is a global variable.
         self._copies: weakref.WeakKeyDictionary[PrivateDirectory, _Copy] = weakref.WeakKeyDictionary()

@@ -88,7 +88,7 @@ class ClientDirectory(PrivateDirectory):
     def __init__(self) -> None:
         self._id = os.urandom(16).hex()
         self._cache = local_cache()
-        self._pin = Pin(self._cache, self._id)  # This keeps the cache entry while this object exists.
+        self._pin = Pin(self._cache, self._id)  # The pin prevents eviction while this object exists.
 
     def _create(self) -> Path:
         return self._cache.entry(self._id)
