@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 IMAGE = Path(__file__).parents[3] / "images/rabbitmq"
 PASSWORD = secrets.token_hex(8)
 USERS = ("ADMIN", "SENTINEL", "WORKER1", "SUBMITTER", "REAPER")
+DEFAULT_API_PORT = 15672
 # Use two schedulers and no busy waiting, because the nodes share a small machine with the code under test.
 _ERLANG = "+S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none"
 
@@ -60,6 +61,7 @@ class Node:
         self.host = name
         self.name = f"{name}@{place.host}"
         self.port = port
+        self.api_port = DEFAULT_API_PORT if cluster.lan else port + 1
         self.home = cluster.folder / name
         self.data = self.home / "data"
         self.log = self.home / "sentinel.log"
@@ -169,7 +171,7 @@ class Node:
         scheme, verify = ("http", True) if ca is None else ("https", ssl.create_default_context(cafile=str(ca)))
         try:
             with httpx2.Client(auth=("admin", PASSWORD), trust_env=False, timeout=10, verify=verify) as client:
-                answer = client.get(f"{scheme}://{self.place.address}:{self.port + 1}/api{path}")
+                answer = client.get(f"{scheme}://{self.place.address}:{self.api_port}/api{path}")
         except httpx2.HTTPError:
             return None
         return answer.json() if answer.status_code == 200 else None
@@ -198,11 +200,14 @@ class Node:
     def environment(self) -> dict[str, str]:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith(("FOGACTORS_", "RABBITMQ"))}
         cluster = self._cluster
-        address, among = self.place.address, self.place.among
+        among = self.place.among
+        hosts = f"{self.place.address}:{self.port}"
+        if cluster.lan:
+            hosts = ",".join(f"{node.place.host}:{node.port}" for node in cluster.nodes)
         ours = {
             "NODE__NAME": self.host,
             "NODE__USER": "sentinel",
-            "BUS__URL": f"amqp://{address}:{self.port}/%2Ffog",
+            "BUS__URL": f"amqp://{hosts}/%2Ffog",
             "STORE__URL": cluster.redis_url,
             "LOG__FORMAT": "json",
             "CLUSTER__NODES": ",".join(node.name for node in cluster.nodes),
@@ -217,6 +222,8 @@ class Node:
             "HEARTBEAT__INTERVAL_S": "3",
             "HEARTBEAT__TTL_S": "9",
             **{f"USERS__{user}__PASSWORD": PASSWORD for user in USERS},
+            "USERS__WORKER1__ROLES": "tier-executor,task-worker",
+            "USERS__SUBMITTER__ROLES": "submitter,task-submitter",
             **({"TLS__ENABLED": "true", "TLS__CA_FILE": str(cluster.ca)} if cluster.ca else {}),
         }
         return {
@@ -239,10 +246,11 @@ class Node:
     def _write_configuration(self) -> None:
         (self.home / "log").mkdir(parents=True)
         kind = "ssl" if self._cluster.ca else "tcp"
+        address = "0.0.0.0" if self._cluster.lan else self.place.address  # A host on a LAN has only private networks.
         lines = {
-            f"listeners.{kind}.1": f"{self.place.address}:{self.port}",
-            f"management.{kind}.ip": self.place.address,
-            f"management.{kind}.port": str(self.port + 1),
+            f"listeners.{kind}.1": f"{address}:{self.port}",
+            f"management.{kind}.ip": address,
+            f"management.{kind}.port": str(self.api_port),
             "disk_free_limit.absolute": "50MB",
             "vm_memory_high_watermark.absolute": "1GiB",
             "cluster_partition_handling": "pause_minority",

@@ -3,7 +3,7 @@
 The sentinels are ordinary local processes. They start RabbitMQ programs through a script that enters a Debian root from
 `tests.services` in a separate mount namespace. All nodes share the loopback interface and use different ports. They
 also share one port mapper, which the tests start so that it outlives every node. On a `Lan`, each node has a separate
-host and port mapper.
+host and port mapper, and its sentinel finds the management API on the default port, as on Swarm.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ FORMED_S = 300.0
 class Brokers:
     """Three nodes, initially stopped, and a running Redis server."""
 
-    def __init__(self, folder: Path, account: tuple[int, int], lan: Lan | None, ca: Path | None) -> None:
+    def __init__(self, version: str, folder: Path, account: tuple[int, int], lan: Lan | None, ca: Path | None) -> None:
+        self.version = version
         self.folder = folder
         self.account = account
         self.lan = lan
@@ -62,6 +63,14 @@ class Brokers:
     def redis_url(self) -> str:
         """The Redis URL that the nodes use."""
         return self.redis.url.replace("127.0.0.1", OUTSIDE) if self.lan else self.redis.url
+
+    def url(self, user: str, *nodes: Node) -> str:
+        """Return a user's broker URL for `nodes`, which defaults to all nodes."""
+        hosts = ",".join(f"{node.place.address}:{node.port}" for node in nodes or self.nodes)
+        login = f"{user}:{PASSWORD}@{hosts}/%2Ffog"
+        if self.ca:
+            return f"amqps://{login}?cafile={self.ca}"
+        return f"amqp://{login}"
 
     @classmethod
     @contextmanager
@@ -87,7 +96,7 @@ class Brokers:
                 skip_or_fail(error)
             if made is not None:
                 stack.enter_context(made.entered())
-            brokers = cls(folder, account, made, make_authority(folder, "authority") if tls else None)
+            brokers = cls(version, folder, account, made, make_authority(folder, "authority") if tls else None)
             stack.callback(brokers._end)
             if made is not None:  # a container would use the container engine's network instead of ours
                 brokers.redis.route = Chroot(anyio.run(ensure_root, REDIS.suite), REDIS.user)
@@ -235,9 +244,7 @@ class Brokers:
     @asynccontextmanager
     async def bus(self, *nodes: Node) -> AsyncIterator[AmqpBus]:
         """Connect to any available node in `nodes`, which defaults to all nodes."""
-        hosts = ",".join(f"{node.place.address}:{node.port}" for node in nodes or self.nodes)
-        login = f"admin:{PASSWORD}@{hosts}/%2Ffog"
-        bus = AmqpBus(f"amqps://{login}?cafile={self.ca}" if self.ca else f"amqp://{login}", name="test")
+        bus = AmqpBus(self.url("admin", *nodes), name="test")
         await bus.open(timeout=30.0)
         try:
             yield bus
