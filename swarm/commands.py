@@ -13,7 +13,7 @@ import typer
 
 from fogactors.cli.common import Json, print_json, print_line
 from fogactors.errors import ConfigError
-from fogactors.ops.problems import count_of
+from fogactors.ops.formats import count_of
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.util.text import printable
 from swarm import backup as copies

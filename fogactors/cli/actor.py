@@ -26,8 +26,7 @@ from fogactors.errors import ActorError, ConfigError, RemoteError
 from fogactors.features.actors.inspection import ActorInspection
 from fogactors.features.actors.turn import ActorProblem, check_key
 from fogactors.ops import actors
-from fogactors.ops.formats import clock, span
-from fogactors.ops.problems import count_of
+from fogactors.ops.formats import clock, count_of, span
 from fogactors.runtime.boot import print_stderr, run_loop
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.store import Store

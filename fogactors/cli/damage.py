@@ -5,7 +5,8 @@ from __future__ import annotations
 import typer
 
 from fogactors.cli.common import Json, in_loop, print_result, remote_store
-from fogactors.ops.problems import count_of, damaged_classes_text
+from fogactors.ops.formats import count_of
+from fogactors.ops.problems.store import damaged_classes_text
 from fogactors.store.damage import DamageReport
 
 damage = typer.Typer()

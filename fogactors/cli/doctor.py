@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from fogactors.cli.common import Json, in_loop, print_json, print_line, remote_settings
-from fogactors.cli.status import problem_lines
+from fogactors.cli.status import problem_lines, problems_json
 from fogactors.ops.doctor import findings_of, read_installation
 from fogactors.runtime.observe.terminal import create_console
 
@@ -20,7 +20,7 @@ async def doctor(json: Json = False) -> int:
     setup = await read_installation(remote_settings())
     findings = findings_of(setup)
     if json:
-        print_json({"ok": not findings, "problems": findings, "unchecked": setup.unchecked})
+        print_json({**problems_json(findings), "unchecked": setup.unchecked})
     else:
         console = create_console()
         for line in problem_lines(findings):

@@ -18,8 +18,8 @@ from fogactors.cli.common import Json, in_loop, print_json, print_result, remote
 from fogactors.cli.nodes import ago
 from fogactors.errors import StoreUnavailable
 from fogactors.ops import enrollment
+from fogactors.ops.formats import backlog_text, offloaded_text
 from fogactors.ops.nodes import condition_of, read_nodes, shared_names
-from fogactors.ops.problems import backlog_text, offloaded_text
 from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.token import decode_token
 from fogactors.runtime.connect import Clients, connect

@@ -245,7 +245,7 @@ def _warn_about_backlog(journal: Journal, services: Sequence[str]) -> None:
         return
     # Only an edge site needs these modules.
     from fogactors.edge.backlog import count_stranded
-    from fogactors.ops.problems import count_of
+    from fogactors.ops.formats import count_of
 
     if count := count_stranded(journal, services):
         print_stderr(

@@ -17,7 +17,8 @@ from fogactors.cli.common import Json, in_loop, print_json, remote_settings
 from fogactors.cli.dlq_output import age
 from fogactors.cli.nodes import heartbeat_table, node_table
 from fogactors.cli.queues import consumer_lines, limit_table, queue_table
-from fogactors.ops.problems import Problem, count_of, memory_text, problems_of, size_text
+from fogactors.ops.formats import count_of, memory_text, size_text
+from fogactors.ops.problems import Problem, problems_of
 from fogactors.ops.queues import unfolded
 from fogactors.ops.status import BrokerStatus, StoreStatus, SystemStatus, read_status
 from fogactors.runtime.observe.terminal import create_console
@@ -49,7 +50,7 @@ async def status(
     while True:
         problems = problems_of(snapshot)
         if json:
-            print_json({"ok": not problems, "problems": problems, **asdict(snapshot)})
+            print_json({**problems_json(problems), **asdict(snapshot)})
         else:
             create_console().print(view(snapshot))
         if not watch:
@@ -76,8 +77,13 @@ def view(snapshot: SystemStatus) -> RenderableType:
     return Group(*parts)
 
 
+def problems_json(problems: Sequence[Problem]) -> dict[str, object]:
+    """Return the `ok` and `problems` fields of the JSON output."""
+    return {"ok": not problems, "problems": [problem.as_json() for problem in problems]}
+
+
 def problem_lines(problems: Sequence[Problem]) -> Iterator[Text]:
-    """Yield the number of problems, followed by the summary, impact and fix of each."""
+    """Yield the number of problems, followed by the summary, impact, fix and code of each."""
     if not problems:
         yield _line("no problems found", "green")
         return
@@ -87,6 +93,7 @@ def problem_lines(problems: Sequence[Problem]) -> Iterator[Text]:
         yield _line(problem.summary, "bold")
         yield _line(f"  {problem.impact}")
         yield _line(f"  > {problem.fix}", "cyan")
+        yield _line(f"  {problem.severity}: {problem.code}", "dim")
 
 
 def _figures(snapshot: SystemStatus) -> Iterator[tuple[str, str]]:

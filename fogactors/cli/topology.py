@@ -18,7 +18,7 @@ from fogactors.cli.common import (
     print_result,
     remote_settings,
 )
-from fogactors.ops.problems import count_of
+from fogactors.ops.formats import count_of
 from fogactors.ops.topology import apply_topology, require_management
 from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.cluster import boot_definitions, topology_definitions

@@ -15,7 +15,8 @@ from fogactors.bus.amqp.login import OLDEST
 from fogactors.bus.hosts import parse_hosts
 from fogactors.bus.management import Difference
 from fogactors.errors import AccessRefused, BusError, BusUnavailable
-from fogactors.ops.problems import Problem, count_of, problems_of
+from fogactors.ops.formats import count_of
+from fogactors.ops.problems import Problem, problems_of
 from fogactors.ops.status import SystemStatus, read_status
 from fogactors.ops.topology import open_management
 from fogactors.runtime.config.container import OWN_MB, low_memory_warning, memory_limit_mb

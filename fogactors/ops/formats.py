@@ -15,10 +15,12 @@ from fogactors.errors import ConfigError
 from fogactors.tasks.payloads.references import describe
 from fogactors.util.text import printable_json
 from fogactors.wire.calls import BAD_VALUE
-from fogactors.wire.messages import LimitBacklog
+from fogactors.wire.messages import LimitBacklog, StoreMemory, UplinkReport
 
 MAX_DEPTH: Final = 32
 """The maximum JSON nesting depth to process. Deep nesting is expensive, because the data is reparsed at each level."""
+MIN_LISTED_BYTES: Final = 1 << 16
+"""The size below which a kind of data is omitted from the description of the store's memory."""
 local_zone: Final[ContextVar[tzinfo]] = ContextVar("fogactors time zone", default=UTC)
 """The time zone in which times are shown and entered. The console sets it to that of each browser."""
 
@@ -99,3 +101,55 @@ def indented(text: str) -> str:
         with suppress(*BAD_VALUE):
             return printable_json(msgspec.json.format(text))
     return text
+
+
+def size_text(size: int) -> str:
+    """Format a number of bytes in MiB."""
+    return f"{size / (1 << 20):,.1f} MiB"
+
+
+def backlog_text(uplink: UplinkReport) -> str:
+    """Describe the backlog of an uplink, such as `1,200 messages, 3.5 MiB, oldest 12 min`."""
+    if not uplink.messages:
+        return "empty"
+    return f"{count_of(uplink.messages, 'message')}, {size_text(uplink.size)}, oldest {span(uplink.age_s)}"
+
+
+def offloaded_text(uplink: UplinkReport | None) -> str:
+    """Format the percentage of offloaded tasks, such as `35% of 1,200`. Return "" if no task was eligible."""
+    if uplink is None:
+        return ""
+    total = uplink.offloaded + uplink.kept
+    if not total:
+        return ""
+    return f"{uplink.offloaded / total:.0%} of {total:,}"
+
+
+def memory_text(memory: StoreMemory) -> str:
+    """List the kinds of data in the store, largest first."""
+    kinds = sorted(((size, kind) for kind, size in memory.kinds.items() if size >= MIN_LISTED_BYTES), reverse=True)
+    parts = [f"{kind.replace('_', ' ')} {size_text(size)}" for size, kind in kinds]
+    other = memory.used - sum(memory.kinds.values())
+    if parts and other >= MIN_LISTED_BYTES:
+        parts.append(f"other {size_text(other)}")
+
+    text = f"{size_text(memory.used)} of {size_text(memory.limit)}"
+    if parts:
+        text += f": {', '.join(parts)}"
+    if other < -memory.used / 4:  # This is more than the error of the estimates.
+        text += " (partly on disk)"
+    if memory.retention_s is not None:
+        text += f"; some results are kept for only {memory.retention_s:.0f} s"
+    return text
+
+
+def count_of(number: int, noun: str) -> str:
+    """Format a count with a singular or plural noun, such as `1 task` or `1,200 tasks`."""
+    if number == 1:
+        return f"{number:,} {noun}"
+    return f"{number:,} {noun}s"
+
+
+def is_or_are(number: int) -> str:
+    """Return the verb that agrees with a count."""
+    return "is" if number == 1 else "are"

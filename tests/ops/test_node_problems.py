@@ -3,10 +3,12 @@
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
+from fogactors.ops.problems import problems_of
 from fogactors.ops.queues import Queues, QueueState
 from fogactors.wire.messages import Heartbeat, NodeState, SiteProblem, SiteReport, UplinkReport
-from tests.ops.test_problems import NOW, REAPED, told
+from tests.ops.test_problems import NOW, REAPED, WELL, told
 from tests.support.errors import Mentions
 
 
@@ -53,6 +55,13 @@ def test_problem_of_a_site_is_reported_with_its_name():
 def test_problem_of_many_sites_is_reported_once():
     found = told(nodes=sites("a", "b", "c"), sites=dict.fromkeys("abc", FAILING))
     assert found == [Mentions("dead_letters", "2 other sites", "fogactors site list")]
+
+
+@pytest.mark.parametrize(("sent", "shown"), [("store_full", "store_full"), ("invented", "site_problem")])
+def test_problem_of_a_site_is_a_warning_with_a_listed_code(sent, shown):
+    report = SiteReport(problems=(SiteProblem(sent, "summary", "impact"),))
+    [problem] = problems_of(replace(WELL, nodes=sites("north"), sites={"north": report}))
+    assert (problem.code, problem.severity) == (shown, "warning")
 
 
 def test_outdated_problem_of_a_lost_site_is_not_reported():

@@ -9,7 +9,7 @@ from typing import Final, Literal
 import anyio
 from msgspec import Struct
 
-from fogactors.ops.problems import count_of
+from fogactors.ops.formats import count_of
 
 Tone = Literal["info", "fault", "warning", "recovery"]
 

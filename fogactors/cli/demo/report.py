@@ -13,7 +13,7 @@ from rich.text import Text
 from fogactors.cli.demo.faults import FaultContext, Recovery
 from fogactors.cli.demo.inputs import path_text
 from fogactors.cli.demo.ledger import Row
-from fogactors.ops.problems import count_of
+from fogactors.ops.formats import count_of
 from fogactors.runtime.observe.terminal import PlainTable
 from fogactors.util.text import printable
 from fogactors.wire.messages import PRIORITIES, Priority

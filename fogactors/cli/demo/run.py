@@ -25,7 +25,7 @@ from fogactors.cli.demo.narrator import Narrator
 from fogactors.cli.demo.report import DemoReport, create_report
 from fogactors.cli.demo.view import ProgressView
 from fogactors.core.scopes import background, move_on_when
-from fogactors.ops.problems import count_of
+from fogactors.ops.formats import count_of
 from fogactors.runtime.connect import connect
 from fogactors.runtime.program import Program
 from fogactors.util.clock import loop_time

@@ -38,9 +38,10 @@ from fogactors.ops.console import actions, pages
 from fogactors.ops.console.access import Access, relative_url
 from fogactors.ops.console.monitor import Monitor
 from fogactors.ops.console.pages import Query, Values, View
+from fogactors.ops.formats import backlog_text, count_of, memory_text, offloaded_text
 from fogactors.ops.index import FINAL_STATES, ROWS
 from fogactors.ops.nodes import condition_of
-from fogactors.ops.problems import backlog_text, count_of, memory_text, offloaded_text, problems_with_areas
+from fogactors.ops.problems import problems_with_areas
 from fogactors.util.clock import loop_time
 from fogactors.util.text import printable
 

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-from fogactors.ops.formats import span
+from fogactors.ops.formats import count_of, size_text, span
 from fogactors.ops.nodes import condition_of
-from fogactors.ops.problems import NEAR, count_of, size_text
+from fogactors.ops.problems.codes import NEAR
 from fogactors.ops.queues import QueueState
 from fogactors.ops.status import UP, SystemStatus
 from fogactors.tasks.executor.inspection import Inspection

@@ -153,7 +153,7 @@ async def ask_for_the_cause(page, fog):
     assert doctor.out == Mentions("work.shop.heavy", 120)
     assert "> fogactors worker MODULE:shop --tier heavy" in doctor.out
     status = json.loads((await fog.run("status", "--json")).out)
-    texts = ["".join(text for key, text in problem.items() if key != "code") for problem in status["problems"]]
+    texts = ["{what} {severity}: {code}{means}{todo}".format(**problem) for problem in status["problems"]]
     await expect(page.locator(".problem")).to_have_text([text.replace("`", "") for text in texts])
 
 

@@ -1,0 +1,156 @@
+"""The code and the severity of every problem, and the definitions that the checks share.
+
+Codes are stable, because scripts and alerts depend on them. Each has an entry in docs/reference/problems.md.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import Any, Final, Literal, get_args
+
+from msgspec import Struct
+
+CriticalCode = Literal[
+    # Broker
+    "broker_unavailable",
+    "broker_alarm",
+    "journal_unwritable",
+    "quorum_lost",
+    "no_topology",
+    # Store
+    "store_unavailable",
+    "store_is_replica",
+    "store_full",
+    "store_unwritable",
+    "store_data_lost",
+    "data_damaged",
+    # Store memory
+    "store_backpressure",
+    "store_flow_backpressure",
+    "store_share_nearly_full",
+    "store_share_full",
+    "payload_store_error",
+    # Nodes and workers
+    "node_lost",
+    # Queues
+    "no_worker",
+    "no_eligible_worker",
+    "queue_full",
+    # Durable actors and schedules
+    "actors_stalled",
+    # Edge sites
+    "uplink_overflowed",
+    "site_name_conflict",
+]
+"""Work has stopped or is about to stop, or data was lost."""
+
+WarningCode = Literal[
+    # Broker
+    "member_down",
+    # Store
+    "store_replica_down",
+    "store_no_replica",
+    "store_sentinel_down",
+    "store_sentinel_quorum",
+    "store_sentinel_omitted",
+    # Store memory
+    "store_eviction",
+    "store_nearly_full",
+    "store_evicting",
+    "store_results_not_held",
+    "payloads_evicted",
+    "payloads_short",
+    # Nodes and workers
+    "worker_process_unavailable",
+    "no_matching_worker",
+    "worker_quarantined",
+    "task_isolated",
+    "stuck_threads",
+    "job_failing",
+    "clock_skew",
+    # Queues
+    "queue_paused",
+    "queue_nearly_full",
+    "queue_drops_tasks",
+    "consumer_timeout",
+    "results_pending",
+    "no_reaper",
+    "dead_letters",
+    # Durable actors and schedules
+    "actors_slow",
+    "actors_blocked",
+    "outboxes_blocked",
+    "schedule_failing",
+    # Edge sites
+    "uplink_offline",
+    "uplink_paused",
+    "uplink_nearly_full",
+    "uplink_events_dropped",
+    "uplink_offloading",
+    "site_problem",
+    # Reported only by `doctor`
+    "store_not_persistent",
+    "store_fsync",
+    "store_replicas_unused",
+    "actors_unreplicated",
+    "untested_version",
+    "priority_unsupported",
+    "default_dead_letter_settings",
+    "operator_policy",
+    "topology_mismatch",
+    "missing_permission",
+    "obsolete_user",
+    "container_too_small",
+]
+"""Work continues, but with less redundancy or capacity, or some of it has failed."""
+
+Code = CriticalCode | WarningCode
+Severity = Literal["critical", "warning"]
+
+CODES: Final[tuple[Code, ...]] = (*get_args(CriticalCode), *get_args(WarningCode))
+NEAR: Final = 0.8
+"""The usage threshold, as a fraction of the limit, at which a queue, a backlog or the store is nearly full."""
+START_UP: Final = "fogactors up    (on its machine, if it is not running)"
+
+
+def severity_of(code: Code) -> Severity:
+    """Return the severity of a problem code."""
+    return "critical" if code in get_args(CriticalCode) else "warning"
+
+
+class Problem(Struct, frozen=True):
+    """A condition that needs an operator's attention.
+
+    Attributes:
+        code: A stable, machine-readable identifier for the type of problem.
+        summary: What happened, and which component is affected.
+        impact: The consequences of the problem.
+        fix: The command that fixes the problem, or instructions if there is no such command.
+        is_from_site: Whether an edge site reported the problem about itself.
+    """
+
+    code: Code
+    summary: str
+    impact: str
+    fix: str
+    is_from_site: bool = False
+
+    @property
+    def severity(self) -> Severity:
+        """The severity of the code. A site's own problem is always a warning, because the center is unaffected."""
+        return "warning" if self.is_from_site else severity_of(self.code)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the object that `--json` prints."""
+        return {
+            "code": self.code,
+            "severity": self.severity,
+            "what": self.summary,
+            "means": self.impact,
+            "todo": self.fix,
+        }
+
+
+def service_command(service: str) -> str:
+    """Return the command that starts a worker of a service."""
+    return shlex.join(["fogactors", "worker", f"MODULE:{service}"])
