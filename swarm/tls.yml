@@ -39,7 +39,9 @@ services:
       - "no"
     environment:
       <<: *environment
-      REDIS_CLI_OPTIONS: --tls --cacert /run/secrets/tls_ca
+      # The health check and `make backup` connect within the container, so they do not verify the certificate.
+      # Otherwise, Swarm would kill Redis when it expires, and close the connections that still work.
+      REDIS_CLI_OPTIONS: --tls --insecure
     secrets: *broker-secrets
   fog-node-1: *role
   fog-node-2: *role

@@ -143,6 +143,9 @@ class Wait:
     reason: str
 
 
+_NO_CONNECTION: Final = Wait("this member cannot connect to its own Redis; check whether the certificate has expired")
+
+
 def decide(me: str, states: Mapping[str, State | None], *, unchanged_s: float, grace_s: float) -> str | Wait:
     """Return the primary for the waiting member `me`, which may be `me` itself, or the reason to keep waiting.
 
@@ -373,7 +376,12 @@ class Member:
             if (current := [state and state.role for state in states.values()]) != roles:
                 roles = current
                 since = now
-            if (own := states[me]) is None or own.role == "loading":
+            own = states[me]
+            # This member must not exit, because a restart cannot fix its certificate.
+            if own is None and now - since > group.disconnected_s and reported != _NO_CONNECTION:
+                _log(f"waiting: {_NO_CONNECTION.reason}")
+                reported = _NO_CONNECTION
+            if own is None or own.role == "loading":
                 continue
             if now - since > 2 * group.grace_s and sum(state is not None for state in states.values()) == 1:
                 # After a host restarts, Docker sometimes fails to announce a container's address on the overlay

@@ -16,7 +16,11 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from images.redis.member import PORT, Group
+from swarm.certs import create_certs
+from swarm.secrets import CERTIFICATES
 from tests.images.conf import IMAGES
+from tests.images.test_stack import TLS
+from tests.support.tls import set_expiry
 from tests.swarm.shell import SwarmFailed, wait_for
 
 PASSWORD = "password-of-the-administrator"  # noqa: S105
@@ -30,13 +34,16 @@ class Members:
         self.folder = folder
         network = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
         self.names = [f"{network}.{number}" for number in (1, 2, 3)]
+        self._options: list[str] = []
+        self._tls: dict[str, str] = {}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         [loader] = root.glob("usr/lib/*-linux-gnu/ld-linux*")
         (folder / "bin").mkdir()
-        for name in ("redis-server", "redis-check-aof", "redis-check-rdb"):
+        for name in ("redis-server", "redis-check-aof", "redis-check-rdb", "redis-cli"):
+            program = name if name == "redis-cli" else "redis-check-rdb"
             libraries = f'--library-path "{loader.parent}" --argv0 {name}'
             script = folder / "bin" / name
-            script.write_text(f'#!/bin/sh\nexec "{loader}" {libraries} "{root}/usr/bin/redis-check-rdb" "$@"\n')
+            script.write_text(f'#!/bin/sh\nexec "{loader}" {libraries} "{root}/usr/bin/{program}" "$@"\n')
             script.chmod(0o755)
         self.path = os.pathsep.join(
             map(str, (folder / "bin", IMAGES / "redis", Path(sys.executable).parent, os.defpath))
@@ -54,6 +61,33 @@ class Members:
         (self.folder / name / "used").write_text(used)
         (self.folder / name / "accepted").write_text(accepted)
 
+    def enable_tls(self, expiry: float) -> None:
+        """Use the options in swarm/tls.yml, with a certificate that expires at the Unix time `expiry`."""
+        certs = self.folder / "certs"
+        create_certs(certs, self.names)
+        set_expiry(certs / "server.crt", certs / "ca.crt", expiry)
+        for key, file in CERTIFICATES.items():
+            (self.folder / key).symlink_to(certs / file)
+        self._options = [self._placed(word) for word in TLS["services"]["redis"]["command"]]
+        self._tls = {"FOGACTORS_TLS__CA_FILE": str(certs / "ca.crt")}
+
+    def _placed(self, text: str) -> str:
+        return text.replace("/run/secrets", str(self.folder))
+
+    def is_healthy(self, name: str, client_options: str) -> bool:
+        """Run the image's health check, with the value of `REDIS_CLI_OPTIONS` in a stack file."""
+        home = self.folder / name
+        (home / "password").write_text(PASSWORD)
+        environment = {
+            "PATH": self.path,
+            "FOGACTORS_USERS__REDIS__PASSWORD_FILE": str(home / "password"),
+            "REDIS_CLI_OPTIONS": f"-h {name} {self._placed(client_options.replace('/run/redis', str(home)))}",
+        }
+        return subprocess.run(["healthy"], env=environment, timeout=WAIT_S, check=False).returncode == 0
+
+    def is_running(self, name: str) -> bool:
+        return self._processes[name].poll() is None
+
     def _environment(self, name: str) -> dict[str, str]:
         home = self.folder / name
         return {key: value for key, value in os.environ.items() if key.startswith("PYTHON")} | {
@@ -66,13 +100,15 @@ class Members:
             "REDIS_PEER_PASSWORD_FILE": str(home / "used"),
             "REDIS_PEER_ACCEPTED_FILE": str(home / "accepted"),
             "REDIS_DOWN_AFTER_S": "2",
+            **self._tls,
         }
 
     def start(self, *names: str, single: bool = False) -> None:
         for name in names:
             with (self.folder / name / "log").open("wb") as log:
                 self._processes[name] = subprocess.Popen(
-                    ("setpriv", "--pdeathsig", "TERM", "start", "--bind", name),  # Stop even if pytest is killed.
+                    # Stop even if pytest is killed.
+                    ("setpriv", "--pdeathsig", "TERM", "start", "--bind", name, *self._options),
                     env=self._environment(name) | ({"REDIS_MEMBER": ""} if single else {}),
                     cwd=self.folder,
                     stdout=log,

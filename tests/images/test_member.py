@@ -27,7 +27,9 @@ from images.redis.member import (
     set_aside,
 )
 from swarm.backup import PUT
-from tests.images.members import Members
+from swarm.stack import read_stack
+from tests.images.conf import IMAGES
+from tests.images.members import PASSWORD, Members
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.releases import REDIS
 from tests.services.roots import ensure_root
@@ -325,3 +327,45 @@ def test_damaged_data_stays_in_place_without_a_healthy_primary(tmp_path):
     with pytest.raises(SystemExit):
         set_aside(group, tmp_path)
     assert (tmp_path / "appendonlydir").exists()
+
+
+def client_options(service: str, *, replicated: str) -> str:
+    """Return the options that the health check of a service uses in a stack with TLS."""
+    stack = read_stack(IMAGES.parent / "swarm/stack.yml", {"FOG_TLS": "on", "FOG_REDIS_REPLICATED": replicated})
+    return stack.documents[-1]["services"][service]["environment"]["REDIS_CLI_OPTIONS"]
+
+
+@pytest.mark.services
+def test_single_redis_with_expired_certificate_is_healthy(members):
+    name = members.names[0]
+    members.enable_tls(expiry=time.time() - 60)
+    members.start(name, single=True)
+    members.wait("the health check", lambda: members.is_healthy(name, client_options("redis", replicated="off")))
+    assert not members.is_healthy(name, "--tls --cacert /run/secrets/tls_ca")
+
+
+@pytest.mark.services
+def test_member_with_expired_certificate_is_healthy_and_logs_the_cause(members):
+    name = members.names[0]
+    members.enable_tls(expiry=time.time() - 60)
+    members.start(name)
+    members.wait("the reason", lambda: "certificate has expired" in members.log(name).partition("member: waiting")[2])
+    assert members.is_healthy(name, client_options("redis1", replicated="on"))
+
+
+@pytest.mark.services
+@pytest.mark.slow
+def test_members_keep_running_and_replicating_after_certificate_expires(members):
+    expiry = time.time() + 40
+    members.enable_tls(expiry)
+    members.start(*members.names)
+    primary = members.wait_healthy()
+    time.sleep(expiry + 35 - time.time())  # A member that reaches no other member exits after 30 s.
+    assert set(members.status()["roles"].values()) == {"unreachable"}
+    for name in members.names:
+        assert members.is_running(name)
+        assert "restarting" not in members.log(name)
+    with redis.Redis(
+        unix_socket_path=str(members.folder / primary / "redis.sock"), username="redis", password=PASSWORD
+    ) as client:
+        assert client.info("replication")["min_slaves_good_slaves"] == 2

@@ -96,7 +96,6 @@ async def test_redis_accepts_only_tls(authority):
         async with redis.asyncio.from_url(server.url.replace("rediss:", "redis:").partition("?")[0]) as plain:
             with pytest.raises((redis.exceptions.RedisError, OSError)):
                 await plain.ping()
-        given = f"{HOME}/{SECRETS['tls_ca']}"
-        assert TLS["services"]["redis"]["environment"]["REDIS_CLI_OPTIONS"] == "--tls --cacert /run/secrets/tls_ca"
-        asked = await server.run_inside("redis-cli", "-p", str(server.port), "--tls", "--cacert", given, "ping")
+        client_options = TLS["services"]["redis"]["environment"]["REDIS_CLI_OPTIONS"].split()
+        asked = await server.run_inside("redis-cli", "-p", str(server.port), *client_options, "ping")
         assert "NOAUTH" in asked

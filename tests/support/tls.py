@@ -7,6 +7,8 @@ import http.client
 import json
 import ssl
 import subprocess
+import tempfile
+import time
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,24 @@ from tests.services import RabbitMQ, RedisServer, ServiceFailed
 from tests.services.routes import HOME
 
 _NAMES = f"subjectAltName=DNS:localhost,IP:127.0.0.1,IP:{OUTSIDE}"
+# Before OpenSSL 3.4, only `openssl ca` accepts an exact expiry, and it requires a configuration file.
+_SIGNING = """
+[ca]
+default_ca = signing
+[signing]
+database = {folder}/index
+new_certs_dir = {folder}
+rand_serial = yes
+default_md = sha256
+copy_extensions = copy
+policy = policy
+x509_extensions = extensions
+[policy]
+commonName = supplied
+[extensions]
+subjectKeyIdentifier = hash
+authorityKeyIdentifier = keyid:always
+"""
 
 
 def _openssl(*words: str | Path) -> None:
@@ -40,6 +60,20 @@ def make_certificate(ca: Path, name: str) -> tuple[Path, Path]:
     signer = ("-CA", ca, "-CAkey", ca.with_suffix(".key"), "-days", "2", "-copy_extensions", "copy")
     _openssl("x509", "-req", "-in", request, *signer, "-out", certificate)
     return certificate, key
+
+
+def set_expiry(certificate: Path, ca: Path, at: float) -> None:
+    """Sign a certificate again so that it expires at the Unix time `at`. The CA's key is next to `ca`."""
+    dates = [time.strftime("%Y%m%d%H%M%SZ", time.gmtime(moment)) for moment in (at - 86_400, at)]
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "index").touch()
+        (folder / "ca.cnf").write_text(_SIGNING.format(folder=folder))
+        signer = ("-config", folder / "ca.cnf", "-cert", ca, "-keyfile", ca.with_suffix(".key"))
+        key = ("-key", certificate.with_suffix(".key"), "-copy_extensions", "copy")
+        _openssl("x509", "-x509toreq", "-in", certificate, *key, "-out", folder / "request")
+        validity = ("-startdate", dates[0], "-enddate", dates[1])
+        _openssl("ca", "-batch", "-notext", *signer, *validity, "-in", folder / "request", "-out", certificate)
 
 
 def copy_into(home: Path, ca: Path, name: str) -> None:
