@@ -32,6 +32,7 @@ PASSWORDS: Final[Mapping[str, str]] = {
     "FOG_REAPER_PASS": "reaper_password",
     "FOG_METRICS_PASS": "metrics_password",
     "FOG_SUBMITTER_PASS": "submitter_password",
+    "FOG_SUBMITTER2_PASS": "submitter2_password",
     "FOG_CONSOLE_TOKEN": "console_token",
     PEER_PASSWORD: "redis_peer_password",
 }
@@ -47,7 +48,7 @@ LOGINS: Final[Mapping[str, str]] = {
 """The default for each username variable."""
 
 _OTHERS: Final[tuple[str, ...]] = (
-    *("operator", "sentinel", "reaper", "metrics", "submitter", "redis"),
+    *("operator", "sentinel", "reaper", "metrics", "submitter", "submitter2", "redis"),
     *("redis-replica", "redis-sentinel", "redis-member", "redis-supervisor"),
 )
 _LOGIN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")

@@ -63,6 +63,7 @@ x-broker: &broker
     - {source: reaper_password, uid: "999", gid: "999", mode: 0400}
     - {source: metrics_password, uid: "999", gid: "999", mode: 0400}
     - {source: submitter_password, uid: "999", gid: "999", mode: 0400}
+    - {source: submitter2_password, uid: "999", gid: "999", mode: 0400}
   environment:
     <<: [*where, *logins]
     FOGACTORS_NODE__USER: sentinel
@@ -79,6 +80,7 @@ x-broker: &broker
     FOGACTORS_USERS__REAPER__PASSWORD_FILE: /run/secrets/reaper_password
     FOGACTORS_USERS__METRICS__PASSWORD_FILE: /run/secrets/metrics_password
     FOGACTORS_USERS__SUBMITTER__PASSWORD_FILE: /run/secrets/submitter_password
+    FOGACTORS_USERS__SUBMITTER2__PASSWORD_FILE: /run/secrets/submitter2_password
 
 services:
   rabbitmq1:
@@ -147,6 +149,7 @@ services:
       - {source: reaper_password_sha256, uid: "999", mode: 0400}
       - {source: metrics_password_sha256, uid: "999", mode: 0400}
       - {source: submitter_password_sha256, uid: "999", mode: 0400}
+      - {source: submitter2_password_sha256, uid: "999", mode: 0400}
     environment:
       <<: [*where, *logins]
       FOGACTORS_USERS__REDIS__PASSWORD_FILE: /run/secrets/redis_password
@@ -159,6 +162,7 @@ services:
       FOGACTORS_USERS__REAPER__PASSWORD_SHA256_FILE: /run/secrets/reaper_password_sha256
       FOGACTORS_USERS__METRICS__PASSWORD_SHA256_FILE: /run/secrets/metrics_password_sha256
       FOGACTORS_USERS__SUBMITTER__PASSWORD_SHA256_FILE: /run/secrets/submitter_password_sha256
+      FOGACTORS_USERS__SUBMITTER2__PASSWORD_SHA256_FILE: /run/secrets/submitter2_password_sha256
     volumes:
       - {type: volume, source: redis-data, target: /data}
       # Keep the ACL file in memory, so that it is never written to disk.
@@ -327,6 +331,7 @@ secrets:
   reaper_password: {external: true, name: "${FOG_SECRET_REAPER_PASSWORD:-fog_reaper_password}"}
   metrics_password: {external: true, name: "${FOG_SECRET_METRICS_PASSWORD:-fog_metrics_password}"}
   submitter_password: {external: true, name: "${FOG_SECRET_SUBMITTER_PASSWORD:-fog_submitter_password}"}
+  submitter2_password: {external: true, name: "${FOG_SECRET_SUBMITTER2_PASSWORD:-fog_submitter2_password}"}
   admin_password_sha256: {external: true, name: "${FOG_SECRET_ADMIN_PASSWORD_SHA256:-fog_admin_password_sha256}"}
   operator_password_sha256: {external: true, name: "${FOG_SECRET_OPERATOR_PASSWORD_SHA256:-fog_operator_password_sha256}"}
   sentinel_password_sha256: {external: true, name: "${FOG_SECRET_SENTINEL_PASSWORD_SHA256:-fog_sentinel_password_sha256}"}
@@ -336,5 +341,6 @@ secrets:
   reaper_password_sha256: {external: true, name: "${FOG_SECRET_REAPER_PASSWORD_SHA256:-fog_reaper_password_sha256}"}
   metrics_password_sha256: {external: true, name: "${FOG_SECRET_METRICS_PASSWORD_SHA256:-fog_metrics_password_sha256}"}
   submitter_password_sha256: {external: true, name: "${FOG_SECRET_SUBMITTER_PASSWORD_SHA256:-fog_submitter_password_sha256}"}
+  submitter2_password_sha256: {external: true, name: "${FOG_SECRET_SUBMITTER2_PASSWORD_SHA256:-fog_submitter2_password_sha256}"}
   redis_password: {external: true, name: "${FOG_SECRET_REDIS_PASSWORD:-fog_redis_password}"}
   console_token: {external: true, name: "${FOG_SECRET_CONSOLE_TOKEN:-fog_console_token}"}

@@ -90,7 +90,7 @@ def test_command_fills_env_file_without_printing_values(fog, client):
     values = read_env(Path(".env"))
     assert set(values) == set(PASSWORDS)
     assert values["MQ_ADMIN_PASS"] == GUESSED
-    assert out.startswith(".env: 12 generated, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
+    assert out.startswith(".env: 13 generated, 1 kept (REDIS_PASS, RABBITMQ_ERLANG_COOKIE, ")
     assert out == Mentions("MQ_ADMIN_PASS", "placeholder")
     code, out, _ = fog("secrets", "--json", "--renew", "MQ_ADMIN_PASS")
     assert code == 0
@@ -107,7 +107,7 @@ def test_command_works_without_swarm(fog, client):
     client.on("secret ls", err="This node is not a swarm manager.", code=1)
     code, out, err = fog("secrets")
     assert code == 0
-    assert "13 generated, 0 kept" in out
+    assert "14 generated, 0 kept" in out
     assert err == Mentions("docker secret ls", "This node is")
 
 

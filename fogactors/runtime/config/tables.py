@@ -275,6 +275,7 @@ DEFAULT_USERS: Final = (
     UserSettings(name="reaper", roles=("dlq-reaper", "site-gateway")),
     UserSettings(name="metrics", roles=("metrics-sink",)),
     UserSettings(name="submitter", roles=("submitter",)),
+    UserSettings(name="submitter2", roles=("submitter",)),
     UserSettings(name="redis", roles=("redis-admin",)),
 )
 
