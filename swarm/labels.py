@@ -104,6 +104,9 @@ def consequences(
     if running:
         _check(moves, chosen, found)
     output = [_of_move(place, old, chosen[place], found, stack) for place, old in moves.items()]
+    if running:  # The previous node of these placements has been removed from the swarm.
+        unassigned = [place for place in BROKERS if not any(place in node.labels for node in found)]
+        output += [_of_empty_start(place, chosen[place], found) for place in unassigned]
     return [text for text in output if text] + [
         f"{place} is on {_called(node, found)}, which {_NO_TASKS}; {_remedy(place, node, found)}"
         for place, node in chosen.items()
@@ -152,14 +155,17 @@ def _unavailable_broker(
 def _of_move(place: str, old: SwarmNode, new: SwarmNode, found: Sequence[SwarmNode], stack: str) -> str:
     if old.name == new.name and not old.ready:
         return ""  # The same host was reinstalled, so there is no outdated volume.
-    broker = BROKERS[place]
-    text = (
-        f"{broker} will start without data on {_called(new, found)} and join the other brokers once they are running; "
-        f"its volume on {_called(old, found)} is now outdated, so run `docker volume rm {stack}_{broker}-data` there "
-        f"before you move {place} back"
+    return (
+        f"{_of_empty_start(place, new, found)}; the broker's volume on {_called(old, found)} is now outdated, so run "
+        f"`docker volume rm {stack}_{BROKERS[place]}-data` there before you move {place} back"
     )
-    redis = "; unless it is replicated, Redis also moves, and has no data until you run `make restore`"
-    return text + (redis if place == MASTER else "")
+
+
+def _of_empty_start(place: str, new: SwarmNode, found: Sequence[SwarmNode]) -> str:
+    text = f"{BROKERS[place]} will start without data on {_called(new, found)} and join the other brokers"
+    if place != MASTER:
+        return text
+    return f"{text}; unless it is replicated, Redis also moves, and has no data until you run `make restore`"
 
 
 def _remedy(place: str, node: SwarmNode, found: Sequence[SwarmNode]) -> str:

@@ -176,6 +176,11 @@ def test_moving_broker_warns_about_stale_volume():
     assert said == Mentions("make restore")
 
 
+def test_replacing_removed_node_warns_that_redis_is_empty():
+    found = [*UP[1:], SPARE[0]]
+    assert consequences(found, choose(found, {}), "fog", running=True) == [Mentions("rabbitmq1", "m4", "make restore")]
+
+
 @pytest.mark.parametrize(
     ("found", "asked", "wrong"),
     [
