@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterable, Sequence
@@ -25,6 +26,10 @@ NAMES: Final = ("rabbitmq1", "rabbitmq2", "rabbitmq3", "redis", *MEMBERS, "local
 CA_DAYS: Final = 3650
 SERVER_DAYS: Final = 825
 """Some clients reject certificates with a longer validity period."""
+PREVIOUS_CA: Final = "previous-ca.crt"
+PREVIOUS_LINK: Final = "previous-link.crt"
+"""These two files exist only while the CA is being replaced. See `_link_to_previous_ca`."""
+_CA_SUBJECT: Final = "/CN=fogactors private CA"
 _RENEW_DAYS: Final = 30
 _CALL_S: Final = 60.0
 
@@ -33,6 +38,11 @@ _EXTENSIONS: Final = """\
 basicConstraints = critical, CA:TRUE, pathlen:0
 keyUsage = critical, keyCertSign, cRLSign
 subjectKeyIdentifier = hash
+[link]
+basicConstraints = critical, CA:TRUE, pathlen:0
+keyUsage = critical, keyCertSign, cRLSign
+subjectKeyIdentifier = hash
+authorityKeyIdentifier = keyid:always
 [server]
 basicConstraints = critical, CA:FALSE
 keyUsage = critical, digitalSignature
@@ -56,14 +66,18 @@ class Certs:
     ends: str
 
 
-def create_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_DAYS, renew: bool = False) -> Certs:
+def create_certs(
+    folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_DAYS, renew: bool = False, renew_ca: bool = False
+) -> Certs:
     """Create the CA and the server certificate in `folder` if they are missing.
 
     The server certificate is also replaced if it expires within 30 days, if it lacks a name in `NAMES` or `hosts`, or
-    if `renew` is true. It keeps the names of the old one. The private keys are readable only by their owner.
+    if `renew` is true. It keeps the names of the old one. `renew_ca` replaces the CA as well. The private keys are
+    readable only by their owner.
 
     Raises:
-        ConfigError: A name is invalid, the directory is not writable, or the CA's key or certificate is missing.
+        ConfigError: A name is invalid, the directory is not writable, the CA's key or certificate is missing, the CA
+            expires within 30 days, or an earlier replacement of the CA is unfinished.
         FogError: An `openssl` command failed.
     """
     earlier: tuple[str, ...] = ()
@@ -74,32 +88,74 @@ def create_certs(folder: Path, hosts: Iterable[str] = (), *, days: int = SERVER_
     made: list[str] = []
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # Work in a temporary directory, so that a failure does not leave a key without its certificate.
-        with tempfile.TemporaryDirectory(dir=folder, prefix=".new-") as temp_dir:
-            work = Path(temp_dir)
-            (work / "openssl.cnf").write_text(_EXTENSIONS.format(names=", ".join(kinds)))
-            good = _serves(folder, names) and not renew
-            if not good and not all((folder / name).exists() for name in ("ca.key", "ca.crt")):
-                _reject_incomplete_ca(folder)
-                _key(work / "ca.key")
-                subject = ("-subj", "/CN=fogactors private CA", "-extensions", "ca", "-days", str(CA_DAYS))
-                _openssl(work, "req", "-new", "-x509", "-sha256", "-key", "ca.key", "-out", "ca.crt", *subject)
-                made += _move(work, folder, ("ca.key", "ca.crt"))
-            if not good:
-                _key(work / "server.key")
-                request = ("req", "-new", "-sha256", "-key", "server.key", "-out", "server.csr")
-                _openssl(work, *request, "-subj", "/CN=fogactors servers")
-                authority = ("-CA", str((folder / "ca.crt").resolve()), "-CAkey", str((folder / "ca.key").resolve()))
-                serial = ("-set_serial", f"0x{os.urandom(16).hex()}")
-                form = ("-sha256", "-days", str(days), "-extfile", "openssl.cnf", "-extensions", "server")
-                sign = ("x509", "-req", "-in", "server.csr", "-out", "server.crt")
-                _openssl(work, *sign, *authority, *serial, *form)
-                _openssl(work, "verify", "-CAfile", str((folder / "ca.crt").resolve()), "server.crt")
-                made += _move(work, folder, ("server.key", "server.crt"))
+        if not renew_ca:
+            _reject_expiring_ca(folder)
+        if renew or renew_ca or not _serves(folder, names):
+            # Work in a temporary directory, so that a failure does not leave a key without its certificate.
+            with tempfile.TemporaryDirectory(dir=folder, prefix=".new-") as temp_dir:
+                work = Path(temp_dir)
+                (work / "openssl.cnf").write_text(_EXTENSIONS.format(names=", ".join(kinds)))
+                made = _issue(work, folder, days, renew_ca=renew_ca)
+                for name in made:
+                    (work / name).replace(folder / name)
     except OSError as error:
         raise ConfigError(f"cannot write {folder}: {error.strerror or error}") from None
-    ends = _openssl(folder, "x509", "-in", "server.crt", "-noout", "-enddate").strip().partition("=")[2]
-    return Certs(str(folder), tuple(made), _names(folder), ends)
+    return Certs(str(folder), tuple(made), _names(folder), _expiry(folder, "server.crt"))
+
+
+def _issue(work: Path, folder: Path, days: int, *, renew_ca: bool) -> list[str]:
+    """Create a server certificate in `work`, and a CA if necessary. Return the names of the files for `folder`."""
+    made: list[str] = []
+    authority = folder / "ca"
+    has_ca = all((folder / name).exists() for name in ("ca.key", "ca.crt"))
+    if not has_ca:
+        _reject_incomplete_ca(folder)
+    if renew_ca or not has_ca:
+        _key(work / "ca.key")
+        form = ("-subj", _CA_SUBJECT, "-extensions", "ca", "-days", str(CA_DAYS))
+        _openssl(work, "req", "-new", "-x509", "-sha256", "-key", "ca.key", "-out", "ca.crt", *form)
+        if has_ca:
+            made += _link_to_previous_ca(work, folder)
+        made += ["ca.key", "ca.crt"]
+        authority = work / "ca"
+    _key(work / "server.key")
+    _sign(work, "server.key", "server.crt", "/CN=fogactors servers", "server", authority, days)
+    _openssl(work, "verify", "-CAfile", f"{authority.resolve()}.crt", "server.crt")
+    return [*made, "server.key", "server.crt"]
+
+
+def _link_to_previous_ca(work: Path, folder: Path) -> list[str]:
+    """Copy the CA in `folder`, and sign the new CA's key with it. Return the names of the new files in `work`.
+
+    The servers present this link along with their certificate, so clients and edge sites that trust only the previous
+    CA keep working. Both CAs have the same name, which exempts the link from `pathlen:0`. See RFC 4210, section 4.4,
+    which calls it "new with old", and RFC 5280, section 4.2.1.9.
+    """
+    if (folder / PREVIOUS_CA).exists():
+        raise ConfigError(
+            f"{folder / PREVIOUS_CA} exists, so the last replacement of the CA is unfinished; give ca.crt to all "
+            f"clients, then run `rm {folder}/previous-*` and `make update`"
+        )
+    shutil.copy(folder / "ca.crt", work / PREVIOUS_CA)
+    _private_file(work / "previous-ca.key").write_bytes((folder / "ca.key").read_bytes())
+    _sign(work, "ca.key", PREVIOUS_LINK, _CA_SUBJECT, "link", folder / "ca", CA_DAYS)
+    return ["previous-ca.key", PREVIOUS_CA, PREVIOUS_LINK]
+
+
+def _sign(work: Path, key: str, out: str, subject: str, extensions: str, authority: Path, days: int) -> None:
+    """Write a certificate for `key` to `out`. `authority` is the path of the CA's files, without their suffix."""
+    _openssl(work, "req", "-new", "-sha256", "-key", key, "-out", "request.csr", "-subj", subject)
+    signer = ("-CA", f"{authority.resolve()}.crt", "-CAkey", f"{authority.resolve()}.key")
+    serial = ("-set_serial", f"0x{os.urandom(16).hex()}")
+    form = ("-sha256", "-days", str(days), "-extfile", "openssl.cnf", "-extensions", extensions)
+    _openssl(work, "x509", "-req", "-in", "request.csr", "-out", out, *signer, *serial, *form)
+
+
+def require_unexpired(folder: Path) -> None:
+    """Raise `ConfigError` if a certificate has expired. A deployment would close the connections that still work."""
+    for file in ("ca.crt", "server.crt"):
+        if not _lasts(folder, file, 0):
+            raise ConfigError(f"{folder / file} expired on {_expiry(folder, file)}; run `make certs` first")
 
 
 def require_names(folder: Path, names: Iterable[str]) -> None:
@@ -135,18 +191,26 @@ def _reject_incomplete_ca(folder: Path) -> None:
         )
 
 
+def _reject_expiring_ca(folder: Path) -> None:
+    """Raise `ConfigError` if the CA is about to expire, because a new server certificate would expire with it."""
+    if (folder / "ca.crt").exists() and not _lasts(folder, "ca.crt", _RENEW_DAYS):
+        raise ConfigError(
+            f"{folder / 'ca.crt'} is valid only until {_expiry(folder, 'ca.crt')}; replace it with "
+            "`make certs ARGS=--renew-ca`, as described in docs/howto/renew-certificates.md"
+        )
+
+
 def _serves(folder: Path, names: Sequence[str]) -> bool:
     """Return whether the server certificate matches its key, the CA and `names`, and is not about to expire."""
     if not (folder / "server.crt").exists() or not (folder / "server.key").exists():
         return False
     try:
-        _openssl(folder, "x509", "-in", "server.crt", "-noout", "-checkend", str(_RENEW_DAYS * 86_400))
         _openssl(folder, "verify", "-CAfile", "ca.crt", "server.crt")
         key = _openssl(folder, "pkey", "-in", "server.key", "-pubout")
         same = key == _openssl(folder, "x509", "-in", "server.crt", "-noout", "-pubkey")
     except FogError:
         return False
-    return same and set(names) <= set(_names(folder))
+    return same and _lasts(folder, "server.crt", _RENEW_DAYS) and set(names) <= set(_names(folder))
 
 
 def _names(folder: Path) -> tuple[str, ...]:
@@ -154,17 +218,30 @@ def _names(folder: Path) -> tuple[str, ...]:
     return tuple(re.findall(r"(?:DNS|IP Address):([^,\s]+)", text))
 
 
+def _lasts(folder: Path, file: str, days: int) -> bool:
+    """Return whether a certificate is readable, and will still be valid in `days` days."""
+    try:
+        _openssl(folder, "x509", "-in", file, "-noout", "-checkend", str(days * 86_400))
+    except ConfigError:
+        raise
+    except FogError:
+        return False
+    return True
+
+
+def _expiry(folder: Path, file: str) -> str:
+    return _openssl(folder, "x509", "-in", file, "-noout", "-enddate").strip().partition("=")[2]
+
+
 def _key(path: Path) -> None:
-    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
     curve = ("-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
-    _openssl(path.parent, "genpkey", *curve, "-out", path.name)
+    _openssl(path.parent, "genpkey", *curve, "-out", _private_file(path).name)
     path.chmod(0o600)
 
 
-def _move(work: Path, folder: Path, files: Iterable[str]) -> list[str]:
-    for name in files:
-        (work / name).replace(folder / name)
-    return list(files)
+def _private_file(path: Path) -> Path:
+    path.touch(mode=0o600, exist_ok=False)
+    return path
 
 
 def _openssl(folder: Path, *words: str) -> str:

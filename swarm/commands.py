@@ -10,15 +10,17 @@ from pathlib import Path
 from typing import Annotated, Final, Literal
 
 import typer
+from rich.console import Group
 
 from fogactors.cli.common import Json, print_json, print_line
+from fogactors.cli.status import EXIT_PROBLEM, problem_lines, problems_json
 from fogactors.errors import ConfigError
 from fogactors.ops.formats import count_of
 from fogactors.runtime.observe.terminal import PlainTable, create_console
 from fogactors.util.text import printable
 from swarm import backup as copies
 from swarm import deploy as stacks
-from swarm.certs import SERVER_DAYS, create_certs
+from swarm.certs import PREVIOUS_CA, SERVER_DAYS, create_certs
 from swarm.docker import Docker, DockerFailed, ServiceState, nodes, service_names, service_states, wait_converged
 from swarm.doctor import Finding, examine, needs_of, unencrypted_management_warning
 from swarm.env import (
@@ -33,6 +35,7 @@ from swarm.env import (
 from swarm.host import HostInfo, ask_hosts
 from swarm.inside import Replication, broker_view, container_of, in_redis, local_redis, redis_info, replication
 from swarm.labels import apply_labels, choose, consequences, plan_labels
+from swarm.problems import reported_problems, service_problems
 from swarm.secrets import missing, prune
 from swarm.stack import MEMBERS, SINGLE, Stack, read_stack, switched_on
 
@@ -120,17 +123,20 @@ def certs(
         int, typer.Option("--days", min=1, max=3650, help="Number of days for which the server certificate is valid.")
     ] = SERVER_DAYS,
     renew: Annotated[bool, typer.Option("--renew", help="Issue a new server certificate from the same CA.")] = False,
+    renew_ca: Annotated[bool, typer.Option("--renew-ca", help="Replace the CA and the server certificate.")] = False,
     json: Json = False,
 ) -> None:
     """Create a private CA and a server certificate for FOG_TLS=on, or renew a certificate that is about to expire.
 
     Clients need ca.crt. Keep ca.key off the servers; it is not needed on this machine until the next renewal."""
-    found = create_certs(certs, host or (), days=days, renew=renew)
+    found = create_certs(certs, host or (), days=days, renew=renew, renew_ca=renew_ca)
     if json:
         print_json(found)
         return
     print(f"{found.folder}: {', '.join(found.made) if found.made else 'nothing to do'}")
     print(f"the server certificate is valid for {', '.join(found.names)}, until {found.ends}")
+    if (certs / PREVIOUS_CA).exists():
+        print("the previous CA is still trusted; see docs/howto/renew-certificates.md to finish replacing it")
 
 
 @swarm.command()
@@ -361,6 +367,13 @@ def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, obj
     if json:
         print_json(states if more is None else {**more, "services": states})
         return
+    create_console().print(_table(states))
+    for service in states:
+        if service.problem:
+            print_line(f"{service.name}: {service.problem}")
+
+
+def _table(states: list[ServiceState]) -> PlainTable:
     table = PlainTable("service", "tasks", "state", "on", "image")
     for service in states:
         if service.is_converged:
@@ -372,10 +385,7 @@ def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, obj
         table.add_row(
             service.name, f"{service.running}/{service.wanted}", state, ", ".join(service.hosts), service.image
         )
-    create_console().print(table)
-    for service in states:
-        if service.problem:
-            print_line(f"{service.name}: {service.problem}")
+    return table
 
 
 # -- manage
@@ -383,21 +393,19 @@ def _print_states(states: list[ServiceState], *, json: bool, more: dict[str, obj
 
 @swarm.command()
 def status(stack: StackName = "fog", json: Json = False) -> None:
-    """Show the replica count, hosts and problems of each service in the stack.
+    """Show the problems that `fogactors status` and Docker report, and each service's replica count and hosts.
 
-    Exits with code 1 unless all services are up, and a replicated Redis can afford to lose a member."""
+    Run this on a manager that has a broker. Exits with code 1 if there is a problem."""
     client = _docker()
     states = service_states(client, stack)
     if not states:
         raise ConfigError(f"stack {stack!r} does not exist; run `make up` to deploy it")
-    _print_states(states, json=json)
-    if _has_local(client, stack, states, MEMBERS):
-        problems = replication(client, stack).problems
+    problems = [*service_problems(states), *reported_problems(client, stack)]
+    if json:
+        print_json({**problems_json(problems), "services": states})
     else:
-        problems = ()
-    for problem in problems:
-        _report(f"redis: {problem}")
-    raise typer.Exit(0 if not problems and all(state.is_converged for state in states) else 1)
+        create_console().print(Group(*problem_lines(problems), "", _table(states)))
+    raise typer.Exit(EXIT_PROBLEM if problems else 0)
 
 
 @swarm.command()

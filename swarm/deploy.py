@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from fogactors.errors import ConfigError
-from swarm.certs import require_names
+from swarm.certs import require_names, require_unexpired
 from swarm.docker import (
     NAMESPACE,
     Docker,
@@ -44,8 +44,6 @@ _DEPLOY_S: Final = 300.0
 """The timeout for a deployment. It is long because Docker queries the registry for the digest of each image."""
 _STOP_S: Final = 120.0
 _MAX_PAUSE_S: Final = 15.0
-_NO_HOST: Final = "no suitable node"
-"""Docker's error for a task that it cannot schedule, because the host is down or no host has the required label."""
 
 Reporter = Callable[[str], None]
 
@@ -71,13 +69,14 @@ def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], 
     """Create any missing secrets, and return the deployment.
 
     Raises:
-        ConfigError: A password or certificate is missing, the cookie differs from that of the running brokers, which
-            would split the cluster, or a single Redis would replace a replicated one.
+        ConfigError: A password or certificate is missing, a certificate has expired, the cookie differs from that of
+            the running brokers, which would split the cluster, or a single Redis would replace a replicated one.
         DockerFailed: A Docker command failed.
     """
     wanted = of_values(name, values) + of_hashes(name, values) + of_payloads(name, values)
     if set(stack.secrets) & CERTIFICATES.keys():
         wanted += of_certs(name, certs, values)
+        require_unexpired(certs)
         if stack.is_replicated:
             require_names(certs, stack.stores)
     wanted = [secret for secret in wanted if secret.key in stack.secrets]
@@ -341,7 +340,7 @@ def _order(docker: Docker, wanted: Deployment, before: Sequence[ServiceState], r
             "to update all brokers anyway, without waiting for replicas"
         )
     (state,) = [old for old in before if old.name == first]
-    if not state.running and _NO_HOST in state.problem:
+    if not state.running and state.lacks_host:
         raise ConfigError(
             f"{first} is not running and cannot be scheduled: {state.problem}; restore its host, or assign its "
             "placement to another host with `make label`"

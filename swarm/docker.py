@@ -52,10 +52,12 @@ class Docker:
         stdout: IO[bytes] | None = None,
         extra: Mapping[str, str] | None = None,
         timeout: float = _CALL_S,
+        output_codes: Collection[int] = (),
     ) -> str:
         """Run the client and return its output, or write the output to the file `stdout`.
 
         `extra` contains additional environment variables. Error messages never include `stdin` or `extra`.
+        The exit codes in `output_codes` count as success if there is any output.
         """
         shown = f"docker {' '.join(words[:3])}"
         try:
@@ -80,7 +82,7 @@ class Docker:
             if process.poll() is None:
                 with process, suppress(ProcessLookupError):  # On exit, `process` closes its pipes and waits.
                     os.killpg(process.pid, signal.SIGKILL)
-        if process.returncode != 0:
+        if process.returncode != 0 and not (out and process.returncode in output_codes):
             # The last line contains the error. Earlier lines are progress output.
             lines = [line.strip() for line in (err or b"").decode(errors="replace").splitlines() if line.strip()]
             reason = (lines[-1] if lines else "no error output")[:_SHOWN]
@@ -206,6 +208,11 @@ class ServiceState:
     def failed(self) -> bool:
         """Return whether Docker has paused or rolled back the update, in which case waiting is pointless."""
         return self.update == "paused" or self.update.startswith("rollback")
+
+    @property
+    def lacks_host(self) -> bool:
+        """Return whether Docker cannot schedule a task, because its host is down or no host has the required label."""
+        return "no suitable node" in self.problem
 
     def __str__(self) -> str:
         update = "" if self.update == "completed" else self.update

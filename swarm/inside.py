@@ -168,9 +168,9 @@ def view_of(status: Mapping[str, Any], queues: Sequence[Mapping[str, Any]], size
 
 
 def read_json(text: str) -> Any:
-    """Parse the JSON output of a RabbitMQ tool, skipping any warnings before it. Raises `DockerFailed`."""
+    """Parse the JSON output of a program in a container, skipping any warnings before it. Raises `DockerFailed`."""
     start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)
     try:
         return json.loads(text[start:])
     except ValueError:
-        raise DockerFailed(f"expected JSON from a RabbitMQ tool, got {text.strip()[:200]!r}") from None
+        raise DockerFailed(f"expected JSON from a container, got {text.strip()[:200]!r}") from None

@@ -15,12 +15,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from fogactors.errors import ConfigError
+from swarm.certs import PREVIOUS_CA, PREVIOUS_LINK
 from swarm.docker import NAMESPACE, Docker, DockerFailed
 from swarm.env import COOKIE, PASSWORDS, PEER_PASSWORD, generated
 from swarm.stack import PAYLOADS_URL
 
 CERTIFICATES: Final[Mapping[str, str]] = {"tls_ca": "ca.crt", "tls_cert": "server.crt", "tls_key": "server.key"}
 """The file in `certs/` for each secret key."""
+_PREVIOUS: Final[Mapping[str, str]] = {"tls_ca": PREVIOUS_CA, "tls_cert": PREVIOUS_LINK}
+"""The file that is appended to a secret while the CA is being replaced."""
 PEER_USED: Final = PASSWORDS[PEER_PASSWORD]
 PEER_ACCEPTED: Final = "redis_peer_accepted"
 """The members of a replicated Redis log in to each other with the secret `PEER_USED`, and also accept this one. Both
@@ -66,6 +69,8 @@ def of_certs(stack: str, folder: Path, values: Mapping[str, str]) -> list[Secret
     for key, file in CERTIFICATES.items():
         try:
             content = (folder / file).read_bytes()
+            if key in _PREVIOUS and (folder / _PREVIOUS[key]).exists():
+                content += (folder / _PREVIOUS[key]).read_bytes()
         except OSError as error:
             reason = error.strerror or str(error)
             raise ConfigError(f"{folder / file}: {reason}; run `make certs` to create it") from None

@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 import json
+import shutil
 import socket
 import ssl
 import threading
+import time
 from pathlib import Path
 
 import pytest
 
 from fogactors.errors import ConfigError
 from swarm.certs import NAMES, create_certs
+from swarm.env import COOKIE
+from swarm.secrets import CERTIFICATES, of_certs
 from tests.support.errors import Mentions, raises
+from tests.support.tls import set_expiry
 
 pytestmark = pytest.mark.system
 
 
-def handshake(folder: Path, name: str) -> None:
-    """Perform a TLS handshake with strict verification. Raise `ssl.SSLError` if it fails."""
+def handshake(folder: Path, name: str, client_folder: Path | None = None) -> None:
+    """Perform a TLS handshake with strict verification. Raise `ssl.SSLError` if it fails.
+
+    The client trusts the CA in `client_folder`, or by default in the server's `folder`.
+    """
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(folder / "server.crt", folder / "server.key")
-    client = ssl.create_default_context(cafile=str(folder / "ca.crt"))
+    client = ssl.create_default_context(cafile=str((client_folder or folder) / "ca.crt"))
     client.verify_flags |= ssl.VERIFY_X509_STRICT  # Python 3.13's default
     left, right = socket.socketpair()
     left.settimeout(10)
@@ -128,3 +136,59 @@ def test_command_creates_certificates_once(fog):
 def test_renewal_keeps_the_added_host_names(tmp_path):
     create_certs(tmp_path, ["fog.example", "10.0.0.11"])
     assert {"fog.example", "10.0.0.11"} <= set(create_certs(tmp_path, renew=True).names)
+
+
+def test_expired_certificate_is_renewed(tmp_path):
+    create_certs(tmp_path)
+    set_expiry(tmp_path / "server.crt", tmp_path / "ca.crt", time.time() - 60)
+    with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
+        handshake(tmp_path, "redis")
+    assert create_certs(tmp_path).made == ("server.key", "server.crt")
+    handshake(tmp_path, "redis")
+
+
+def deployed(folder: Path, target: Path) -> Path:
+    """Write the files that the containers would receive to `target`, and return it."""
+    target.mkdir()
+    for secret in of_certs("fog", folder, {COOKIE: "cookie"}):
+        (target / CERTIFICATES[secret.key]).write_bytes(secret.content)
+    return target
+
+
+def test_consecutive_steps_of_ca_replacement_trust_each_other(tmp_path):
+    folder = tmp_path / "certs"
+    create_certs(folder)
+    before = deployed(folder, tmp_path / "before")
+    create_certs(folder, renew_ca=True)
+    during = deployed(folder, tmp_path / "during")
+    assert (folder / "previous-ca.key").stat().st_mode & 0o777 == 0o600
+    for file in folder.glob("previous-*"):
+        file.unlink()
+    after = deployed(folder, tmp_path / "after")
+
+    for other in (before, during, after):
+        handshake(during, "redis", other)
+        handshake(other, "redis", during)
+    for server, client in ((before, after), (after, before)):
+        with pytest.raises(ssl.SSLCertVerificationError):
+            handshake(server, "redis", client)
+
+
+def test_unfinished_ca_replacement_is_not_overwritten(tmp_path):
+    folder = tmp_path / "certs"
+    create_certs(folder)
+    create_certs(folder, renew_ca=True)
+    copy = shutil.copytree(folder, tmp_path / "copy")
+    with raises(ConfigError, "previous-ca.crt", "make update"):
+        create_certs(folder, renew_ca=True)
+    assert all(file.read_bytes() == (copy / file.name).read_bytes() for file in folder.iterdir())
+
+
+def test_expiring_ca_must_be_replaced(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("swarm.certs.CA_DAYS", 29)
+        create_certs(tmp_path)
+    with raises(ConfigError, "ca.crt", "make certs ARGS=--renew-ca"):
+        create_certs(tmp_path)
+    create_certs(tmp_path, renew_ca=True)
+    assert create_certs(tmp_path).made == ()

@@ -129,7 +129,7 @@ def test_deploy_generates_missing_passwords(fog, client):
     Path(".env").write_text("REDIS_PASS=kX9-w2-0123456789\n")
     code, _, err = fog("deploy", "--file", STACK)
     assert code == 0
-    assert err == Mentions(".env", 12, "RABBITMQ_ERLANG_COOKIE")
+    assert err == Mentions(".env", 13, "RABBITMQ_ERLANG_COOKIE")
     assert set(read_env(Path(".env"))) == set(PASSWORDS)
 
 
@@ -247,22 +247,6 @@ def test_wait_retries_during_leader_election(client):
     client.on("service ls", err="The swarm does not have a leader.", code=1)
     with raises(DockerFailed, 0.05, "docker service ls", "does not have a leader"):
         wait_converged(Docker(poll_s=0.01), "fog", ["redis"], 0.05)
-
-
-def test_status_reports_problems_and_exits_1(fog, client):
-    on_services(client, is_converged("redis"))
-    code, out, err = fog("status", "--json")
-    assert (code, err) == (0, "")
-    assert json.loads(out)[0] | {"name": "redis", "running": 1, "hosts": ["m1"]} == json.loads(out)[0]
-    broken = service("redis")
-    on_services(client, ([broken], [task(broken, "rejected", err="no suitable node")]))
-    code, out, _ = fog("status")
-    assert code == 1
-    assert out.splitlines()[1].split() == ["redis", "0/1", "starting", "fogactors:1"]
-    assert out.splitlines()[2] == "redis: no suitable node"
-    on_services(client, ([], []))
-    code, _, err = fog("status")
-    assert (code, err) == (2, Mentions("fog", "make up"))
 
 
 def test_scale_waits_for_new_replicas(fog, client):

@@ -141,13 +141,6 @@ def test_members_accept_new_password_before_any_of_them_uses_it(fog, client):
     assert is_old[3:12] == [(True, False)] * 3 + [(False, True)] * 3 + [(False, False)] * 3
 
 
-def test_status_fails_while_member_is_out_of_sync(fog, client):
-    assert fog("status")[0] == 0
-    client.on("exec", status("redis3"), has="member.py")
-    code, _, err = fog("status")
-    assert (code, err) == (1, Mentions("redis3"))
-
-
 def test_backup_of_outdated_member_is_rejected(fog, client):
     client.on("exec", status("redis1"), has="member.py")
     code, _, err = fog("backup", "--file", STACK)

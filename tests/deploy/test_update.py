@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 
 import pytest
 
+from swarm.certs import create_certs
 from swarm.env import PASSWORDS, generated
 from swarm.stack import read_stack
 from tests.deploy.client import on_services, service, task
 from tests.deploy.test_inside import NODES, QUEUES, STATUS
 from tests.support.errors import Mentions
+from tests.support.tls import set_expiry
 
 STACK = str(Path(__file__).parents[2] / "swarm" / "stack.yml")
 NAMES = list(read_stack(Path(STACK), {}).services)
@@ -249,4 +252,14 @@ def test_update_requires_local_broker(fog, client, running):
     code, _, err = fog("update", "--file", STACK)
     assert code == 2
     assert err == Mentions("rabbitmq1", "rabbitmq2", "rabbitmq3")
+    assert client.calls("stack deploy") == []
+
+
+@pytest.mark.system
+def test_expired_certificate_blocks_update(fog, client, running, monkeypatch):
+    monkeypatch.setenv("FOG_TLS", "on")
+    create_certs(Path("certs"))
+    set_expiry(Path("certs/server.crt"), Path("certs/ca.crt"), time.time() - 60)
+    code, _, err = fog("update", "--file", STACK)
+    assert (code, err) == (2, Mentions("certs/server.crt", "make certs"))
     assert client.calls("stack deploy") == []

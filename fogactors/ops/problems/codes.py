@@ -6,6 +6,7 @@ Codes are stable, because scripts and alerts depend on them. Each has an entry i
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 from typing import Any, Final, Literal, get_args
 
 from msgspec import Struct
@@ -41,6 +42,8 @@ CriticalCode = Literal[
     # Edge sites
     "uplink_overflowed",
     "site_name_conflict",
+    # Reported only by `make status`
+    "status_unavailable",
 ]
 """Work has stopped or is about to stop, or data was lost."""
 
@@ -101,6 +104,8 @@ WarningCode = Literal[
     "missing_permission",
     "obsolete_user",
     "container_too_small",
+    # Reported only by `make status`
+    "service_down",
 ]
 """Work continues, but with less redundancy or capacity, or some of it has failed."""
 
@@ -149,6 +154,12 @@ class Problem(Struct, frozen=True):
             "means": self.impact,
             "todo": self.fix,
         }
+
+    @classmethod
+    def from_json(cls, found: Mapping[str, Any]) -> Problem:
+        """Return the problem that `as_json` produced. Version 0.3 prints no severity."""
+        is_downgraded = found.get("severity") == "warning" and severity_of(found["code"]) == "critical"
+        return cls(found["code"], found["what"], found["means"], found["todo"], is_from_site=is_downgraded)
 
 
 def service_command(service: str) -> str:
