@@ -62,6 +62,7 @@ VERSION ?= $(lastword $(PYTHONS))
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
 STORE_SCENARIOS := $(PY) -m pytest tests/swarm/test_store_scenarios.py
+PROCEDURE_SCENARIOS := $(PY) -m pytest tests/swarm/test_procedure_scenarios.py
 
 # A line that starts with `##@` is a heading, and the text after a target's `##` is its description.
 help:
@@ -225,6 +226,7 @@ failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/re
 	FOG_SWARM_RABBITMQ=4.0 $(SCENARIOS) -m versions $(ARGS) || failed=1; \
 	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor or edge_site" $(ARGS) || failed=1; \
 	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
+	FOG_SWARM_TLS=on $(PROCEDURE_SCENARIOS) $(ARGS) || failed=1; \
 	$(PY) -m tests.swarm.failover docs/reference/failover.json; exit $$failed
 
 recording: $(TEST) ## Regenerate the README's recording of the demo, docs/images/demo.svg
@@ -267,7 +269,7 @@ down: $(RUNTIME) ## Stop the stack and keep its volumes
 
 ##@ Operate the Swarm stack
 
-status: $(RUNTIME) ## Show the stack's running containers and their hosts
+status: $(RUNTIME) ## Show the stack's problems, and its containers and their hosts
 	@$(PY) -m swarm status $(ARGS)
 
 rabbitmq: $(RUNTIME) ## Show the health of the RabbitMQ cluster

@@ -10,7 +10,7 @@ from swarm.stack import SENTINEL_URL
 from tests.swarm.hosts import REGISTRY
 from tests.swarm.images import LOAD_IMAGE, LOAD_MODULES
 from tests.swarm.shell import DOCKER, SwarmFailed, run, wait_for
-from tests.swarm.stack import BROKERS, Stack
+from tests.swarm.stack import Stack
 
 
 def client_options(stack: Stack, user: str = "submitter") -> list[str]:
@@ -62,11 +62,26 @@ def service_worker(stack: Stack, host: str) -> Iterator[None]:
 @contextmanager
 def edge_site(stack: Stack, name: str) -> Iterator[None]:
     """Enroll a site for the service in work.py, and run it outside the stack's network during the block."""
-    engine, image = stack.bed.hosts["worker2"], f"{REGISTRY}/{LOAD_IMAGE}:{stack.tag}"
-    addresses = [
-        f"--address={stack.bed.hosts[host].address}:{port}" for port, host in enumerate(BROKERS.values(), 5671)
-    ]
-    token = run_client(stack, "site", "add", name, "--runs", "mixed", *addresses, user="admin", timeout=120).strip()
+    token = site_token(stack, "add", name, "--runs", "mixed")
+    try:
+        with running_site(stack, token):
+            yield
+    finally:
+        run_client(stack, "site", "remove", name, user="admin", timeout=120)
+
+
+def site_token(stack: Stack, *command: str) -> str:
+    """Run `fogactors site add` or `fogactors site rotate` with the brokers' addresses, and return the token."""
+    hosts = enumerate(stack.broker_hosts.values(), 5671)
+    addresses = [f"--address={stack.bed.hosts[host].address}:{port}" for port, host in hosts]
+    return run_client(stack, "site", *command, *addresses, user="admin", timeout=120).strip()
+
+
+@contextmanager
+def running_site(stack: Stack, token: str) -> Iterator[None]:
+    """Run an enrolled site during the block."""
+    engine = stack.bed.hosts["worker2"]
+    image = f"{REGISTRY}/{LOAD_IMAGE}:{stack.tag}"
     command = ("up", f"{LOAD_MODULES}:mixed", "--data", "/var/tmp/site", "--join", token)
     options = ("--detach", "--init", "--no-healthcheck", "--network", "host")
     container = engine.docker("run", *options, image, *command, timeout=120).strip()
@@ -74,13 +89,12 @@ def edge_site(stack: Stack, name: str) -> Iterator[None]:
         yield
     finally:
         engine.docker("stop", container)
-        run_client(stack, "site", "remove", name, user="admin", timeout=120)
 
 
 class LoadRun:
     """A load generator in a container on the stack's network: `with LoadRun(stack, folder, rate=500) as load`.
 
-    `module` selects the generator. `rate`, `again` and `result_ttl` are options of the default one.
+    `module` selects the generator. `rate`, `again`, `result_ttl` and `settle` are options of the default one.
     """
 
     def __init__(
@@ -92,13 +106,17 @@ class LoadRun:
         rate: float = 0,
         again: bool = False,
         result_ttl: float | None = None,
+        settle: float | None = None,
         host: str = "worker1",
+        user: str = "submitter",
     ) -> None:
+        self._user = user
         self._stack = stack
         self._engine = stack.bed.hosts[host]
         self.folder = folder
         self._module = f"tests.swarm.{module}"
         options = {f"--rate={rate}": rate, "--again": again, f"--result-ttl={result_ttl}": result_ttl}
+        options[f"--settle={settle}"] = settle
         self._options = [option for option, value in options.items() if value]
         self._id = ""
 
@@ -108,7 +126,7 @@ class LoadRun:
         inside = f"/loads/{self.folder.name}"
         place = ("--volume", f"{self.folder}:{inside}", "--entrypoint", "python")
         command = ("-m", self._module, inside, *self._options)
-        options = ("--detach", "--init", "--no-healthcheck", *place, *client_options(self._stack))
+        options = ("--detach", "--init", "--no-healthcheck", *place, *client_options(self._stack, self._user))
         image = f"{REGISTRY}/{LOAD_IMAGE}:{self._stack.tag}"
         self._id = self._engine.docker("run", *options, image, *command, timeout=120).strip()
         return self

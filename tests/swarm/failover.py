@@ -62,6 +62,9 @@ four hosts. The tables omit earlier runs on a machine that was about half as fas
 of the CPU time. On that machine, a killed broker recovered in 43 to 79 s (target: 45 s), a broker that lost its volume
 recovered in 131 to 167 s (target: 90 or 120 s), and three rolling updates were stopped or timed out.
 
+The runs at 30 tasks per second follow the guides for certificates, passwords and hosts. They shared the machine with
+other tests, so their durations are longer than on an idle machine, and have no targets.
+
 In one older run of the host failure scenario, every task ran, but the client read none of the results within three
 minutes. The cause is unknown, and twenty later runs did not reproduce the problem. If it recurs, the test prints the
 client's stack traces and connections, and the state of the overlay network.
@@ -82,7 +85,7 @@ The tables below have one row per run. A value in parentheses is the target for 
 | Lost | Confirmed tasks that have neither a result nor a dead letter. |
 | Duplicate runs | The number of tasks that ran more than once, out of the total number of task runs. |
 | Publish errors | Publishes that raised an exception in the application. |
-| Publish retries | Failed publishes that were retried with the same task ID. Only the update and replicated Redis scenarios retry. |
+| Publish retries | Failed publishes that were retried with the same task ID. Only the scenarios for updates, routine procedures and the replicated Redis retry. |
 
 The scenarios for the [replicated Redis](swarm.md#replicate-redis) add two flows and four idempotency keys per second,
 and a schedule that is due every two seconds. Their tables have these additional columns:
@@ -147,7 +150,39 @@ _SECTIONS = {
     "after a restore": ("After a restore", "The stack runs tasks after `make restore` has restored a backup."),
     "rolling update": ("Rolling update", "`make update` rolls out new images to every service."),
     "all services changed": ("Simultaneous update", "A single `docker stack deploy` updates every service at once."),
-    "new passwords": ("Password rotation", "A rolling update replaces the passwords of five users."),
+    "new passwords": (
+        "Password rotation",
+        "`make update` [replaces the passwords](../howto/rotate-password.md) of five users. The runs with TLS also "
+        "replace those of the Redis administrator and of `submitter`, while the application logs in as `submitter2`.",
+    ),
+    "certificate renewed": (
+        "Certificate renewed",
+        "`make update` deploys a [new server certificate](../howto/renew-certificates.md) from the same CA.",
+    ),
+    "certificate expired": (
+        "Certificate expired",
+        "The certificate expires, and the brokers are killed, so that no client can connect to them. They restart, and "
+        "45 seconds later, `make certs` and `make up` renew the certificate.",
+    ),
+    "CA replaced": (
+        "CA replaced",
+        "`make update` deploys a new CA, while the application and an edge site trust only the previous one.",
+    ),
+    "previous CA removed": (
+        "Previous CA removed",
+        "`make update` removes the previous CA, after the application and the site have received the new one.",
+    ),
+    "lost host replaced": (
+        "Lost host replaced",
+        "The host that runs `rabbitmq1` and a single Redis is destroyed. A [new host](../howto/replace-host.md) joins, "
+        "pulls the images, and restores a backup of Redis from before the run. The results that were recorded until "
+        "the restore are gone, so a task counts as lost here only if it never ran.",
+    ),
+    "running host replaced": (
+        "Running host replaced",
+        "A new host joins, pulls the images, and takes over `rabbitmq1` and the primary of a replicated Redis. The old "
+        "host is then drained and removed.",
+    ),
     "Redis primary destroyed": (
         "Replicated Redis: primary destroyed",
         "The host of the Redis primary is powered off for 25 seconds, and its Redis volume is deleted. The host also "
@@ -174,6 +209,7 @@ _LABELS = {
     "whole, s": "Recovery (s)",
     "whole after the other was started, s": "Recovery after restart (s)",
     "whole after the restart, s": "Recovery after restart (s)",
+    "whole after the renewal, s": "Recovery after renewal (s)",
     "whole after the link, s": "Recovery after reconnection (s)",
     "one cluster after healing, s": "Recovery after reconnection (s)",
     "container after the host, s": "Container start (s)",

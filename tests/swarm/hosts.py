@@ -176,6 +176,11 @@ class Engine:
         """Run the Docker client and return its output. Raise `SwarmFailed` if it fails."""
         return run((DOCKER, "--host", self.socket, *arguments), timeout=timeout, stdin=stdin)
 
+    def join(self, manager: "Engine", role: str) -> None:
+        """Join the Swarm of `manager` as a `manager` or a `worker`."""
+        token = manager.docker("swarm", "join-token", "--quiet", role).strip()
+        self.docker("swarm", "join", "--advertise-addr", self.address, "--token", token, f"{manager.address}:2377")
+
     def inside(self, *command: str, timeout: float = 20) -> str:
         """Run a local program, such as `ip` or `iptables`, in the host's network namespace."""
         return run(("nsenter", f"--net=/proc/{self.pid}/ns/net", "--", *command), timeout=timeout)
@@ -240,13 +245,16 @@ class Hosts:
         first = self.engines[MANAGERS[0]]
         first.docker("swarm", "init", "--advertise-addr", first.address)
         first.docker("network", "rm", "ingress", stdin="y\n")
-        tokens = {role: first.docker("swarm", "join-token", "--quiet", role).strip() for role in ("manager", "worker")}
-        for name in (*MANAGERS[1:], *WORKERS):
-            engine = self.engines[name]
-            token = tokens["manager" if name in MANAGERS else "worker"]
-            engine.docker(
-                "swarm", "join", "--advertise-addr", engine.address, "--token", token, f"{first.address}:2377"
-            )
+        for name in MANAGERS[1:]:
+            self[name].join(first, "manager")
+        for name in WORKERS:
+            self[name].join(first, "worker")
+
+    def add(self, name: str) -> Engine:
+        """Start an additional host, which has an empty disk and is not part of the Swarm."""
+        self.engines[name] = Engine(name, self._folder / name, address=f"{NETWORK}.{11 + len(self.engines)}")
+        self.power_on(name)
+        return self[name]
 
     def power_cut(self, name: str) -> None:
         """Kill all of the host's processes immediately, and keep its disk."""

@@ -29,6 +29,8 @@ TAKEN_BACK = ("Bootstrap", "Join", "ForgetThenJoin", "WipeThenJoin")
 """The actions in `roles/cluster/plan.py` that a node with data must never take."""
 HIGH_WAIT = "high priority, p99 of waits, s"
 NO_RUN = "no task ran for, s"
+_LOST_RESULTS_S = 30.0
+"""How long the load waits for further results if some are expected to be missing."""
 
 
 @dataclass
@@ -66,17 +68,22 @@ def scenario(
     again: bool = False,
     is_long: bool = False,
     must: Mapping[str, float] | None = None,
+    user: str = "submitter",
+    loses_results: bool = False,
 ) -> Iterator[Scenario]:
     """Run a load before, during and after the block, then assert that no confirmed task was lost.
 
     `must` gives exclusive upper limits for measurements. If `again` is true, failed publishes are retried, as an
-    application would retry them. Set `is_long` if the scenario may outlast the default result TTL.
+    application would retry them. Set `is_long` if the scenario may outlast the default result TTL. If it
+    `loses_results` by destroying the store, a task counts as lost only if it never ran.
     """
     stack.wait_settled(180)
     stack.wait_whole(120)
     folder = re.sub(r"[^a-z0-9]+", "-", f"{name} {stack.tag}".lower())
     result_ttl = LONG_TTL_S if is_long else None
-    with LoadRun(stack, stack.bed.folder / f"load-{folder}", rate=rate, again=again, result_ttl=result_ttl) as load:
+    settle = _LOST_RESULTS_S if loses_results else None
+    path = stack.bed.folder / f"load-{folder}"
+    with LoadRun(stack, path, rate=rate, again=again, result_ttl=result_ttl, settle=settle, user=user) as load:
         load.wait_confirmed(int(5 * min(rate, 100)), timeout=90)
         it = Scenario(stack, load)
         yield it
@@ -87,6 +94,10 @@ def scenario(
     it.figures[FIRST_CONFIRM] = round(max(quiet.values()), 2)
     runs = runs_of(entries, stack.traces(load.folder.name), it.at, it.whole_at)
     it.figures[NO_RUN] = round(runs.pause_s, 2)
+    if loses_results:
+        it.figures["results lost"] = len(it.report["lost"])
+        ran = {number for number, _ in stack.traces(load.folder.name)}
+        it.report["lost"] = [entry.id for entry in entries if entry.number not in ran]
     high = [wait for lane, wait in it.report["wait_p99_s"].items() if "high_priority" in lane]
     it.figures[HIGH_WAIT] = max(high, default=0.0)
     if again:

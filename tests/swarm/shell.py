@@ -44,11 +44,16 @@ def require() -> None:
 
 
 def run(
-    command: Sequence[str], *, timeout: float = 60, stdin: str | None = None, env: Mapping[str, str] | None = None
+    command: Sequence[str],
+    *,
+    timeout: float = 60,
+    stdin: str | None = None,
+    env: Mapping[str, str] | None = None,
+    code: int = 0,
 ) -> str:
     """Run a program and return its standard output.
 
-    Raise `SwarmFailed` if it exits with a nonzero code or is still running after `timeout` seconds.
+    Raise `SwarmFailed` if it does not exit with `code`, or is still running after `timeout` seconds.
     """
     shown = " ".join(command[:9])
     try:
@@ -64,7 +69,7 @@ def run(
         )
     except subprocess.TimeoutExpired:
         raise SwarmFailed(f"`{shown}` did not end within {timeout:.0f} s") from None
-    if done.returncode != 0:
+    if done.returncode != code:
         said = "\n".join((done.stdout + done.stderr).strip().splitlines()[-30:])
         raise SwarmFailed(f"`{shown}` ended with exit code {done.returncode}:\n{said}")
     return done.stdout

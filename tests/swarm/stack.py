@@ -58,6 +58,8 @@ class Stack:
         self.tag = tag
         self.tls = tls
         self.replicated = replicated
+        self.broker_hosts = dict(BROKERS)
+        """The host of each broker, which differs from `BROKERS` after a host has been replaced."""
         self._clone = ROOT
         self.certs = bed.folder / "certs"
         self.cold_start_s = 0.0
@@ -68,14 +70,19 @@ class Stack:
     @property
     def manager(self) -> Engine:
         """The first manager that is powered on. A scenario can power off any of them."""
-        for name in BROKERS.values():
+        for name in self.broker_hosts.values():
             engine = self.bed.hosts[name]
             if engine.is_on:
                 return engine
         raise SwarmFailed("no manager is on")
 
-    def make(self, target: str, *options: str, host: str = "", tag: str = "", timeout: float = _DEPLOY_S) -> str:
-        """Run the `python -m swarm` command behind `make TARGET` on a manager. Raise `SwarmFailed` if it fails."""
+    def make(
+        self, target: str, *options: str, host: str = "", tag: str = "", timeout: float = _DEPLOY_S, code: int = 0
+    ) -> str:
+        """Run the `python -m swarm` command behind `make TARGET` on a manager, and return its output.
+
+        Raise `SwarmFailed` unless it exits with `code`.
+        """
         engine = self.bed.hosts[host] if host else self.manager
         environment = {
             "DOCKER": DOCKER,
@@ -89,7 +96,7 @@ class Stack:
             "FOG_REDIS_REPLICATED": "on" if self.replicated else "off",
         }
         words = ("env", "-C", str(self._clone), sys.executable, "-m", "swarm", target, *options)
-        return run(words, timeout=timeout, env=environment)
+        return run(words, timeout=timeout, env=environment, code=code)
 
     def add_roles(self, **roles: tuple[str, ...]) -> None:
         """Deploy from a copy of the repository in which these users have additional roles, as a service requires."""
@@ -130,7 +137,8 @@ class Stack:
     def deploy(self, tag: str = "", wait_s: float = 0) -> None:
         """Deploy the stack, by default without waiting for it to start. Pass `tag` to switch to different images."""
         self.tag = tag or self.tag
-        self.make("deploy", "--env", str(self._env), "--certs", str(self.certs), "--wait", str(wait_s))
+        options = ("--env", str(self._env), "--certs", str(self.certs), "--wait", str(wait_s))
+        self.make("deploy", *options, timeout=_DEPLOY_S + wait_s)
 
     def update(self, tag: str) -> str:
         """Update all services to the images with another tag, and return the command's output."""
@@ -149,7 +157,7 @@ class Stack:
     def api(self, path: str, broker: str | None = None, *, method: str = "GET", body: str | None = None) -> Any:
         """Call the management API of `broker`, or of the first that responds. Raise `SwarmFailed` if none does."""
         for name in (broker,) if broker else tuple(BROKERS):
-            engine = self.bed.hosts[BROKERS[name]]
+            engine = self.bed.hosts[self.broker_hosts[name]]
             connection = self._connection(engine.address, _MANAGEMENT[name])
             try:
                 login = base64.b64encode(f"admin:{self.passwords['admin']}".encode()).decode()
@@ -236,6 +244,35 @@ class Stack:
             wait_for("the whole cluster", whole, timeout=timeout, every=0.5)
         except SwarmFailed as error:
             raise SwarmFailed(f"{error}: {'; '.join(problems[:6])}\n{self._evidence()}") from None
+
+    def wait_no_problems(self, timeout: float) -> None:
+        """Wait until `make status` succeeds. Raise `SwarmFailed` with its output on a timeout."""
+
+        def succeeds() -> bool:
+            with suppress(SwarmFailed):
+                return bool(self.make("status"))
+            return False
+
+        try:
+            wait_for("`make status` to succeed", succeeds, timeout=timeout, every=5)
+        except SwarmFailed:
+            self.make("status")
+
+    def reported_problems(self, host: str = "") -> dict[str, str]:
+        """Return the summaries of the problems in `make status`, by code. Raise `SwarmFailed` if there are none."""
+        summaries: dict[str, str] = {}
+        for problem in json.loads(self.make("status", "--json", host=host, code=1))["problems"]:
+            summaries[problem["code"]] = f"{summaries.get(problem['code'], '')}{problem['what']}\n"
+        return summaries
+
+    def served_certificates(self) -> set[str]:
+        """Return the certificates that the brokers present, in PEM format."""
+        addresses = [(self.bed.hosts[host].address, _MANAGEMENT[name]) for name, host in self.broker_hosts.items()]
+        return {ssl.get_server_certificate(address, timeout=30) for address in addresses}
+
+    def task_ids(self) -> set[str]:
+        """Return the IDs of the Swarm tasks that should be running. A container that restarts has a new ID."""
+        return set(self.manager.docker("stack", "ps", "--quiet", "--filter", "desired-state=running", NAME).split())
 
     def ask_versions(self) -> dict[str, str]:
         """Return the versions that RabbitMQ, Redis and Docker report."""
@@ -355,7 +392,7 @@ class Stack:
         `service` selects a member of the replicated Redis. The default is the Redis on the first manager.
         """
         service = service or (MEMBERS[0] if self.replicated else "redis")
-        host = MANAGERS[MEMBERS.index(service) if service in MEMBERS else 0]
+        host = list(self.broker_hosts.values())[MEMBERS.index(service) if service in MEMBERS else 0]
         engine = self.bed.hosts[host]
         login = ("--user", "redis", "--pass", self.passwords["redis"], "--no-auth-warning")
         program = ("sh", "-c", 'exec redis-cli -e ${REDIS_CLI_OPTIONS:-} "$@"', "sh", *login, *command)
@@ -363,7 +400,7 @@ class Stack:
 
     def in_broker(self, *command: str) -> str:
         """Run a program in the rabbitmq1 container. Raise `SwarmFailed` if it fails."""
-        host = BROKERS["rabbitmq1"]
+        host = self.broker_hosts["rabbitmq1"]
         return self.bed.hosts[host].docker("exec", self.container("rabbitmq1", host), *command, timeout=30)
 
     def said(self, service: str, since: float) -> list[str]:

@@ -65,6 +65,17 @@ def test_cold_start_completes_within_three_minutes(stack: Stack) -> None:
     assert failover.missed(figures, must) == {}
 
 
+def test_make_status_combines_problems_from_fogactors_and_docker(stack: Stack) -> None:
+    stack.wait_no_problems(120)
+    stack.update_service("dlq-reaper", "--constraint-add", "node.hostname==nowhere")
+    try:
+        wait_for("the reaper to stop", lambda: not stack.hosts_of("dlq-reaper"), timeout=90)
+        wait_for("`no_reaper`", lambda: "no_reaper" in stack.reported_problems(), timeout=90)
+        assert "dlq-reaper 0/1" in stack.reported_problems()["service_down"]
+    finally:
+        stack.update_service("dlq-reaper", "--constraint-rm", "node.hostname==nowhere")
+
+
 def test_console_shows_cluster_and_executors_after_login(stack: Stack) -> None:
     assert stack.console("/cluster", token="wrong") == ""
     for path, text in (("/cluster", ">leader</span>"), ("/workers", "tier-executor-heavy</a>")):
@@ -413,15 +424,3 @@ def stop_of(stack: Stack, broker: str, since: float) -> dict[str, str]:
     return {
         event["step"]: event["outcome"] for event in stops if event["step"] in ("acquire stop lease", "check quorum")
     }
-
-
-@pytest.mark.slow
-def test_password_rotation_applies_without_losing_tasks(stack: Stack) -> None:
-    with scenario(stack, "new passwords by an update", again=True, is_long=True) as it:
-        it.strike()
-        stack.renew("MQ_NODE1_PASS", "MQ_NODE3_PASS", "FOG_SENTINEL_PASS", "FOG_REAPER_PASS", "FOG_METRICS_PASS")
-        it.figures["updated, s"] = round(time.time() - it.at, 1)
-        it.wait_whole(120)
-    for login in ("worker1", "worker2", "worker3", "sentinel", "reaper", "metrics"):
-        stack.in_broker("rabbitmqctl", "authenticate_user", login, stack.passwords[login])
-    assert it.report["refused"] == {}
