@@ -41,7 +41,7 @@ def sharing_connections(url: str, name: str, timings: Timings, *, is_exclusive: 
         from fogactors.bus.amqp.connector import EXCLUSIVE_HEARTBEAT_S, HEARTBEAT_S, Connector
 
         heartbeat_s = EXCLUSIVE_HEARTBEAT_S if is_exclusive else HEARTBEAT_S
-        connectors[url] = Connector(url, name, heartbeat_s, is_metered=timings.is_metered)
+        connectors[url] = Connector(url, name, heartbeat_s, timings=timings)
     token = _shared.set(connectors)
     try:
         yield
@@ -77,7 +77,7 @@ def create_bus(url: str, name: str, max_payload: int, timings: Timings = DEFAULT
         name=name,
         max_body=max_body,
         max_payload=max_payload,
-        is_metered=timings.is_metered,
+        timings=timings,
         connector=_shared.get().get(url),
     )
 

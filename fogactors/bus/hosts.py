@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import ipaddress
 import random
-from dataclasses import dataclass, field
+import socket
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
+
+import anyio
 
 from fogactors.errors import ConfigError
 from fogactors.wire.url import with_quoted_login
@@ -38,8 +45,30 @@ class Hosts:
     options: tuple[tuple[str, str], ...] = ()
 
     def __str__(self) -> str:
-        hosts = ",".join(f"{host}:{port}" for host, port in self.hosts)
+        hosts = ",".join(map(self.address, range(len(self.hosts))))
         return f"{self.scheme}://{self.user}@{hosts}/{quote(self.vhost, safe='')}"
+
+    def address(self, index: int) -> str:
+        host, port = self.hosts[index]
+        return f"{host}:{port}"
+
+    async def resolved(self, timeout_s: float) -> Hosts:
+        """Return one host for each address, if the URL's only host is a name for several machines.
+
+        In any other case, or if the lookup fails, return the hosts unchanged.
+        """
+        name, port = self.hosts[0]
+        if len(self.hosts) > 1 or _is_one_machine(name):
+            return self
+        found: dict[str, socket.AddressFamily] = {}
+        with suppress(OSError), anyio.move_on_after(timeout_s):
+            rows = await asyncio.get_running_loop().getaddrinfo(name, port, type=socket.SOCK_STREAM)
+            found = {str(address[0]): family for family, *_, address in rows}
+        # One machine may have both an IPv4 and an IPv6 address.
+        if max(Counter(found.values()).values(), default=0) < 2:
+            return self
+        options = {"server_name": name} | dict(self.options)
+        return replace(self, hosts=tuple((address, port) for address in sorted(found)), options=tuple(options.items()))
 
     def order(self, last_good: int | None, rng: random.Random, *, lost: int | None = None) -> list[int]:
         """Return the host indexes in the order they should be tried.
@@ -55,6 +84,14 @@ class Hosts:
         if lost is not None:
             order.append(lost)
         return order
+
+
+def _is_one_machine(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return host == "localhost"
+    return True
 
 
 def parse_hosts(url: str) -> Hosts:

@@ -19,7 +19,7 @@ import httpx2
 
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError
 from fogactors.wire.definitions import policies, policy_definition, policy_name
-from fogactors.wire.sites import SITE_TAG, ingress, site_login, site_permissions
+from fogactors.wire.sites import SITE_LOGIN_PREFIX, SITE_TAG, ingress, site_login, site_permissions
 from fogactors.wire.topology import Policy, Queue, Topology
 
 TIMEOUT_S: Final = 10.0
@@ -137,14 +137,27 @@ class Management:
     async def put_site_user(self, site: str, password: str) -> None:
         """Create a site's user or change its password, and close its connections."""
         user = quote(site_login(site), safe="")
-        permissions = site_permissions(site)
         call = partial(self._call, needs="the administrator tag")
         await call("PUT", f"/api/users/{user}", json={"password": password, "tags": SITE_TAG})
         for limit, value in SITE_LIMITS.items():
             await call("PUT", f"/api/user-limits/{user}/{limit}", json={"value": value})
-        patterns = {"configure": permissions.configure, "write": permissions.write, "read": permissions.read}
-        await call("PUT", f"/api/permissions/{self._vhost}/{user}", json=patterns)
+        await self._put_site_permissions(site)
         await call("DELETE", f"/api/connections/username/{user}")
+
+    async def upgrade_site_users(self) -> None:
+        """Let the sites that version 0.3 enrolled publish canaries. Permissions that were edited stay unchanged."""
+        for row in await self.permissions():
+            site = row["user"].removeprefix(SITE_LOGIN_PREFIX)
+            found = row["user"], row["configure"], row["write"], row["read"]
+            wanted = site_permissions(site)
+            if found == (site_login(site), wanted.configure, f"^{re.escape(ingress(site))}$", wanted.read):
+                await self._put_site_permissions(site)
+
+    async def _put_site_permissions(self, site: str) -> None:
+        user = quote(site_login(site), safe="")
+        permissions = site_permissions(site)
+        patterns = {"configure": permissions.configure, "write": permissions.write, "read": permissions.read}
+        await self._call("PUT", f"/api/permissions/{self._vhost}/{user}", json=patterns, needs="the administrator tag")
 
     async def delete_site(self, site: str) -> None:
         """Delete a site's user and exchange, if they exist. The broker closes the user's connections."""

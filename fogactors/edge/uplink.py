@@ -189,7 +189,7 @@ class Uplink:
         self._download_window = Window()
 
         url = settings.bus.url
-        connector = Connector(url, f"{self.name}/site", is_metered=settings.timings.is_metered, is_single=True)
+        connector = Connector(url, f"{self.name}/site", timings=settings.timings, is_single=True)
         self._bus = AmqpBus(url, max_body=4 * MAX_WINDOW, connector=connector)
         self._journal = journal
         _, saved_priority = journal.entries.get("uplink", {}).get("priority", (0, b"0"))

@@ -37,6 +37,7 @@ from fogactors.wire.access import control_queue
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.messages import PRIORITIES, UTC, Heartbeat, LimitBacklog
 from fogactors.wire.topology import (
+    CANARY_QUEUE,
     CANCELLATIONS,
     DLQ,
     DLQ_STREAM,
@@ -135,7 +136,7 @@ _OWN: Final = control_queue("")
 """The name prefix of the per-process queues that carry commands and replies."""
 _CALLS: Final = f"{RPC_PREFIX}fogactors."
 """The name prefix of the RPC queues that `fogactors up` serves."""
-_FEEDS: Final = ("results.success", "results.failed", "metrics.node")
+_FEEDS: Final = ("results.success", "results.failed", "metrics.node", CANARY_QUEUE)
 
 
 class Queues(Struct, frozen=True, kw_only=True):

@@ -15,6 +15,8 @@ import anyio
 from msgspec import Struct, field
 
 from fogactors.bus import Bus
+from fogactors.bus.amqp.canary import HostState, check_hosts
+from fogactors.bus.hosts import parse_hosts
 from fogactors.errors import (
     AccessRefused,
     BusError,
@@ -70,12 +72,14 @@ class BrokerStatus(Struct, kw_only=True):
         kind: The server's name and version.
         error: The reason why the broker is unreachable, or an empty string.
         nodes: The cluster members. Empty if the members are unknown or the broker is `fogactors up`.
+        hosts: The result of a canary by `host:port`. Empty if every member is running, so that no test was needed.
     """
 
     address: str = field(name="place")
     kind: str = ""
     error: str = ""
     nodes: tuple[BrokerNode, ...] = ()
+    hosts: dict[str, HostState] = {}
 
 
 class StoreStatus(Struct, kw_only=True):
@@ -205,21 +209,42 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
     """Query the broker, and set `status.broker` and `status.queues`."""
     try:
         bus = await clients.open_bus()
-        version = ".".join(map(str, bus.version))
+    except BusUnavailable as error:
+        status.broker.error = str(error)
+        return
+    async with anyio.create_task_group() as readers:
+        readers.start_soon(_read_queues, clients, bus, status)
+        if not clients.settings.uses_up:
+            readers.start_soon(_read_cluster, clients.settings, bus, status.broker)
+
+
+async def _read_queues(clients: Clients, bus: Bus, status: SystemStatus) -> None:
+    try:
         status.queues = await read_queues(clients)
     except (BusUnavailable, QueueFull) as error:  # `fogactors up` rejects the request if its disk is full.
         status.broker.error = str(error)
         return
-    if clients.settings.uses_up:
-        return
-    with suppress(BusError):
-        status.queues = await with_current_reaper(status.queues, bus)
+    if not clients.settings.uses_up:
+        with suppress(BusError):
+            status.queues = await with_current_reaper(status.queues, bus)
+
+
+async def _read_cluster(settings: Settings, bus: Bus, broker: BrokerStatus) -> None:
+    """Read the cluster's members. Unless all of them are known to be running, also test each host."""
+    rows: list[dict[str, Any]] = []
     with suppress(BusUnavailable, AccessRefused):  # Ignore the error here, because `Queues.note` already reports it.
-        async with open_management(clients.settings) as management:
+        async with open_management(settings) as management:
             rows = await management.nodes()
-        version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
-        status.broker.nodes = tuple(sorted(map(node_of_row, rows), key=lambda node: node.name))
-    status.broker.kind = f"RabbitMQ {version}"
+    version = ".".join(map(str, bus.version))
+    version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
+    broker.kind = f"RabbitMQ {version}"
+    broker.nodes = tuple(sorted(map(node_of_row, rows), key=lambda node: node.name))
+
+    running = sum(node.running for node in broker.nodes)
+    if not rows or running < len(rows):
+        broker.hosts = await check_hosts(parse_hosts(settings.bus.url), "status", CONNECT_S)
+    if 2 * running <= len(rows) and "confirming" in broker.hosts.values():
+        broker.nodes = ()  # A majority exists, so `[bus] management_url` must point to an isolated node.
 
 
 def node_of_row(row: Mapping[str, Any]) -> BrokerNode:

@@ -6,7 +6,7 @@ This module is used by the `fogactors topology` command and by programs that def
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -56,28 +56,49 @@ def management_urls(settings: Settings) -> list[str]:
 
 @asynccontextmanager
 async def open_management(settings: Settings) -> AsyncGenerator[Management]:
-    """Connect to the management API, trying each broker host in turn until one responds.
+    """Connect to the management API of the first broker host that responds, preferring one that is in the majority.
 
     Raises:
-        BusUnavailable: No broker responds.
+        BusUnavailable: No broker responds, or the cluster is still waiting for an unresponsive node.
         AccessRefused: The broker rejected the login.
     """
     urls = management_urls(settings)
     vhost = parse_hosts(settings.bus.url).vhost
-    for url in urls:
-        async with Management.open(url, vhost) as management:
+    async with AsyncExitStack() as stack:
+        failures: list[BusUnavailable] = []
+        chosen = None
+        for url in urls:
+            management = await stack.enter_async_context(Management.open(url, vhost))
             try:
-                with anyio.fail_after(HOST_TIMEOUT_S):
-                    await management.check_login()
-            except (BusUnavailable, TimeoutError) as error:
-                if url != urls[-1]:
-                    continue
-                if isinstance(error, TimeoutError):
-                    text = f"{management} did not respond within {HOST_TIMEOUT_S:g} s; check [bus] management_url"
-                    raise BusUnavailable(text) from None
-                raise
-            yield management
-            return
+                await _check_login(management)
+            except BusUnavailable as error:
+                failures.append(error)
+                continue
+            chosen = management
+            if len(urls) == 1 or not await _is_in_minority(management):
+                break
+        if chosen is None:
+            raise failures[-1]
+        yield chosen
+
+
+async def _check_login(management: Management) -> None:
+    with anyio.move_on_after(HOST_TIMEOUT_S) as waiting:
+        await management.check_login()
+    if waiting.cancelled_caught:
+        raise BusUnavailable(f"{management} did not respond within {HOST_TIMEOUT_S:g} s; check [bus] management_url")
+
+
+async def _is_in_minority(management: Management) -> bool:
+    """Return whether a node reports that it is without a majority.
+
+    For the first half minute of a partition, this request times out on every node, so trying another is pointless.
+    """
+    try:
+        nodes = await management.nodes()
+    except AccessRefused:  # The user lacks the monitoring tag.
+        return False
+    return 2 * sum(node.get("running", False) for node in nodes) <= len(nodes)
 
 
 @asynccontextmanager
@@ -155,5 +176,7 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
                 raise AccessRefused(f"{error}; {ASK_ADMINISTRATOR}") from error
         async with BrokerAdmin.open(settings.bus.url, "topology") as admin:
             await admin.declare(wanted)
+        with suppress(AccessRefused):  # Only an administrator can enroll sites or change their permissions.
+            await management.upgrade_site_users()
         left = await management.diff(wanted)
     return Applied(wanted, len(before) - len(left), left)

@@ -18,6 +18,8 @@ from msgspec import Struct
 from fogactors.wire.messages import PRIORITIES
 from fogactors.wire.topology import (
     ACTORS_PREFIX,
+    CANARY,
+    CANARY_QUEUE,
     CANCELLATIONS,
     CLUSTER,
     CONTROL,
@@ -424,6 +426,8 @@ def permissions(user: User, tiers: Sequence[str]) -> Permissions:
     writes = [_family(prefix) for grant in grants for prefix in grant.inspects]
     writes += [_quoted(name) for grant in grants for name in grant.write]
     writes += [_quoted(name) for name in user.writes]
+    if is_on_broker(user):
+        writes.append(_quoted(CANARY))
 
     read = _anchored(declared + reads)
     binds = {exchange: keys for exchange, keys in _binds(user).items() if re.search(read, exchange)}
@@ -503,7 +507,7 @@ def tags(user: User) -> tuple[str, ...]:
 def topology_for_roles(
     topology: Topology, roles: Sequence[AccessRole], tiers: Sequence[str], served: Sequence[str]
 ) -> Topology:
-    """Return the exchanges and queues that these roles use and are permitted to inspect.
+    """Return the exchanges and queues that these roles require and are permitted to inspect.
 
     Args:
         topology: The complete topology.
@@ -512,8 +516,12 @@ def topology_for_roles(
         served: The tiers that this process serves.
     """
     allowed = permissions(User("-", tuple(roles), tuple(served)), tiers)
-    exchanges = tuple(exchange for exchange in topology.exchanges if allowed.may_inspect(exchange.name))
-    queues = tuple(queue for queue in topology.queues if allowed.may_inspect(queue.name))
+
+    def is_required(name: str) -> bool:
+        return allowed.may_inspect(name) and name not in (CANARY, CANARY_QUEUE)  # A role can work without canaries.
+
+    exchanges = tuple(exchange for exchange in topology.exchanges if is_required(exchange.name))
+    queues = tuple(queue for queue in topology.queues if is_required(queue.name))
     return Topology(exchanges, queues)
 
 

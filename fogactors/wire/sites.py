@@ -7,6 +7,7 @@ from typing import Final
 
 from fogactors.wire.access import NOTHING, Permissions
 from fogactors.wire.topology import (
+    CANARY,
     REPLIES,
     SITE_INGRESS_PREFIX,
     SITE_REPLIES_PREFIX,
@@ -46,5 +47,6 @@ def site_topology(site: str) -> Topology:
 
 
 def site_permissions(site: str) -> Permissions:
-    """Return a site's permissions: it can publish its requests and read their replies, and cannot declare anything."""
-    return Permissions(NOTHING, f"^{re.escape(ingress(site))}$", f"^{re.escape(reply_queue(site))}$")
+    """Return a site's permissions: it can publish requests and canaries and read replies, but declare nothing."""
+    write = f"^({re.escape(ingress(site))}|{re.escape(CANARY)})$"
+    return Permissions(NOTHING, write, f"^{re.escape(reply_queue(site))}$")

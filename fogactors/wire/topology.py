@@ -57,6 +57,9 @@ exchange, any user who may bind a queue could receive a copy of every message.
 EVENTS: Final = "events.topic"
 RPC: Final = "calls.topic"
 """The exchange for remote calls, which are routed by service name."""
+CANARY: Final = "canary.fanout"
+CANARY_QUEUE: Final = "broker.canary"
+"""The exchange and the queue with which clients detect an isolated node. See `fogactors.bus.amqp.canary`."""
 DLX: Final = "dlx"
 DLQ_STREAM: Final = "dlq.parked"
 """The name of the stream that stores dead letters. The stream's fanout exchange has the same name."""
@@ -328,6 +331,7 @@ def fog_topology(
         Exchange(TASK_QUEUES, "topic"),
         Exchange(EVENTS, "topic"),
         Exchange(RPC, "topic"),
+        Exchange(CANARY, "fanout"),
         Exchange(DLX, "topic"),
         Exchange(DLQ_STREAM, "fanout"),
     )
@@ -338,6 +342,7 @@ def fog_topology(
         Queue("results.failed", policy=feed),
         Queue(RESULTS_PENDING),
         Queue(METRICS_QUEUE, policy=Policy(max_length=100_000, overflow="drop-head")),
+        Queue(CANARY_QUEUE, policy=Policy(max_length=0, overflow="drop-head")),
         Queue(DLQ),
         Queue(DLQ_STREAM, "stream", Policy(max_age_s=retention_s)),
         Queue(CANCELLATIONS, "stream", Policy(max_age_s=7 * 24 * 3600, max_bytes=16 << 20)),
@@ -347,6 +352,7 @@ def fog_topology(
         Binding(RESULTS, "results.failed.#", "results.failed"),
         Binding(RESULTS, RESULTS_PENDING, RESULTS_PENDING),
         Binding(METRICS, "metrics.node.#", METRICS_QUEUE),
+        Binding(CANARY, "", CANARY_QUEUE),
         Binding(DLX, "#", DLQ),
         Binding(DLQ_STREAM, "", DLQ_STREAM),
         Binding(CANCELLATIONS, "", CANCELLATIONS),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
+import socket
 
 import pytest
 
@@ -64,3 +66,23 @@ def test_last_working_host_is_first_and_others_are_shuffled():
     assert sorted(hosts.order(2, random.Random(0), lost=2)) == [0, 1, 2, 3]
     first = [hosts.order(None, random.Random(seed))[0] for seed in range(100)]
     assert all(first.count(index) > 10 for index in range(4))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("addresses", "expected"),
+    [
+        (["10.0.0.2", "10.0.0.1"], ["10.0.0.1", "10.0.0.2"]),
+        (["10.0.0.1", "2001:db8::1"], ["fog"]),
+        (["10.0.0.1", "10.0.0.1"], ["fog"]),
+    ],
+)
+async def test_name_of_several_machines_becomes_several_hosts(monkeypatch, addresses: list[str], expected: list[str]):
+    async def resolve(name: str, port: int, **_: int) -> list[tuple]:
+        return [row for address in addresses for row in socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)]
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
+    hosts = await parse_hosts("amqps://fog").resolved(10)
+    assert hosts.hosts == tuple((host, 5671) for host in expected)
+    certificate_name = dict(hosts.options).get("server_name", hosts.hosts[0][0])
+    assert certificate_name == "fog"

@@ -15,7 +15,7 @@ from msgspec import msgpack
 from fogactors.edge.protocol import VERSION, SiteRequest, error_of
 from fogactors.runtime.config.token import decode_token
 from fogactors.wire.sites import ingress, reply_queue, site_login
-from fogactors.wire.topology import fog_topology
+from fogactors.wire.topology import CANARY, fog_topology
 from tests.support.polling import eventually
 
 Send = Callable[..., Awaitable[Any]]
@@ -26,7 +26,7 @@ def url_of(token: str) -> str:
 
 
 async def check_confinement(url: str, site: str, other: str) -> None:
-    """Check that the broker rejects everything except a site's own requests and replies."""
+    """Check that the broker rejects everything except a site's canaries, and its own requests and replies."""
     topology, message = fog_topology(), aio_pika.Message(b"{}")
     exchanges = ["", ingress(other), *(each.name for each in topology.exchanges)]
     queues = [ingress(site), ingress(other), reply_queue(other), "dlq", "results.success", "tasks.normal"]
@@ -47,7 +47,8 @@ async def check_confinement(url: str, site: str, other: str) -> None:
         lambda channel: publish(channel, ingress(site), aio_pika.Message(b"{}", user_id=site_login(other))),
     ]
     for name in exchanges:
-        attempts.append(lambda channel, name=name: publish(channel, name))
+        if name != CANARY:
+            attempts.append(lambda channel, name=name: publish(channel, name))
         for queue in (ingress(site), reply_queue(site)) if name else ():
             attempts.append(lambda channel, name=name, queue=queue: on_queue(channel, queue, "bind", name, "#"))
     for name in queues:

@@ -48,7 +48,7 @@ bindings = ["shop.events #"]
 [policies."events.shop."]
 max_length = 3
 """
-COUNT = "23 exchanges, 37 queues, 28 bindings"
+COUNT = "24 exchanges, 38 queues, 29 bindings"
 UNCHANGED = {"mended": 0, "left": []}
 REPLACE = "PRECONDITION_FAILED"
 

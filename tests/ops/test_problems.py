@@ -125,6 +125,24 @@ def test_status_reports_stopped_cluster_member():
     assert problem.code == "member_down"
 
 
+@pytest.mark.parametrize(
+    ("states", "running", "codes"),
+    [
+        (("silent", "confirming", "confirming"), (), ["broker_isolated"]),
+        (("silent", "confirming", "confirming"), (False, True, True), ["broker_isolated"]),
+        (("unreachable", "confirming", "confirming"), (False, True, True), ["member_down"]),
+        (("silent", "silent", "silent"), (), ["quorum_lost"]),
+        (("silent", "unreachable", "unreachable"), (True, False, False), ["quorum_lost"]),
+        (("blocked", "untestable", "confirming"), (), []),
+    ],
+)
+def test_silent_host_is_isolated_only_if_another_confirms(states, running, codes):
+    hosts = {f"r{number}:5672": state for number, state in enumerate(states)}
+    nodes = tuple(BrokerNode(name=f"r{number}", running=is_running) for number, is_running in enumerate(running))
+    problems = problems_of(replace(WELL, broker=BrokerStatus(address="", nodes=nodes, hosts=hosts)))
+    assert [problem.code for problem in problems] == codes
+
+
 def test_cluster_without_majority_is_reported_as_unavailable():
     nodes = tuple(BrokerNode(name=name, running=name == "r1") for name in ("r1", "r2", "r3"))
     [problem] = problems_of(replace(WELL, broker=BrokerStatus(address="", nodes=nodes)))

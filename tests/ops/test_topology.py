@@ -13,6 +13,7 @@ import anyio
 import pytest
 
 from fogactors.wire import fog_topology
+from fogactors.wire.sites import SITE_TAG, site_permissions
 from tests.support.errors import Mentions
 from tests.support.fog import Done, Services, apply_topology
 from tests.support.polling import eventually
@@ -20,7 +21,7 @@ from tests.support.polling import eventually
 pytestmark = pytest.mark.services
 
 REPLACE = "PRECONDITION_FAILED"
-COUNT = "22 exchanges, 34 queues, 25 bindings"
+COUNT = "23 exchanges, 35 queues, 26 bindings"
 
 
 @pytest.fixture
@@ -75,6 +76,20 @@ def test_apply_creates_topology_and_is_idempotent(command, bare):
     assert json.loads(command("topology", "apply", "--json").out) == {"mended": 0, "left": []}
     diff = command("topology", "diff")
     assert (diff.code, diff.out) == (0, Mentions(COUNT))
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_apply_lets_older_site_publish_canaries_unless_revoked(command, bare, is_revoked: bool):
+    site = f"north{uuid4().hex[:8]}"
+    path = f"/permissions/{quote(bare.vhost, safe='')}/site.{site}"
+    write = "^$" if is_revoked else rf"^site\.up\.{site}$"
+    bare.api("PUT", f"/users/site.{site}", {"password": "secret", "tags": SITE_TAG})
+    try:
+        bare.api("PUT", path, {"configure": "^$", "write": write, "read": rf"^site\.down\.{site}$"})
+        assert command("topology", "apply").code == 0
+        assert bare.api("GET", path)["write"] == (write if is_revoked else site_permissions(site).write)
+    finally:
+        bare.api("DELETE", f"/users/site.{site}")
 
 
 def test_diff_lists_each_manual_change(command, bare):

@@ -64,6 +64,7 @@ class Network:
     def attach(self, process: Process) -> None:
         """Route the new connections of a process through this network."""
         process.create_connection = partial(self._connect, process)
+        process.getaddrinfo = _resolve
 
     def latency_s(self) -> float:
         return self._latency_s * (0.5 + self.rng.expovariate(2))
@@ -85,6 +86,10 @@ class Network:
         server.schedule(process.time(), far.open, accept, context=far.context)
         near.open(factory)
         return near, near.protocol
+
+
+async def _resolve(host: str, port: int, **_: int) -> list[tuple[Any, ...]]:
+    return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port))]
 
 
 class Socket(asyncio.Transport):

@@ -127,6 +127,11 @@ _SECTIONS = {
         "The data of `rabbitmq2` is deleted while `rabbitmq3` is down. `rabbitmq2` rejoins after `rabbitmq3` restarts.",
     ),
     "one node's traffic cut": ("Network partition", "One broker is cut off from the overlay network for a minute."),
+    "one broker isolated": (
+        "Broker isolated",
+        "One broker is cut off from the other two, but its clients can still reach it. The submitter, a busy worker, "
+        "an idle worker and an edge site are all connected to it. The three brokers run without Swarm.",
+    ),
     "a host's link down": (
         "Host disconnected",
         "A manager's network link is down for a minute. Swarm moves that host's services to other hosts. The table "
@@ -218,6 +223,8 @@ _LABELS = {
     "noticed by the others after, s": "Failure detection (s)",
     "another master, s": "Lease takeover (s)",
     "first confirm after one returned, s": "First confirm after restart (s)",
+    "tasks resumed, s": "Task recovery (s)",
+    "idle worker resumed, s": "Idle worker recovery (s)",
     "site resumed, s": "Site recovery (s)",
     "updated, s": "Update duration (s)",
     "image fogactors above its base, MB": "Image size excluding base (MB)",

@@ -56,7 +56,7 @@ def test_executor_has_expected_write_and_configure_permissions():
     may = permissions(user("tier-executor", tiers=("light",)), TIERS)
     delays = {f"retry.{4**n}" for n in range(9)}
     exchanges = {"results.topic", "replies.topic", "metrics.topic", "dlx", "tasks.direct", "cancellations"}
-    assert matched(may.write) == exchanges | delays
+    assert matched(may.write) == exchanges | delays | {"canary.fanout"}
     assert matched(may.configure) == set()
     mine, foreign = (
         control_queue("worker-1", "node", "role", "ab12"),
@@ -169,7 +169,8 @@ def test_only_sentinels_operators_and_admins_have_management_tags():
 def test_role_checks_only_the_exchanges_and_queues_it_may_inspect(role):
     part = topology_for_roles(TOPOLOGY, (role,), TIERS, ("light",))
     may = permissions(user(role, tiers=("light",)), TIERS)
-    assert {each.name for each in (*part.exchanges, *part.queues)} == {name for name in NAMES if may.may_inspect(name)}
+    required = {name for name in NAMES if may.may_inspect(name)} - {"canary.fanout", "broker.canary"}
+    assert {each.name for each in (*part.exchanges, *part.queues)} == required
 
 
 def test_executor_does_not_check_larger_tier_queues():

@@ -40,6 +40,7 @@ from fogactors.bus.base import (
 from fogactors.errors import BusError, BusUnavailable, QueueMissing, Unroutable
 from fogactors.util.clock import loop_time
 from fogactors.util.entropy import random_hex
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.definitions import policy_definition
 from fogactors.wire.topology import Topology
 
@@ -67,12 +68,12 @@ class AmqpBus:
         max_body: int = MAX_BODY,
         max_payload: int | None = None,
         heartbeat_s: int = HEARTBEAT_S,
-        is_metered: bool = False,
+        timings: Timings = DEFAULT_TIMINGS,
         connector: Connector | None = None,
     ) -> None:
         self.name = name or f"fogactors-{random_hex(4)}"
         self.stats = BusStats()
-        self._connector = connector or Connector(url, self.name, heartbeat_s, is_metered=is_metered)
+        self._connector = connector or Connector(url, self.name, heartbeat_s, timings=timings)
         self.user = self._connector.hosts.user
         self._max_body = max_body
         self._max_payload = max_payload
@@ -192,6 +193,8 @@ class AmqpBus:
                 if await publisher.publish(pending):
                     break
         except TimeoutError:
+            if self._pair is not None:
+                self._pair.suspect()
             raise pending.unavailable(f"{self._timeout_reason(pending)} within {round(timeout, 2):g} s") from None
         self.stats.published += 1
 

@@ -4,6 +4,8 @@ During a memory alarm, the broker stops reading from connections that publish, b
 Infrequent operations (declare, inspect, purge) also use the second connection, each on a separate channel. Using a
 client library for these operations would require a third connection. That connection could not declare our exclusive
 queues either, because an exclusive queue belongs to the connection that declares it.
+
+If the URL has several hosts, the connector also avoids a host that is isolated from its cluster; see `canary.py`.
 """
 
 from __future__ import annotations
@@ -14,14 +16,16 @@ from typing import Final
 
 import anyio
 
+from fogactors.bus.amqp.canary import CanaryChannel, HostState, check_host
 from fogactors.bus.amqp.connection import BY_CLIENT, AmqpConnection, start_timeout
-from fogactors.bus.amqp.login import connect, connect_any
+from fogactors.bus.amqp.login import HOST_TIMEOUT_S, connect, connect_any
 from fogactors.bus.amqp.publisher import Publish
 from fogactors.bus.amqp.upload import Upload
 from fogactors.bus.hosts import parse_hosts
 from fogactors.errors import BusUnavailable
 from fogactors.util.clock import loop_time
 from fogactors.util.entropy import new_rng
+from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 
 HEARTBEAT_S: Final = 30
 """The heartbeat interval in seconds.
@@ -52,25 +56,53 @@ FIRST_CONFIRM_S: Final = 5.0
 
 The timeout is long enough for a queue to elect a leader.
 """
+UNTESTABLE_S: Final = 300.0
+"""The delay in seconds before repeating a canary that the broker has rejected, because the broker logs each one."""
 
 
 class ConnectionPair:
     """Two connections to one host, one for publishing and one for consuming. If either is lost, both are closed.
 
     Attributes:
+        host: The index of the host.
         users: One callback for each bus that uses the pair. It receives the reason if the pair is lost.
         is_lost: Whether the pair was closed by something other than `close`.
+        watcher: The task that tests the host while the pair is open.
     """
 
-    def __init__(self, publishing: AmqpConnection, consuming: AmqpConnection) -> None:
+    def __init__(self, host: int, publishing: AmqpConnection, consuming: AmqpConnection) -> None:
+        self.host = host
         self.publishing = publishing
         self.consuming = consuming
         self.upload = Upload(publishing)
         self.users: list[Callable[[str], None]] = []
         self.is_open = True
         self.is_lost = False
+        self.watcher: asyncio.Task[None] | None = None
+        self._canaries: CanaryChannel | None = None
+        self._pause = anyio.CancelScope()
         publishing.on_closed = self._on_closed
         consuming.on_closed = self._on_closed
+
+    async def test(self, timeout_s: float) -> HostState:
+        """Publish a canary."""
+        if not self.is_open:
+            return "unreachable"
+        if self._canaries is None or self._canaries.close_reason is not None:
+            self._canaries = CanaryChannel(self.upload)
+        return await self._canaries.test(timeout_s)
+
+    async def pause(self, seconds: float) -> None:
+        """Wait until the next canary is due."""
+        with anyio.CancelScope() as self._pause:
+            await anyio.sleep(seconds)
+
+    def suspect(self) -> None:
+        """End the current `pause`, which is long on a metered link, because a publish has timed out."""
+        self._pause.cancel()
+
+    def abort(self, reason: str) -> None:
+        self.publishing.abort(reason)
 
     async def close(self) -> None:
         """Close both connections within `CLOSE_S` seconds."""
@@ -85,6 +117,8 @@ class ConnectionPair:
                 connection.abort(BY_CLIENT.text)
 
     def _on_closed(self, reason: str) -> None:
+        if self.watcher is not None:
+            self.watcher.cancel()
         if self.is_open:
             self.is_open = False
             self.is_lost = True
@@ -101,7 +135,7 @@ class Connector:
         url: The broker URL, which may list several cluster hosts.
         name: The connection name that the broker shows.
         heartbeat_s: The heartbeat interval in seconds.
-        is_metered: Whether to use the heartbeat and keepalive times for a metered link instead.
+        timings: The canary timings, and whether to use the heartbeat and keepalive times for a metered link.
         is_single: Whether to use one connection for both purposes.
 
     Raises:
@@ -109,12 +143,21 @@ class Connector:
     """
 
     def __init__(
-        self, url: str, name: str, heartbeat_s: int = HEARTBEAT_S, *, is_metered: bool = False, is_single: bool = False
+        self,
+        url: str,
+        name: str,
+        heartbeat_s: int = HEARTBEAT_S,
+        *,
+        timings: Timings = DEFAULT_TIMINGS,
+        is_single: bool = False,
     ) -> None:
         self.hosts = parse_hosts(url)
+        self._resolved = self.hosts
         self._name = name
-        self._heartbeat_s = METERED_HEARTBEAT_S if is_metered else heartbeat_s
-        self._is_metered = is_metered
+        self._heartbeat_s = METERED_HEARTBEAT_S if timings.is_metered else heartbeat_s
+        self._timings = timings
+        self._prompt_s = timings.canary_timeout_s / 3
+        """The time in which a host must confirm a canary to be preferred to another host."""
         self._purposes = ("publish",) if is_single else ("publish", "consume")
         self._rng = new_rng()
         self._lock = anyio.Lock()
@@ -148,13 +191,52 @@ class Connector:
             self._dropped_unresponsive = False
         was_lost = old is not None and old.is_lost
         self._awaits_first_confirm = was_lost
-        lost_host = self._last_host if was_lost else None
-        order = self.hosts.order(self._last_host, self._rng, lost=lost_host)
-        pair = await connect_any(self.hosts, order, deadline, self._open_host)
-        if self._is_metered:
+        lost_host = old.host if old is not None and was_lost else None
+        resolved = await self.hosts.resolved(min(HOST_TIMEOUT_S, (deadline - loop_time()) / 2))
+        if resolved != self._resolved:  # The indexes now refer to other hosts.
+            self._resolved = resolved
+            self._last_host = None
+            lost_host = None
+
+        order = resolved.order(self._last_host, self._rng, lost=lost_host)
+        pair = await self._open_best(order, deadline)
+        self._last_host = pair.host
+        if self._timings.is_metered:
             for connection in (pair.publishing, pair.consuming):
                 connection.set_keepalive(METERED_KEEPALIVE_IDLE_S, METERED_KEEPALIVE_INTERVAL_S)
+        if self._has_alternatives(pair):
+            pair.watcher = pair.publishing.loop.create_task(self._watch(pair), name="fogactors canary")
         return pair
+
+    def _has_alternatives(self, pair: ConnectionPair) -> bool:
+        """Return whether there are other nodes to choose from. `fogactors up` is one node with any number of hosts."""
+        return len(self._resolved.hosts) > 1 and pair.publishing.is_rabbitmq
+
+    async def _open_best(self, order: list[int], deadline: float) -> ConnectionPair:
+        """Connect to the first host that is not silent. If all are, use the first one that accepted the login."""
+        silent: list[ConnectionPair] = []
+
+        async def open_responsive(index: int, timeout: float) -> ConnectionPair:
+            pair = await self._open_host(index, timeout)
+            if not self._has_alternatives(pair):
+                return pair
+            silent.append(pair)
+            state = await pair.test(min(self._prompt_s, (deadline - loop_time()) / 2))
+            if state in ("silent", "unreachable"):
+                raise BusUnavailable(f"{self._resolved.address(index)}: did not confirm a test message")
+            return silent.pop()
+
+        try:
+            return await connect_any(self._resolved, order, deadline, open_responsive)
+        except BusUnavailable:
+            for pair in silent:
+                if pair.is_open:
+                    silent.remove(pair)
+                    return pair
+            raise
+        finally:
+            for pair in silent:
+                pair.abort(BY_CLIENT.text)
 
     async def _open_host(self, index: int, timeout: float) -> ConnectionPair:
         deadline = loop_time() + timeout
@@ -163,7 +245,7 @@ class Connector:
             for purpose in self._purposes:
                 name = f"{self._name} ({purpose})"
                 left_s = max(0.0, deadline - loop_time())
-                connection = await connect(self.hosts, index, name, heartbeat_s=self._heartbeat_s, timeout=left_s)
+                connection = await connect(self._resolved, index, name, heartbeat_s=self._heartbeat_s, timeout=left_s)
                 opened.append(connection)
             reason = opened[0].close_reason
             if reason is not None:
@@ -172,8 +254,36 @@ class Connector:
             for connection in opened:
                 connection.abort(BY_CLIENT.text)
             raise
-        self._last_host = index
-        return ConnectionPair(opened[0], opened[-1])
+        return ConnectionPair(index, opened[0], opened[-1])
+
+    async def _watch(self, pair: ConnectionPair) -> None:
+        """Test the host periodically, and abort the pair if the host is silent while another one is responsive."""
+        better = None
+        while better is None:
+            await pair.pause(self._timings.idle_s(self._timings.canary_interval_s))
+            state = await pair.test(self._timings.canary_timeout_s)
+            if state == "untestable":
+                await anyio.sleep(UNTESTABLE_S)
+            elif state == "silent":
+                better = await self._find_better_host(pair)
+        self._last_host = better
+        address = self._resolved.address
+        pair.abort(f"{address(pair.host)} appears isolated: it confirms no messages, while {address(better)} does")
+
+    async def _find_better_host(self, pair: ConnectionPair) -> int | None:
+        """Return a host that confirms promptly, unless the current host also confirms a canary on a new connection.
+
+        Leaving a host causes redeliveries, so the comparison favors the current host. It has more time, and is tested
+        last in case an election has just finished. Its new connection is not delayed by the application's messages.
+        """
+        hosts = self._resolved
+        extend = pair.publishing.round_trip.extend
+        *others, current = hosts.order(None, self._rng, lost=pair.host)
+        for index in others:
+            if await check_host(hosts, index, self._name, extend(self._prompt_s)) == "confirming":
+                state = await check_host(hosts, current, self._name, extend(self._timings.canary_timeout_s))
+                return index if state in ("silent", "unreachable") else None
+        return None
 
     def require_first_confirm(self, upload: Upload, first: Publish) -> None:
         """After a reconnect, abort the connection if no publisher confirm arrives within `FIRST_CONFIRM_S` seconds.

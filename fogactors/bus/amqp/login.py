@@ -82,7 +82,7 @@ async def connect(hosts: Hosts, index: int, name: str, *, heartbeat_s: int, time
         BusUnavailable: The failure may be temporary.
     """
     host, port = hosts.hosts[index]
-    address = f"{host}:{port}"
+    address = hosts.address(index)
     connection = AmqpConnection(address)
     timeout_reason = "did not respond"
     with anyio.CancelScope() as scope:

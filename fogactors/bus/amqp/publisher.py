@@ -160,7 +160,7 @@ class Publisher(AmqpChannel):
 
     def _take_confirmed(self, payload: bytes) -> list[Publish]:
         """Remove and return the pending publishes that the broker has just acked or nacked."""
-        self.connection.has_confirmed = True
+        self._record_response()
         last, multiple = TAG_AND_FLAG.unpack_from(payload, 4)
         tags = [last]
         if multiple:
@@ -168,6 +168,9 @@ class Publisher(AmqpChannel):
         taken = [self._unconfirmed.pop(tag) for tag in tags if tag in self._unconfirmed]
         self._send_waiting()
         return taken
+
+    def _record_response(self) -> None:
+        self.connection.has_confirmed = True
 
     def on_message(self, method: bytes, header: bytes, body: bytes) -> None:
         """Handle a message that the broker returned as unroutable.
@@ -191,7 +194,7 @@ class Publisher(AmqpChannel):
         # If the broker closed the channel to reject a message, then the broker is reading from the connection. This
         # shows that the connection is responsive, just as a confirm does.
         if reason.code:
-            self.connection.has_confirmed = True
+            self._record_response()
         failed = (*self._unconfirmed.values(), *self._waiting)
         self._unconfirmed.clear()
         self._waiting.clear()  # Otherwise, the waiting publishes would be sent on the closed channel.

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from fogactors.ops.formats import is_or_are
 from fogactors.ops.problems.codes import START_UP, Problem
-from fogactors.ops.status import UP, SystemStatus
+from fogactors.ops.status import UP, BrokerStatus, SystemStatus
 
 
 def check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -39,12 +39,33 @@ def check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
             "Submissions fail until the data can be written. Running tasks continue.",
             "df -h    (is the disk full?)",
         )
+    yield from _check_cluster(snapshot.broker)
 
-    nodes = snapshot.broker.nodes
-    down = [node.name for node in nodes if not node.running]
-    left = len(nodes) - len(down)
+
+def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
+    down = [node.name for node in broker.nodes if not node.running]
+    left = len(broker.nodes) - len(down)
+    silent = [host for host, state in broker.hosts.items() if state == "silent"]
+    hosts = f"{' and '.join(silent)} {is_or_are(len(silent))} accepting connections but not confirming messages"
+    inspect = "rabbitmq-diagnostics cluster_status    (can the brokers reach each other?)"
+
+    if silent and "confirming" in broker.hosts.values():
+        if down:
+            hosts += f"; the majority cannot reach {' and '.join(down)}"
+        yield Problem(
+            "broker_isolated",
+            hosts,
+            "Clients move to the majority if their URL lists its hosts. Other clients cannot submit or receive tasks.",
+            inspect,
+        )
+        if len(down) <= len(silent):  # The majority sees an isolated node as down.
+            return
+    elif silent and not (down and left <= len(down)):
+        yield Problem("quorum_lost", hosts, "Most queues are unavailable.", inspect)
+        return
+
     if down:
-        if 2 * left > len(nodes):
+        if left > len(down):
             code = "member_down"
             impact = "The cluster works, but with less redundancy."
         else:
@@ -53,7 +74,7 @@ def check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             code,
             f"{' and '.join(down)} {is_or_are(len(down))} down; "
-            f"{left} of {len(nodes)} broker nodes {is_or_are(left)} running",
+            f"{left} of {len(broker.nodes)} broker nodes {is_or_are(left)} running",
             impact,
             f"rabbitmq-diagnostics -n {down[0]} status    (is its machine up?)",
         )

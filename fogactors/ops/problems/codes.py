@@ -50,6 +50,7 @@ CriticalCode = Literal[
 WarningCode = Literal[
     # Broker
     "member_down",
+    "broker_isolated",
     # Store
     "store_replica_down",
     "store_no_replica",

@@ -19,6 +19,7 @@ from fogactors.bus.amqp.connector import FIRST_CONFIRM_S
 from fogactors.bus.amqp.publisher import UNCONFIRMED_MAX
 from fogactors.bus.amqp.upload import CHECKPOINT_BYTES
 from fogactors.errors import BusUnavailable, Unroutable
+from fogactors.util.timings import Timings
 from tests.bus.amqp.support import each_fails, failing, far, quiet, through, work
 from tests.bus.support import DEADLINE_S, Inbox, Names, send
 from tests.services import RabbitMQ
@@ -206,7 +207,7 @@ async def test_idle_connection_stays_open(rabbit: RabbitMQ, n: Names):
 
 @pytest.mark.parametrize(("is_metered", "idle_s"), [(False, 2), (True, 65)])
 async def test_socket_options_detect_unreachable_host(rabbit: RabbitMQ, n: Names, is_metered: bool, idle_s: int):
-    async with far(rabbit, n, is_metered=is_metered) as it:
+    async with far(rabbit, n, timings=Timings(is_metered=is_metered)) as it:
         ours = [each for each in psutil.Process().net_connections("tcp") if each.raddr[1:] == (it.proxy.port,)]
         assert len(ours) == 2
         for connection in ours:

@@ -120,6 +120,16 @@ class Lan:
             for host, away in pair:
                 run((*_enter(host.tree), "ip", "neigh", "del", away.among, "dev", "among"))
 
+    @contextmanager
+    def hidden(self, name: str, port: int) -> Iterator[None]:
+        """Make a host's port unreachable for the clients, so that they connect to another host."""
+        rule = ("to", self.hosts[name].address, "ipproto", "tcp", "dport", str(port), "prohibit")
+        self._on_lan("ip", "rule", "add", *rule)
+        try:
+            yield
+        finally:
+            self._on_lan("ip", "rule", "del", *rule)
+
     def _connect(self) -> None:
         self._on_lan("ip", "link", "set", "lo", "up")
         for network in ("among", "clients"):

@@ -158,6 +158,9 @@ async def under_load(
                 ended_at = time.time()
                 workload.stop()
             states = await workload.outcomes()
+        except BaseException as error:
+            error.add_note(workload.fog.transcript())
+            raise
         finally:
             workload.fog.clean_up()
         account = balance(workload.confirmed, states, ())

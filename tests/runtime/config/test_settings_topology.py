@@ -230,7 +230,7 @@ def test_publishers_subscribers_and_readers_get_permissions():
     tiers = [tier.name for tier in settings.tiers]
     users = users_of(settings)
     shop, audit = (permissions(user, tiers) for user in users)
-    assert shop.write == r"^(events\.topic|shop\.events)$"
+    assert shop.write == r"^(events\.topic|shop\.events|canary\.fanout)$"
     assert shop.read == "^$"
     assert re.fullmatch(audit.read, "audit.events")
     assert re.fullmatch(audit.read, "shop.events")
