@@ -198,6 +198,13 @@ class Management:
         """Return the queues reported by the management API. Their message counts may be up to 5 s old."""
         return await self._list("queues")
 
+    async def members(self) -> list[dict[str, Any]]:
+        """Return each queue's name, type and `members`, the nodes that should have a replica of it.
+
+        The request bypasses the statistics, which keep listing a stream's replica after it has been deleted.
+        """
+        return await self._call("GET", f"/api/queues/{self._vhost}?disable_stats=true&columns=name,type,members")
+
     async def samples(self, queue: str, age_s: int, every_s: int) -> dict[str, Any]:
         """Return a queue's details, including statistics samples (newest first). Samples are kept for one hour."""
         query = "&".join(f"{what}_age={age_s}&{what}_incr={every_s}" for what in ("lengths", "msg_rates"))

@@ -6,6 +6,7 @@ These commands must be run on the same host as a sentinel.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -15,11 +16,13 @@ from msgspec.structs import replace
 
 from fogactors.cli.common import in_loop, load_settings
 from fogactors.errors import ConfigError, StoreError
-from fogactors.roles.cluster.config import ClusterConfig, node_name
-from fogactors.roles.cluster.ctl import Ctl, CtlFailed
+from fogactors.roles.cluster.config import node_name
+from fogactors.roles.cluster.ctl import Ctl, CtlFailed, Status
 from fogactors.roles.cluster.data import DataDir
 from fogactors.roles.cluster.peers import inspect_peers
 from fogactors.roles.cluster.plan import View, recovery_blocker
+from fogactors.roles.cluster.replica_plan import Repair, without_majority
+from fogactors.roles.cluster.replicas import apply_repair, inspect_replicas, shrink_to_local
 from fogactors.roles.cluster.server import environment
 from fogactors.roles.sentinel.actor import blank_lease
 from fogactors.runtime.boot import print_stderr
@@ -45,7 +48,8 @@ async def recover(
 ) -> int:
     """Rebuild the cluster from this node after a majority of the brokers have permanently lost their data.
 
-    Run this command on the node that still has its data. It does nothing if a majority may still have data."""
+    Run this command on the node that still has its data. It does nothing if a majority may still have data. If all
+    brokers are running, it recovers any queue, or the stream coordinator, that has lost most of its replicas."""
     settings = load_settings()
     config = settings.cluster
     if config.node not in config.nodes:
@@ -57,7 +61,11 @@ async def recover(
         raise ConfigError(f"--lost must name another node of the cluster ({', '.join(config.peers)}); got {unknown[0]}")
 
     data = DataDir(Path(config.data_dir), config.node)
-    view = await _read_view(settings, config, data, abandoned)
+    ctl = Ctl(config.node, config.command, environment(config, os.environ))
+    view = await _read_view(settings, ctl, data, abandoned)
+    if view.running == frozenset(config.nodes):
+        return await _recover_replicas(ctl, config.node, yes=yes)
+
     reason = recovery_blocker(view)
     if reason:
         print_stderr(f"cannot recover: {reason}")
@@ -79,15 +87,44 @@ async def recover(
     return EXIT_REJECTED
 
 
-async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, abandoned: frozenset[str]) -> View:
+async def _recover_replicas(ctl: Ctl, node: str, *, yes: bool) -> int:
+    """Shrink each replica set that has lost its majority to the local replica. The sentinel then adds new replicas."""
+    # A restart loses nothing, so try that first.
+    for replica_set in without_majority(await inspect_replicas(ctl)):
+        for member in sorted(replica_set.members - replica_set.online):
+            with suppress(CtlFailed):
+                await apply_repair(ctl, Repair("restart", replica_set, member))
+
+    lost = without_majority(await inspect_replicas(ctl))
+    if not lost:
+        print_stderr("cannot recover: the cluster, its queues and the stream coordinator all have a majority")
+        return EXIT_REJECTED
+    local = [replica_set for replica_set in lost if node in replica_set.online]
+    for replica_set in lost:
+        if not replica_set.online:
+            print_stderr(f"cannot recover {replica_set}: no replica remains; delete the queue and declare it again")
+        elif replica_set not in local:
+            print_stderr(f"cannot recover {replica_set} here: run this command on {min(replica_set.online)}")
+    if not local:
+        return EXIT_REJECTED
+
+    print(f"The replica on {node} will become the only one of: {', '.join(map(str, local))}.")
+    print("Anything that had not reached this replica will be lost, including confirmed messages.")
+    if not yes and not typer.confirm("Recover?"):
+        return EXIT_REJECTED
+    for replica_set in local:
+        await shrink_to_local(ctl, replica_set)
+    print("recovered; the other nodes will receive new replicas automatically")
+    return 0 if local == lost else EXIT_REJECTED
+
+
+async def _read_view(settings: Settings, ctl: Ctl, data: DataDir, abandoned: frozenset[str]) -> View:
     """Return the cluster state that `recovery_blocker` checks. The sentinel repeats that check before recovery."""
-    ctl = Ctl(config.node, config.command, environment(config, os.environ))
-    members: frozenset[str]
+    config = settings.cluster
     try:
         status = await ctl.status()
-        members = status.members
     except CtlFailed:  # The broker may not respond if the cluster has lost quorum.
-        members = frozenset()
+        status = Status(members=frozenset(), running=frozenset())
     peers = await inspect_peers(ctl.status, config.peers, config.epmd_port)
 
     blank: set[str]
@@ -103,7 +140,8 @@ async def _read_view(settings: Settings, config: ClusterConfig, data: DataDir, a
         node=config.node,
         nodes=config.nodes,
         data=data.state(),
-        members=members,
+        members=status.members,
+        running=status.running,
         peers=tuple(replace(peer, blank=peer.reachability != "up" and peer.name in blank) for peer in peers),
         abandoned=abandoned,
     )

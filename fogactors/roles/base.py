@@ -32,7 +32,7 @@ from fogactors.tasks.tiers import Tiers
 from fogactors.util.clock import utc_now
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
-from fogactors.wire.messages import Command, Control, UplinkReport
+from fogactors.wire.messages import BrokerProblem, Command, Control, UplinkReport
 
 
 @dataclass(slots=True)
@@ -78,6 +78,7 @@ class RoleContext:
         request_stop: Asks the program to stop, as SIGTERM does. The `drain` command calls it.
         broker_node: Returns the name of the RabbitMQ node that this process writes heartbeats for, such as
             `rabbit@rabbitmq1`, or an empty string if no node is up. It is called from the heartbeat thread.
+        broker_problems: Returns a sentinel's problems for its heartbeat. It is called from the heartbeat thread.
         executors: The actor paths of the executors in this process.
         services: The services whose tasks those executors run.
         labels: The labels of those executors.
@@ -111,6 +112,7 @@ class RoleContext:
     health: Health = field(default_factory=Health)
     request_stop: Callable[[], None] = lambda: None
     broker_node: Callable[[], str] = lambda: ""
+    broker_problems: Callable[[], Mapping[BrokerProblem, str]] = dict
     executors: tuple[str, ...] = ()
     services: tuple[str, ...] = ()
     labels: tuple[str, ...] = ()

@@ -193,6 +193,7 @@ class _HeartbeatThread:
             problems.append((str(uplink.is_connected), uplink.error, backlog))
         if jobs := self.failing_jobs.names():
             problems.append(jobs)
+        problems.append(tuple(self._context.broker_problems().values()))
         return problems
 
     def _beat(self, lag_s: float) -> bool:
@@ -216,6 +217,7 @@ class _HeartbeatThread:
             lag_s=round(lag_s, 3),
             interval_s=context.heartbeat.interval_s,
             failing_jobs=self.failing_jobs.names(),
+            broker_problems={**context.broker_problems()},
             services=context.services,
             labels=context.labels,
             instance=context.instance,

@@ -166,6 +166,10 @@ class Timings(Struct, frozen=True, kw_only=True):
 
     The delay is long because each check adds CPU load to a cluster that is already degraded.
     """
+    replica_check_s: float = 10.0
+    """Interval between checks for missing replicas through the management API, and between repair attempts."""
+    replica_inspect_s: float = 120.0
+    """Interval between full inspections of the replicas, while no repair is in progress."""
     stop_lease_wait_s: float = 30.0
     """Maximum time that a node waits for an unavailable store during shutdown, in seconds.
 

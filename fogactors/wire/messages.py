@@ -456,6 +456,14 @@ class Load(Struct, kw_only=True, omit_defaults=True):
     isolated: tuple[Text, ...] = ()
 
 
+BrokerProblem = Literal[
+    "boot_failed",  # The node's last boot failed.
+    "blocked",  # The sentinel needs an operator's decision.
+    "majority_lost",  # A queue or the stream coordinator has lost most of its replicas, although their nodes are up.
+    "data_archived",  # The node recently set its data aside and rejoined the cluster without it.
+]
+
+
 class Heartbeat(Load, kw_only=True, omit_defaults=True):
     """A message that each process sends periodically to show that it is alive. Only a worker reports a load.
 
@@ -476,6 +484,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         interval_s: The time in seconds until the next heartbeat is due, or 0 if it is unspecified.
         failing_jobs: The background jobs that keep failing.
         process_problems: Descriptions of the worker processes that are frozen or cannot start, from their parent.
+        broker_problems: A sentinel's description of each `BrokerProblem`. Readers ignore keys that they do not know.
     """
 
     schema: str = _schema("beat/1")
@@ -495,6 +504,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
     interval_s: Seconds = 0.0
     failing_jobs: tuple[Text, ...] = ()
     process_problems: tuple[Text, ...] = ()
+    broker_problems: dict[Text, Text] = {}
 
 
 class NodeState(Struct, kw_only=True, omit_defaults=True, frozen=True):

@@ -83,3 +83,9 @@ def test_never_connected_site_is_not_reported_as_missing_worker():
         *(QueueState(name=it, ready=1, consumers=0) for it in ("work.cams.light@north", "site.down.north")),
     )
     assert told(queues=Queues(queues=queues)) == [Mentions("waiting for the site north")]
+
+
+def test_problems_of_a_sentinel_are_reported():
+    problems = {"boot_failed": "rabbit@b cannot boot", "from_a_later_version": "unknown"}
+    beat = Heartbeat(node="b", role="node-sentinel", at=NOW, broker_problems=problems)
+    assert told(processes=(beat,)) == [Mentions("broker_boot_failed", "rabbit@b cannot boot")]

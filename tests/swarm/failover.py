@@ -126,6 +126,46 @@ _SECTIONS = {
         "Volume wiped while another broker is down",
         "The data of `rabbitmq2` is deleted while `rabbitmq3` is down. `rabbitmq2` rejoins after `rabbitmq3` restarts.",
     ),
+    "write-ahead log damaged while": (
+        "Damaged broker while another broker is down",
+        "The write-ahead log of one broker is damaged while a second broker is down. The damaged broker keeps its data "
+        "until the second one has restarted, and is then rebuilt.",
+    ),
+    "write-ahead log damaged": (
+        "Damaged broker",
+        "A broker is killed, and 16 bytes of its write-ahead log are overwritten. Its sentinel rebuilds it.",
+    ),
+    "bad configuration": (
+        "Broker with a bad configuration",
+        "A broker restarts with an unknown setting. It is reported, keeps its data, and rejoins after the fix.",
+    ),
+    "disk full": (
+        "Broker with a full disk",
+        "A broker restarts with no free disk space. It is reported, keeps its data, and rejoins after the fix.",
+    ),
+    "status checks time out": (
+        "Starved broker",
+        "After a broker restarts, all of its sentinel's status checks fail for longer than the boot timeout.",
+    ),
+    "stream replica deleted": (
+        "Stream replica deleted",
+        "The replica of `dlq.parked` is deleted on the only broker that the reaper uses, and a task then fails.",
+    ),
+    "queue replica deleted": ("Queue replica deleted", "One replica of the queue that is under load is deleted."),
+    "coordinator replica lost": (
+        "Replicas stopped and lost",
+        "One replica of a queue stops, and one replica of the stream coordinator loses its data.",
+    ),
+    "majority lost by the stream coordinator": (
+        "Stream coordinator without a majority",
+        "Two replicas of the stream coordinator lose their data. `fogactors cluster recover` runs as soon as `status` "
+        "reports the problem.",
+    ),
+    "majority lost by work": (
+        "Queue without a majority",
+        "Two replicas of the queue that is under load lose their data. `fogactors cluster recover` runs as soon as "
+        "`status` reports the problem.",
+    ),
     "one node's traffic cut": ("Network partition", "One broker is cut off from the overlay network for a minute."),
     "one broker isolated": (
         "Broker isolated",
@@ -220,6 +260,9 @@ _LABELS = {
     "container after the host, s": "Container start (s)",
     "coordination after the container, s": "Coordination recovery (s)",
     "heartbeats after Redis, s": "Heartbeat recovery (s)",
+    "whole after the fix, s": "Recovery after the fix (s)",
+    "dead letter listed, s": "Dead letter listed (s)",
+    "reported, s": "Reported (s)",
     "noticed by the others after, s": "Failure detection (s)",
     "another master, s": "Lease takeover (s)",
     "first confirm after one returned, s": "First confirm after restart (s)",

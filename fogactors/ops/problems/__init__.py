@@ -19,6 +19,7 @@ Area = Literal["servers", "nodes", "queues", "actors", "schedules", "dead_letter
 
 _CHECKS: Final[dict[Callable[[SystemStatus], Iterator[Problem]], Area]] = {
     broker.check_broker: "servers",
+    broker.check_sentinels: "servers",
     store.check_store: "servers",
     store.check_replication: "servers",
     store.check_store_memory: "servers",

@@ -3,10 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from fogactors.ops.formats import is_or_are
-from fogactors.ops.problems.codes import START_UP, Problem
+from fogactors.ops.problems.codes import START_UP, Code, Problem
 from fogactors.ops.status import UP, BrokerStatus, SystemStatus
+from fogactors.wire.messages import BrokerProblem
+
+_SENTINEL_PROBLEMS: Final[dict[BrokerProblem, tuple[Code, str, str]]] = {
+    "boot_failed": (
+        "broker_boot_failed",
+        "The node stays out of the cluster. Its sentinel keeps trying to start it.",
+        "read the broker's log on {node}",
+    ),
+    "blocked": (
+        "cluster_blocked",
+        "The sentinel does not continue by itself, because that could lose messages.",
+        "follow the instructions above, on {node}",
+    ),
+    "majority_lost": (
+        "replica_majority_lost",
+        "These queues are unavailable. Without the stream coordinator, dead letters cannot be recorded reliably.",
+        "fogactors cluster recover    (on a node that has a replica)",
+    ),
+    "data_archived": (
+        "broker_data_archived",
+        "The node copies the messages from the other nodes. If its data was damaged, its disk may be failing.",
+        "check the disk of {node}, and then delete that directory",
+    ),
+}
+"""The code, the impact and the fix of each problem that a sentinel can report."""
 
 
 def check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
@@ -78,3 +104,10 @@ def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
             impact,
             f"rabbitmq-diagnostics -n {down[0]} status    (is its machine up?)",
         )
+
+
+def check_sentinels(snapshot: SystemStatus) -> Iterator[Problem]:
+    for kind, (code, impact, fix) in _SENTINEL_PROBLEMS.items():
+        for beat in snapshot.processes or ():
+            if kind in beat.broker_problems:
+                yield Problem(code, beat.broker_problems[kind], impact, fix.format(node=beat.node))

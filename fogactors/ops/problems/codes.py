@@ -17,6 +17,9 @@ CriticalCode = Literal[
     "broker_alarm",
     "journal_unwritable",
     "quorum_lost",
+    "broker_boot_failed",
+    "cluster_blocked",
+    "replica_majority_lost",
     "no_topology",
     # Store
     "store_unavailable",
@@ -51,6 +54,7 @@ WarningCode = Literal[
     # Broker
     "member_down",
     "broker_isolated",
+    "broker_data_archived",
     # Store
     "store_replica_down",
     "store_no_replica",

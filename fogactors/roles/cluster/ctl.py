@@ -1,4 +1,4 @@
-"""Run RabbitMQ's command-line tools. Only documented commands are used, and each has a timeout.
+"""Run RabbitMQ's command-line tools. Each command has a timeout.
 
 Each command starts an Erlang VM, which costs up to a second of CPU time. The sentinel therefore queries the
 much cheaper port mappers first (see `fogactors.roles.cluster.peers`), and runs commands only when necessary.
@@ -134,6 +134,18 @@ class Ctl:
                     await self.run("rabbitmq-streams", "-q", "add_replica", name, self._node, "--vhost", vhost)
         raise CtlFailed(f"{self._node} has no replica of {', '.join(sorted(lacking)[:NAMED])} yet", "failed")
 
+    async def change(self, program: str, *words: str, vhost: str) -> None:
+        """Run a command that changes the replicas of one queue or stream. Raises `CtlFailed`."""
+        await self.run(program, "-q", *words, "--vhost", vhost, concurrent=True)
+
+    async def evaluate(self, expression: str, *arguments: str, node: str | None = None) -> Any:
+        """Evaluate an Erlang expression on `node` (the local node by default), and return its value as parsed JSON.
+
+        Raises `CtlFailed`.
+        """
+        reply = await self._list("eval", expression, *arguments, node=node, concurrent=True)
+        return reply.get("value")
+
     async def rebalance(self) -> None:
         await self.run("rabbitmq-queues", "-q", "rebalance", "quorum", timeout=LONG_S, concurrent=True)
 
@@ -185,10 +197,12 @@ class Ctl:
         """
         await self.run("rabbitmq-upgrade", "drain", timeout=timeout)
 
-    async def _list(self, *words: str, node: str | None = None, timeout: float = CALL_S) -> Any:
+    async def _list(
+        self, *words: str, node: str | None = None, timeout: float = CALL_S, concurrent: bool = False
+    ) -> Any:
         """Query `node` (the local node by default) with rabbitmqctl and parse the JSON reply. Raises `CtlFailed`."""
         asked = ("-n", node or self._node, "-q", *words, "--formatter", "json")
-        text = await self.run("rabbitmqctl", *asked, timeout=timeout)
+        text = await self.run("rabbitmqctl", *asked, timeout=timeout, concurrent=concurrent)
         # Skip any warnings that precede the JSON output.
         start = min((at for at in (text.find("{"), text.find("[")) if at >= 0), default=0)
         try:
@@ -201,7 +215,7 @@ class Ctl:
 
         Set `concurrent` for a command that iterates over all queues, so that it does not block short commands.
         """
-        shown = " ".join((program, *words))
+        shown = " ".join(word for word in (program, *words) if "\n" not in word)  # Omit long Erlang expressions.
         lock = self._long if concurrent else self._short
         async with lock:
             code, output = await self._run([*self._command, program, *words], timeout)

@@ -106,6 +106,19 @@ class DataDir:
         self._write(self._number, f"{incarnation}\n")
 
     @_data_errors()
+    def spare_bytes(self) -> int:
+        """Return the free disk space that would remain after storing a second copy of the node's data."""
+        size = sum(path.lstat().st_size for path in self._own.rglob("*"))
+        return shutil.disk_usage(self._base).free - size
+
+    def archived_at(self) -> float | None:
+        """Return the Unix time at which data was last archived, or `None` if there is no archive."""
+        try:
+            return (self._base / ARCHIVE).stat().st_mtime
+        except OSError:
+            return None
+
+    @_data_errors()
     def archive(self) -> None:
         """Move the node's data to the archive, leaving the node with no data. Call this only for `WipeThenJoin`.
 

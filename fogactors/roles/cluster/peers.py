@@ -38,7 +38,10 @@ async def inspect_peers(
             reachability = "refused" if error.kind == "refused" else "down"
             peers.append(Peer(name=node, reachability=reachability))
         else:
-            peers.append(Peer(name=node, reachability="up", members=status.members, running=status.running))
+            has_alarm = any(member == node for member, _ in status.alarms)
+            peers.append(
+                Peer(name=node, reachability="up", members=status.members, running=status.running, has_alarm=has_alarm)
+            )
     return tuple(peers)
 
 

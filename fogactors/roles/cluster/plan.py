@@ -11,9 +11,10 @@ The nodes themselves report cluster membership. The store only records which nod
 bootstrap the cluster.
 
 Some actions cannot be undone: `Bootstrap` creates a cluster, `Join` joins one, `ForgetThenJoin` removes a member,
-`WipeThenJoin` archives a node's data, and `Recover` abandons members whose data is lost. Each has a `*_blocker`
-function that checks its preconditions, and each is planned again from a fresh view immediately before it runs. Only
-`Recover` also requires an operator's decision, given with `fogactors cluster recover`.
+`Rebuild` removes a member whose data is damaged, `WipeThenJoin` archives a node's data, and `Recover` abandons members
+whose data is lost. Each has a `*_blocker` function that checks its preconditions, and each is planned again from a
+fresh view immediately before it runs. Only `Recover` also requires an operator's decision, given with
+`fogactors cluster recover`.
 
 `tests/roles/cluster/model` tests this function against every interleaving of polls, actions and faults.
 """
@@ -21,7 +22,7 @@ function that checks its preconditions, and each is planned again from a fresh v
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal
+from typing import Final, Literal
 
 from msgspec import Struct
 
@@ -35,6 +36,11 @@ Reachability = Literal["unresolved", "silent", "down", "refused", "up"]
 - `up`: Its node reports a cluster status.
 """
 
+REPLICAS: Final = 3
+"""The number of replicas that each queue should have, if the cluster has that many nodes."""
+REBUILD_AFTER: Final = 2
+"""The number of consecutive boots that must fail because of damaged data before the node is rebuilt."""
+
 _REACHABILITY_TEXT = {
     "unresolved": "host name does not resolve",
     "silent": "host does not respond",
@@ -47,16 +53,61 @@ _REACHABILITY_TEXT = {
 class Peer(Struct, frozen=True, kw_only=True):
     """One of the other configured nodes.
 
-    If the peer is up, `members` and `running` describe the cluster as the peer sees it. The peer's sentinel publishes
-    the other fields in the store: `blank` is true if the peer has no data, and `joins` is the node it is about to join.
+    If the peer is up, `members` and `running` describe the cluster as the peer sees it, and `has_alarm` is true if the
+    peer is low on memory or disk space. The peer's sentinel publishes the other fields in the store: `blank` is true if
+    the peer has no data, and `joins` is the node it is about to join.
     """
 
     name: str
     reachability: Reachability
     members: frozenset[str] = frozenset()
     running: frozenset[str] = frozenset()
+    has_alarm: bool = False
     blank: bool = False
     joins: str | None = None
+
+
+class ReplicaSet(Struct, frozen=True, kw_only=True):
+    """The replicas of a quorum queue, a stream or the stream coordinator.
+
+    `members` are the nodes that should have a replica, and `online` are the nodes on which a replica is running.
+    """
+
+    type: Literal["quorum", "stream", "coordinator"]
+    vhost: str = ""
+    name: str = ""
+    members: frozenset[str]
+    online: frozenset[str]
+
+    def __str__(self) -> str:
+        return self.name or "the stream coordinator"
+
+    @property
+    def has_majority(self) -> bool:
+        return len(self.members & self.online) >= majority(len(self.members))
+
+
+class Replicas(Struct, frozen=True, kw_only=True):
+    """The replica sets of a cluster. `serving` are those of its `nodes` that run and are not in maintenance mode."""
+
+    nodes: frozenset[str]
+    serving: frozenset[str]
+    sets: tuple[ReplicaSet, ...]
+
+
+class BootFailure(Struct, frozen=True):
+    """The reason why the server failed to boot.
+
+    Attributes:
+        cause: `damage` if the server cannot read its data, and `disk` if there is too little disk space to boot or to
+            rebuild the node. All remaining causes, such as a bad configuration, are `other`.
+        error: The server's error message.
+        count: The number of consecutive boots that failed with this cause.
+    """
+
+    cause: Literal["damage", "disk", "other"]
+    error: str
+    count: int = 1
 
 
 class StoreView(Struct, frozen=True, kw_only=True):
@@ -80,9 +131,11 @@ class View(Struct, frozen=True, kw_only=True):
         nodes: All configured nodes, including the local one.
         data: The state of the local data. `joining` means that the data was left by an interrupted join.
         failed: Whether the server exited unexpectedly or did not start in time with this data.
+        failure: The reason why the last boot failed, or `None` if the node has run since then.
         members, running: The local node's view of its cluster, if it is up. A node that has just bootstrapped a cluster
             is its only member.
         peers: One entry for each other node, or empty if the peers were not queried.
+        replicas: The cluster's replicas according to a peer, or `None` if they are unknown. Only `Rebuild` needs them.
         store: The store's view, or `None` while the store is unavailable.
         incarnation: The local data's incarnation number, which only increases. It is 0 if it is missing.
         abandoned: The nodes whose data an operator has declared permanently lost, or `None` if no recovery was
@@ -94,9 +147,11 @@ class View(Struct, frozen=True, kw_only=True):
     data: Literal["blank", "joining", "kept"]
     server: Literal["stopped", "starting", "up"] = "stopped"
     failed: bool = False
+    failure: BootFailure | None = None
     members: frozenset[str] = frozenset()
     running: frozenset[str] = frozenset()
     peers: tuple[Peer, ...] = ()
+    replicas: Replicas | None = None
     store: StoreView | None = StoreView()
     incarnation: int = 0
     abandoned: frozenset[str] | None = None
@@ -138,6 +193,13 @@ class ForgetThenJoin(_PeerAction, frozen=True):
     """
 
 
+class Rebuild(_PeerAction, frozen=True):
+    """Ask `peer` to remove the local node from the cluster, because the node cannot boot with its damaged data.
+
+    `WipeThenJoin` follows. In this order, the data stays in place until a majority has agreed to continue without it.
+    """
+
+
 class WipeThenJoin(_PeerAction, frozen=True):
     """Archive the local data, because the peer's cluster cannot use it.
 
@@ -171,7 +233,8 @@ class Ready(Struct, frozen=True):
     missing: tuple[str, ...] = ()
 
 
-Action = Bootstrap | Start | Join | ForgetThenJoin | WipeThenJoin | Recover | Wait | Block | Ready
+Action = Bootstrap | Start | Join | ForgetThenJoin | Rebuild | WipeThenJoin | Recover | Wait | Block | Ready
+Irreversible = Bootstrap | Join | ForgetThenJoin | Rebuild | WipeThenJoin | Recover
 
 
 def majority(count: int) -> int:
@@ -217,6 +280,8 @@ def _with_data(view: View) -> Action:
         return Wait("the node is booting with its existing data", "node")
     if view.store is not None and view.store.incarnation > view.incarnation:
         return Block(_stale(view))
+    if view.failure is not None and _rebuild_blocker(view) is None:
+        return Rebuild(view.up[0].name, f"the node cannot boot, because its data is damaged: {view.failure.error}")
     return Start("the node has existing data")
 
 
@@ -317,6 +382,30 @@ def _forget_blocker(view: View) -> str | None:
     return None
 
 
+def _rebuild_blocker(view: View) -> str | None:
+    """Check that the data is damaged, and that the other nodes are healthy and can do without it.
+
+    All other nodes must be running members, so only one node is rebuilt at a time. The result is the first condition
+    that does not hold yet.
+    """
+    if view.failure is None or view.failure.cause != "damage" or view.failure.count < REBUILD_AFTER:
+        return "another attempt has confirmed the damage"
+    nodes = frozenset(view.nodes)
+    others = nodes - {view.node}
+    if len(others) < majority(len(nodes)):
+        return "the cluster has at least three nodes"
+    healthy = {peer.name for peer in view.up if peer.members == nodes and peer.running == others and not peer.has_alarm}
+    if unhealthy := others - healthy:
+        return f"all other nodes are healthy; waiting for {_names(unhealthy)}"
+    if view.replicas is None or view.replicas.serving != others:
+        return "all other nodes are serving and have listed their replicas"
+    for replica_set in view.replicas.sets:
+        holders = replica_set.members - {view.node}
+        if not holders <= replica_set.online or len(holders) < majority(REPLICAS):
+            return f"two other nodes have a running replica of {replica_set}"
+    return None
+
+
 def _wipe_blocker(view: View) -> str | None:
     """Check that no cluster still needs the local node's data.
 
@@ -364,6 +453,25 @@ def _wipe(view: View) -> WipeThenJoin:
 
 
 # -- states that only an operator can resolve
+
+
+def boot_problem(view: View) -> str | None:
+    """Describe the last boot failure for an operator, or return `None` if there was none.
+
+    The sentinel keeps starting the node meanwhile, because the cause may be removed at any time.
+    """
+    if view.failure is None:
+        return None
+    text = f"{view.node} cannot boot ({view.failure.error})"
+    if view.failure.cause == "disk":
+        return f"{text}; its disk is too full"
+    if view.failure.cause == "other" and view.peers and not view.up:
+        return f"{text}; no other node is running, so start those first, and then check its log"
+    if view.failure.cause == "other" or view.data != "kept":
+        return f"{text}; check its configuration and its log"
+    if condition := _rebuild_blocker(view):
+        return f"{text}; its data is damaged, and will be rebuilt once {condition}"
+    return f"{text}; its data is damaged, and is being rebuilt"
 
 
 def _majority_lost(view: View, members: frozenset[str], survivor: str) -> str | None:

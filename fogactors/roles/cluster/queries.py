@@ -51,6 +51,7 @@ class _Parameter(msgspec.Struct):
 
 class _Queue(msgspec.Struct):
     name: str
+    members: frozenset[str] | None = None
 
 
 class NodeQueries:
@@ -109,8 +110,13 @@ class NodeQueries:
             return await self._ctl.critical()
         return listed(queue.name for queue in queues)
 
+    async def members(self, node: str, vhost: str) -> dict[str, frozenset[str]]:
+        """Return the members of each replicated queue and stream, or an empty dictionary if the API is unavailable."""
+        queues = await self._request(node, lambda api: api.members(), _Queue, vhost) or []
+        return {queue.name: queue.members for queue in queues if queue.members}
+
     async def _request(
-        self, node: str, request: Callable[[Management], Awaitable[Any]], row: type[T]
+        self, node: str, request: Callable[[Management], Awaitable[Any]], row: type[T], vhost: str = "/"
     ) -> list[T] | None:
         """Request a list from a node's management API. Return `None` if the request fails."""
         url = self._urls.get(host_of(node))
@@ -119,7 +125,7 @@ class NodeQueries:
         from fogactors.bus.management import Management  # Only the sentinel role needs the HTTP library.
 
         with suppress(FogError, ValueError, LookupError, TypeError), anyio.move_on_after(API_TIMEOUT_S):
-            async with Management.open(url) as api:
+            async with Management.open(url, vhost) as api:
                 response = await request(api)
                 return [msgspec.convert(item, row) for item in msgspec.convert(response, list[Any])]
         return None

@@ -11,6 +11,8 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import sys
+import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -19,6 +21,7 @@ from pathlib import Path
 from subprocess import DEVNULL
 
 import anyio
+import anyio.to_thread
 from anyio.abc import Process
 
 from fogactors.errors import ConfigError
@@ -26,6 +29,8 @@ from fogactors.roles.cluster.config import ClusterConfig, host_of
 from fogactors.roles.cluster.data import DataError, private_file
 
 KILLED_S = 10.0
+OUTPUT_BYTES = 1 << 15
+OUTPUT_S = 1.0
 _NAMES = ".inetrc"
 
 
@@ -103,18 +108,46 @@ def _term(address: IPv4Address) -> str:
     return f"{{{str(address).replace('.', ',')}}}"
 
 
+class _ErrorOutput:
+    """A pipe that copies its input to this process's standard error, and keeps the last `OUTPUT_BYTES` of it.
+
+    A thread empties the pipe, so that the server cannot be blocked by the state of the sentinel's actors.
+    """
+
+    def __init__(self) -> None:
+        self._source, self.sink = os.pipe()
+        self._tail = b""
+        self._thread = threading.Thread(target=self._copy, name="fogactors server output", daemon=True)
+        self._thread.start()
+
+    async def text(self) -> str:
+        """Return the end of the output. Call this after the server has exited."""
+        await anyio.to_thread.run_sync(self._thread.join, OUTPUT_S)
+        return self._tail.decode(errors="replace")
+
+    def _copy(self) -> None:
+        while chunk := os.read(self._source, OUTPUT_BYTES):
+            self._tail = (self._tail + chunk)[-OUTPUT_BYTES:]
+            with suppress(OSError, ValueError):  # Standard error may be closed, or its disk may be full.
+                os.write(sys.stderr.fileno(), chunk)
+        os.close(self._source)
+
+
 class ServerProcess:
     """A handle for starting and stopping the RabbitMQ server process.
 
     `started_at` is the `time.monotonic` time of the last start, and `starts` counts how often the server was started.
+    `was_stopped` is true if the latest server process was stopped or killed through this object.
     """
 
     def __init__(self, config: ClusterConfig, environment: Mapping[str, str]) -> None:
         self._config = config
         self._environment = environment
         self._process: Process | None = None
+        self._errors: _ErrorOutput | None = None
         self.started_at = 0.0
         self.starts = 0
+        self.was_stopped = False
 
     @property
     def running(self) -> bool:
@@ -143,14 +176,25 @@ class ServerProcess:
         known = self._environment.get("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "")
         self.started_at = time.monotonic()
         self.starts += 1
-        self._process = await anyio.open_process(
-            [*self._config.command, "rabbitmq-server"],
-            stdin=DEVNULL,
-            stdout=None,
-            stderr=None,
-            env={**self._environment, "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{known} {arguments}".strip()},
-            start_new_session=True,  # Keep Ctrl-C and terminal hangups from reaching the server.
-        )
+        self.was_stopped = False
+        self._errors = _ErrorOutput()
+        try:
+            self._process = await anyio.open_process(
+                [*self._config.command, "rabbitmq-server"],
+                stdin=DEVNULL,
+                stdout=None,
+                stderr=self._errors.sink,
+                env={**self._environment, "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{known} {arguments}".strip()},
+                start_new_session=True,  # Keep Ctrl-C and terminal hangups from reaching the server.
+            )
+        finally:
+            os.close(self._errors.sink)
+
+    async def error_output(self) -> str:
+        """Return the end of the standard error of the latest server process, which must have exited."""
+        if self._errors is None:
+            return ""
+        return await self._errors.text()
 
     async def wait(self) -> int | None:
         """Wait for the server to exit and return its exit code. Return `None` immediately if it was never started."""
@@ -166,6 +210,7 @@ class ServerProcess:
         process = self._process
         if process is None or process.returncode is not None:
             return True
+        self.was_stopped = True
         with suppress(ProcessLookupError):
             process.terminate()
         with anyio.move_on_after(timeout):
@@ -178,6 +223,7 @@ class ServerProcess:
         process = self._process
         if process is None or process.returncode is not None:
             return
+        self.was_stopped = True
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         with anyio.move_on_after(KILLED_S, shield=True):

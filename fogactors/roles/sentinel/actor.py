@@ -8,17 +8,22 @@ from contextlib import suppress
 from typing import Final, Literal
 
 import anyio
-from msgspec.structs import replace
+import anyio.to_thread
+from msgspec.structs import asdict, replace
 
 from fogactors.core import StopRequested
 from fogactors.errors import FogError, StoreError
 from fogactors.roles.cluster import plan
+from fogactors.roles.cluster.boot import diagnose
 from fogactors.roles.cluster.ctl import CtlFailed, Status
+from fogactors.roles.cluster.data import ARCHIVE, DataError
 from fogactors.roles.cluster.peers import inspect_peers, probe_peers
 from fogactors.roles.cluster.recover import recover
+from fogactors.roles.cluster.replicas import inspect_replicas
 from fogactors.roles.cluster.server import install_cookie, write_inetrc
 from fogactors.roles.sentinel.incarnation import Incarnations
 from fogactors.roles.sentinel.state import (
+    BootFailed,
     BrokerStarted,
     ClusterBlocked,
     ClusterPlanned,
@@ -29,6 +34,7 @@ from fogactors.roles.sentinel.state import (
     first_of,
 )
 from fogactors.store import CLUSTER_MASTER, CLUSTER_RECOVERING, Lease
+from fogactors.util.clock import unix_time
 
 STORE_S: Final = 5.0
 POLL_S: Final = 1.0
@@ -56,7 +62,13 @@ The node renews the announcement each time it polls its peers. On a busy machine
 RECOVER_S: Final = 600.0
 """The duration of the recovery lease in seconds. If the recovering sentinel crashes, other nodes wait this long."""
 RETRY_S: Final = 5.0
-"""The delay in seconds before a crashed server is restarted. It prevents a crash loop from saturating a CPU core."""
+"""The delay in seconds before a crashed server is restarted. It prevents a crash loop from saturating a CPU core.
+
+The delay is multiplied by the number of failed boots, up to `MAX_RETRY_S`.
+"""
+MAX_RETRY_S: Final = 30.0
+ARCHIVE_WARNING_S: Final = 86_400.0
+"""How long a node reports that its data was archived, in seconds, unless an operator deletes the archive."""
 
 
 class NotFormed(FogError):
@@ -96,23 +108,31 @@ class NodeSentinel(SentinelActor):
         self._poll_requested = state.poll_requested
 
     async def run(self) -> None:
-        install_cookie(self._state.config)
-        write_inetrc(self._state.config)
-        while not self.ctx.stop_requested:
-            # Get the event before the tick, so that a request during the tick is not missed.
-            self._poll_requested = self._state.poll_requested
-            rest_s = await self._tick()
-            await self._sleep(rest_s)
+        state = self._state
+        try:
+            install_cookie(state.config)
+            write_inetrc(state.config)
+            while not self.ctx.stop_requested:
+                # Get the event before the tick, so that a request during the tick is not missed.
+                self._poll_requested = state.poll_requested
+                rest_s = await self._tick()
+                await self._sleep(rest_s)
+        except DataError as error:
+            if not state.server.running:
+                state.report("boot_failed", f"{state.node} cannot boot ({error})")
+            raise
         raise StopRequested
 
     async def _tick(self) -> float:
         """Poll once and execute the planned action. Return the number of seconds until the next poll."""
-        action = plan.plan(await self._view(fresh=False))
-        if isinstance(action, plan.Bootstrap | plan.ForgetThenJoin | plan.WipeThenJoin | plan.Join | plan.Recover):
-            # These actions are irreversible, and the cached cluster state may be outdated. Fetch the current state and
-            # plan again before acting.
-            action = plan.plan(await self._view(fresh=True))
+        view = await self._view(fresh=False)
+        action = plan.plan(view)
+        if isinstance(action, plan.Irreversible):
+            # The cached cluster state may be outdated. Fetch the current state and plan again before acting.
+            view = await self._view(fresh=True)
+            action = plan.plan(view)
         self._emit_action(action)
+        self._report_problems(view, action)
         return await self._execute(action)
 
     async def _execute(self, action: plan.Action) -> float:
@@ -132,9 +152,8 @@ class NodeSentinel(SentinelActor):
                 await self._start()
                 return POLL_S
             case plan.Start():
-                waited_s = time.monotonic() - self._exited_at
-                if state.server.starts and not state.has_started and waited_s < RETRY_S:
-                    return RETRY_S - waited_s
+                if delay_s := self._retry_delay():
+                    return delay_s
                 await self._announce(None)
                 # After an interrupted join, the node may not be a member yet. If it is not, it retries the join with
                 # the same peer.
@@ -153,7 +172,7 @@ class NodeSentinel(SentinelActor):
             case plan.Recover():
                 await self._recover()
                 return POLL_S
-            case plan.ForgetThenJoin(peer):
+            case plan.ForgetThenJoin(peer) | plan.Rebuild(peer):
                 await state.ctl.forget(state.node, via=peer)
                 self._peers_asked_at = float("-inf")
                 return 0.0
@@ -162,6 +181,7 @@ class NodeSentinel(SentinelActor):
                 await state.server.kill()
                 data.archive()
                 state.has_started = False
+                state.boot_failure = None
                 self._peers_asked_at = float("-inf")
                 return 0.0
             case plan.Wait(reason, on):
@@ -174,6 +194,15 @@ class NodeSentinel(SentinelActor):
                 if self._status_timeouts or not await self._settle(missing):
                     return self._poll_interval(state.timings.cluster_poll_s)
                 return await self._watch_missing(missing)
+
+    def _retry_delay(self) -> float:
+        """Return the number of seconds until a server that failed to boot may be started again."""
+        state = self._state
+        if not state.server.starts or state.has_started:
+            return 0.0
+        failures = state.boot_failure.count if state.boot_failure else 1
+        start_at = self._exited_at + min(RETRY_S * failures, MAX_RETRY_S)
+        return max(0.0, start_at - time.monotonic())
 
     async def _watch_missing(self, missing: tuple[str, ...]) -> float:
         """Wait while the missing nodes are booting. Return the number of seconds until the next poll."""
@@ -265,9 +294,11 @@ class NodeSentinel(SentinelActor):
             data=data,
             server=server,
             failed=failed,
+            failure=state.boot_failure,
             members=members,
             running=running,
             peers=peers,
+            replicas=await self._ask_replicas(peers),
             store=store,
             incarnation=state.data.incarnation(),
             abandoned=abandoned,
@@ -282,6 +313,7 @@ class NodeSentinel(SentinelActor):
                 state.unsettle("the server exited")
             if server.starts and self._exited_at < server.started_at:
                 self._exited_at = time.monotonic()
+                await self._diagnose_exit()
             return "stopped", None, server.starts > 0 and not state.has_started
         # If the boot is slow, fall back to status calls, in case the broker URL has the wrong port for this node.
         slow_at = server.started_at + min(state.timings.slow_boot_s, state.config.boot_timeout_s)
@@ -302,12 +334,11 @@ class NodeSentinel(SentinelActor):
             if state.has_started:
                 return "starting", None, False  # Never kill a server that booted successfully, even if it hangs.
             booting_s = time.monotonic() - server.started_at
-            if booting_s > state.config.boot_timeout_s:
+            if booting_s > state.config.boot_timeout_s and not await self._may_be_serving(error):
                 await server.kill()
-                raise NotFormed(
-                    f"{state.node} did not come up within {state.config.boot_timeout_s:g} s and will be restarted; "
-                    "increase [cluster] boot_timeout_s if its recovery takes longer"
-                ) from error
+                limit = f"[cluster] boot_timeout_s is {state.config.boot_timeout_s:g}"
+                self._record_failure(plan.BootFailure("other", f"the boot timed out; {limit}"))
+                return "stopped", None, True
             return "starting", None, booting_s > state.timings.slow_boot_s
         finally:
             self._status_s = time.monotonic() - asked_at
@@ -315,6 +346,34 @@ class NodeSentinel(SentinelActor):
         if state.data.marked("joining"):
             await self._check_join(own)
         return "up", own, False
+
+    async def _may_be_serving(self, error: CtlFailed) -> bool:
+        """Return whether a server whose status call failed may have finished booting anyway.
+
+        On a host that is short of CPU time, the command-line tools fail long before the broker stops serving clients.
+        """
+        state = self._state
+        if state.client_ports(state.node):
+            return not await state.refuses_clients(state.node)
+        return error.kind == "timeout"
+
+    async def _diagnose_exit(self) -> None:
+        """Record why the server exited, if it did so by itself while booting."""
+        state = self._state
+        if state.has_started or state.server.was_stopped:
+            return
+        output = await state.server.error_output()
+        spare_bytes = await anyio.to_thread.run_sync(state.data.spare_bytes)
+        self._record_failure(diagnose(output, state.server.returncode, spare_bytes))
+
+    def _record_failure(self, failure: plan.BootFailure) -> None:
+        state = self._state
+        previous = state.boot_failure
+        if previous is not None and previous.cause == failure.cause:
+            failure = replace(failure, count=previous.count + 1)
+        state.boot_failure = failure
+        state.unsettle(f"the server failed to boot: {failure.error}")
+        self.ctx.emit(BootFailed(at=state.now(), broker=state.node, **asdict(failure)))
 
     async def _is_only_slow(self) -> bool:
         """Return whether a node whose status call failed is still up, but slow or waiting for an unresponsive peer."""
@@ -350,6 +409,16 @@ class NodeSentinel(SentinelActor):
             self._peers = await inspect_peers(status_of, config.peers, config.epmd_port)
             self._peers_asked_at = time.monotonic()
         return self._peers
+
+    async def _ask_replicas(self, peers: tuple[plan.Peer, ...]) -> plan.Replicas | None:
+        """Ask a peer for the cluster's replicas if the local data is damaged. Otherwise return `None`."""
+        state = self._state
+        is_damaged = state.boot_failure is not None and state.boot_failure.cause == "damage"
+        running = [peer.name for peer in peers if peer.reachability == "up"]
+        if is_damaged and running and not state.server.running:
+            with suppress(CtlFailed):
+                return await inspect_replicas(state.ctl, running[0])
+        return None
 
     async def _peer_status(self, node: str) -> Status:
         """Return a peer's cluster status. Raises `CtlFailed` on failure, or without a query if the peer is booting."""
@@ -469,8 +538,7 @@ class NodeSentinel(SentinelActor):
             self.ctx.emit(StaleData(at=state.now(), broker=state.node, own=number, known=later))
         await self._incarnations.save_to_cluster()  # Save the number before any queue relies on this node.
         if state.data.marked("growing"):  # If `grow` fails, the next poll retries it.
-            [vhost] = state.definitions(False)["vhosts"]
-            await state.ctl.grow(vhost["name"])
+            await state.ctl.grow(state.vhost)
             state.data.unmark("growing")
         return True
 
@@ -521,6 +589,26 @@ class NodeSentinel(SentinelActor):
         if self._is_poll_expensive():
             return state.timings.peer_poll_s
         return POLL_S
+
+    def _report_problems(self, view: plan.View, action: plan.Action) -> None:
+        """Update the problems that `fogactors status` shows for this node."""
+        state = self._state
+        # Keep reporting the last failure while the server boots again.
+        if view.server == "stopped":
+            state.report("boot_failed", plan.boot_problem(view))
+        elif view.server == "up":
+            state.report("boot_failed", None)
+
+        if isinstance(action, plan.Block):
+            state.report("blocked", f"{state.node}: {action.reason}")
+        else:
+            state.report("blocked", None)
+
+        archived_at = state.data.archived_at()
+        if archived_at is not None and unix_time() - archived_at < ARCHIVE_WARNING_S:
+            state.report("data_archived", f"{state.node} moved its data to {state.config.data_dir}/{ARCHIVE}")
+        else:
+            state.report("data_archived", None)
 
     def _emit_action(self, action: plan.Action) -> None:
         """Emit an event for a planned action if that action differs from the previous one."""

@@ -9,7 +9,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from functools import cached_property
+from typing import Any, Final
 
 import anyio
 from msgspec import Struct
@@ -19,12 +20,15 @@ from fogactors.roles.cluster.config import ClusterConfig, host_of
 from fogactors.roles.cluster.ctl import Ctl, Status
 from fogactors.roles.cluster.data import DataDir
 from fogactors.roles.cluster.peers import is_port_closed
-from fogactors.roles.cluster.plan import majority
+from fogactors.roles.cluster.plan import BootFailure, majority
 from fogactors.roles.cluster.queries import NodeQueries
 from fogactors.roles.cluster.server import ServerProcess
 from fogactors.store import Lease, Store
 from fogactors.util.timings import Timings
-from fogactors.wire.messages import ClusterChange, ClusterCondition
+from fogactors.wire.messages import BrokerProblem, ClusterChange, ClusterCondition
+
+MAX_DESCRIPTION_LENGTH: Final = 1000
+"""The longest text that a heartbeat can contain."""
 
 
 class _NodeEvent(Struct, frozen=True, kw_only=True):
@@ -83,6 +87,37 @@ class BrokerExited(_NodeEvent, frozen=True, kw_only=True):
     level = "error"
 
 
+class BootFailed(_NodeEvent, frozen=True, kw_only=True):
+    """The server did not finish booting. The fields are those of `fogactors.roles.cluster.plan.BootFailure`."""
+
+    cause: str
+    error: str
+    count: int
+
+    level = "error"
+
+
+class ReplicaChanged(_NodeEvent, frozen=True, kw_only=True):
+    """The replica of `queue` on the node `member` was repaired. `action` is `add`, `restart` or `remove`."""
+
+    action: str
+    queue: str
+    member: str
+
+    level = "warning"
+
+
+class ReplicaChangeFailed(_NodeEvent, frozen=True, kw_only=True):
+    """A replica could not be repaired. The sentinel tries again later."""
+
+    action: str
+    queue: str
+    member: str
+    error: str
+
+    level = "warning"
+
+
 class SetupDone(_NodeEvent, frozen=True, kw_only=True):
     """One step of the cluster's configuration was applied."""
 
@@ -107,7 +142,7 @@ class ClusterChanged(_NodeEvent, frozen=True, kw_only=True):
     level = "warning"
 
 
-@dataclass(slots=True)
+@dataclass
 class SentinelState:
     """The state shared by a sentinel's actors. It is created once per process and survives actor restarts.
 
@@ -119,6 +154,8 @@ class SentinelState:
         fresh: Whether the node has just bootstrapped a cluster that has no users yet.
         status: The last status that the local node reported.
         reason: The reason why the node is not ready, as shown to probes.
+        boot_failure: The reason why the last boot failed, until the node settles.
+        problems: The description of each problem that the sentinel reports in its heartbeat.
         unsent: Changes that have not been published yet. Only the latest 1,000 are kept.
         changed: Set when `settled`, `status`, `fresh` or `master` may have changed.
         poll_requested: Set to request a cluster poll before the next one is due.
@@ -139,6 +176,8 @@ class SentinelState:
     fresh: bool = False
     status: Status | None = None
     reason: str | None = "the cluster has not been checked yet"
+    boot_failure: BootFailure | None = None
+    problems: dict[BrokerProblem, str] = field(default_factory=dict[BrokerProblem, str])
     master: Lease | None = None
     stop_lease: Lease | None = None
     unsent: deque[ClusterChange] = field(default_factory=lambda: deque[ClusterChange](maxlen=1000))
@@ -148,6 +187,11 @@ class SentinelState:
     @property
     def node(self) -> str:
         return self.config.node
+
+    @cached_property
+    def vhost(self) -> str:
+        [vhost] = self.definitions(False)["vhosts"]
+        return vhost["name"]
 
     @property
     def is_complete(self) -> bool:
@@ -167,11 +211,24 @@ class SentinelState:
         RabbitMQ opens the port when it finishes booting. This check takes milliseconds, whereas repeated status calls
         can use as much CPU time as the boot itself.
         """
+        ports = self.client_ports(node)
+        return bool(ports) and all([await is_port_closed(host_of(node), port) for port in ports])
+
+    def client_ports(self, node: str) -> set[int]:
+        """Return the ports in the broker URL that may be a node's AMQP port, or an empty set if the port is unknown."""
         host = host_of(node)
         ports = {port for name, port in self.broker_addresses if name == host}
         # If nodes share a host, any of its ports may be this node's, and the URL may not list them all.
-        is_listed = len(ports) >= sum(host_of(member) == host for member in self.config.nodes)
-        return is_listed and all([await is_port_closed(host, port) for port in ports])
+        if len(ports) < sum(host_of(member) == host for member in self.config.nodes):
+            return set()
+        return ports
+
+    def report(self, problem: BrokerProblem, description: str | None) -> None:
+        """Add a problem to the heartbeat, or remove it if `description` is `None`."""
+        if description is None:
+            self.problems.pop(problem, None)
+        else:
+            self.problems[problem] = description[:MAX_DESCRIPTION_LENGTH]
 
     def notify_changed(self) -> None:
         self.changed.set()
@@ -188,6 +245,7 @@ class SentinelState:
         """Record that the node is running in its cluster. If the status is new, call `notify_changed` afterwards."""
         self.settled = True
         self.has_started = True
+        self.boot_failure = None
         self.status = status
         self.reason = reason
 

@@ -26,6 +26,7 @@ from fogactors.roles.cluster.queries import NodeQueries
 from fogactors.roles.cluster.server import ServerProcess, environment
 from fogactors.roles.sentinel.actor import NodeSentinel
 from fogactors.roles.sentinel.leases import LeaseKeeper
+from fogactors.roles.sentinel.replicas import ReplicaKeeper
 from fogactors.roles.sentinel.setup import ClusterSetup
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState
 from fogactors.roles.sentinel.stopping import ServerKeeper, Stopper
@@ -106,10 +107,11 @@ def tree(context: RoleContext, state: SentinelState | None = None) -> Supervisor
             ChildSpec(id="server", factory=partial(ServerKeeper, state), shutdown_s=config.stop_timeout_s + 15.0),
             ChildSpec(id="sentinel", factory=partial(NodeSentinel, state)),
             ChildSpec(id="leases", factory=partial(LeaseKeeper, state, context.heartbeat.ttl_s)),
-            heartbeat.tree(replace(context, broker_node=running_node)),
+            heartbeat.tree(replace(context, broker_node=running_node, broker_problems=state.problems.copy)),
             ChildSpec(id="bus", factory=partial(BusBranchStarter, state, bus_branch), restart="transient"),
             ChildSpec(id="stopper", factory=partial(Stopper, state), shutdown_s=prepare_s + 10.0),
             ChildSpec(id="setup", factory=partial(ClusterSetup, state)),
+            ChildSpec(id="replicas", factory=partial(ReplicaKeeper, state)),
             ChildSpec(id="watcher", factory=partial(Watcher, state)),
         ),
     )

@@ -11,17 +11,22 @@ import pytest
 
 from fogactors.roles.cluster.plan import (
     Block,
+    BootFailure,
     Bootstrap,
     ForgetThenJoin,
     Join,
     Peer,
     Ready,
+    Rebuild,
     Recover,
+    Replicas,
+    ReplicaSet,
     Start,
     StoreView,
     View,
     Wait,
     WipeThenJoin,
+    boot_problem,
     majority,
     plan,
 )
@@ -382,6 +387,60 @@ def test_plan_for_a_ready_node_lists_the_nodes_that_are_missing():
     seen = view(A, "kept", up(B, "ab"), down(C), server="up", members=names("ab"), running=names("ab"))
 
     assert plan(seen) == Ready((C,))
+
+
+# -- rebuilding a damaged node
+
+DAMAGE = BootFailure("damage", "wal_checksum_validation_failure", count=2)
+
+
+def queue_on(members: str, online: str, serving: str = "bc") -> Replicas:
+    queue = ReplicaSet(type="quorum", name="work.shop", members=names(members), online=names(online))
+    return Replicas(nodes=ALL, serving=names(serving), sets=(queue,))
+
+
+DAMAGED = view(
+    A, "kept", up(B, "abc", "bc"), up(C, "abc", "bc"), failed=True, failure=DAMAGE, replicas=queue_on("abc", "bc")
+)
+
+
+def test_damaged_node_with_healthy_peers_is_rebuilt():
+    assert plan(DAMAGED) == Rebuild(B, Mentions(DAMAGE.error))
+
+
+@pytest.mark.parametrize(
+    ("change", "reported"),
+    [
+        ({"failure": BootFailure("damage", "crc")}, "another attempt"),
+        ({"failure": BootFailure("disk", "enospc", count=9)}, "disk"),
+        ({"failure": BootFailure("other", "eacces", count=9)}, "configuration"),
+        ({"failure": BootFailure("other", "timeout"), "peers": (down(B), down(C))}, "no other node"),
+        ({"peers": (up(B, "abc", "b"), down(C))}, C),
+        ({"peers": (up(B, "abc", "bc"), msgspec.structs.replace(up(C, "abc", "bc"), has_alarm=True))}, C),
+        ({"replicas": None}, "replicas"),
+        ({"replicas": queue_on("abc", "bc", serving="b")}, "serving"),
+        ({"replicas": queue_on("ab", "b")}, "work.shop"),
+        ({"replicas": queue_on("abc", "b")}, "work.shop"),
+        ({"nodes": (A,), "peers": ()}, "three nodes"),
+    ],
+)
+def test_failed_node_is_reported_and_restarted_unless_a_rebuild_is_safe(change, reported):
+    seen = msgspec.structs.replace(DAMAGED, **change)
+
+    assert isinstance(plan(seen), Start)
+    assert boot_problem(seen) == Mentions(A, reported)
+
+
+def test_rebuild_requires_both_peers_to_hold_the_queue_in_any_cluster_state():
+    subsets = ("", "a", "b", "c", "ab", "ac", "bc", "abc")
+    rebuilt: set[tuple[Peer, Peer, str, str]] = set()
+    for b, c, members, online in itertools.product(peers_of(B), peers_of(C), subsets, subsets):
+        seen = msgspec.structs.replace(DAMAGED, peers=(b, c), replicas=queue_on(members, online))
+        if isinstance(plan(seen), Rebuild):
+            rebuilt.add((b, c, members, online))
+
+    healthy = (up(B, "abc", "bc"), up(C, "abc", "bc"))
+    assert rebuilt == {(*healthy, members, online) for members in ("bc", "abc") for online in ("bc", "abc")}
 
 
 # -- invariants over every view that one of three nodes can have

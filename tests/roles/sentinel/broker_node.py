@@ -145,6 +145,8 @@ class Node:
     def clean_up(self) -> None:
         if self._process is not None and self._process.poll() is None:
             self.kill9()
+        if self.data.is_mount():
+            subprocess.run(["umount", "--lazy", self.data], check=True)
 
     @property
     def ctl(self) -> Ctl:
@@ -246,7 +248,7 @@ class Node:
     def _write_configuration(self) -> None:
         (self.home / "log").mkdir(parents=True)
         kind = "ssl" if self._cluster.ca else "tcp"
-        address = "0.0.0.0" if self._cluster.lan else self.place.address  # A host on a LAN has only private networks.
+        address = "0.0.0.0" if self._cluster.lan else self.place.address  # noqa: S104 - The LAN's networks are private.
         lines = {
             f"listeners.{kind}.1": f"{address}:{self.port}",
             f"management.{kind}.ip": address,

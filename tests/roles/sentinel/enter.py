@@ -14,7 +14,7 @@ if [ "$1" = --inside ]; then
     mount -t proc proc "{root}/proc"
     mount -t tmpfs tmpfs "{root}/tmp"
     mkdir -p "{root}{folder}"
-    mount --bind "{folder}" "{root}{folder}"
+    mount --rbind "{folder}" "{root}{folder}"
     mount --bind /etc/hosts "{root}/etc/hosts"
     exec chroot "{root}" /usr/bin/setpriv --reuid {user} --regid {user} --init-groups --no-new-privs \\
         /usr/bin/env PATH=/usr/lib/rabbitmq/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 "$@"

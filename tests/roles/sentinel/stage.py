@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import anyio
+import msgspec
 from anyio.abc import SocketAttribute, SocketStream
 from msgspec import structs
 
@@ -18,6 +19,7 @@ from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.registry import register_broker
 from fogactors.embedded.store.registry import embedded_store
 from fogactors.roles.cluster.config import ClusterConfig
+from fogactors.roles.cluster.plan import Replicas
 from fogactors.roles.sentinel import tree as node_sentinel
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.tables import DEFAULT_USERS, BusSettings, StoreSettings, UserSettings
@@ -36,7 +38,7 @@ here="{folder}"
 echo "$@" >> "$here/calls"
 case "$1" in
 rabbitmq-server)
-    [ -e "$here/breaks" ] && exit 1
+    [ -e "$here/breaks" ] && cat "$here/breaks" >&2 && exit 1
     mkdir -p "$here/data/{node}" && touch "$here/data/{node}/something"
     echo "$RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS" > "$here/arguments"
     trap 'rm -f "$here/up"; exit 0' TERM
@@ -57,6 +59,7 @@ case "$*" in
 *check_if_node_is_quorum_critical*)
     rm "$here/busy" 2>/dev/null && {{ echo "Error: unable to perform an operation on node"; exit 69; }}
     echo "Error:"; echo "quorum queue 'tasks.normal' in vhost '/fog'"; exit 69 ;;
+*" eval "*) cat "$here/replicas" 2>/dev/null || echo '{{"value": {{"nodes": [], "serving": [], "sets": []}}}}' ;;
 *list_queues*) echo '[]' ;;
 *list_global_parameters*) cat "$here/parameters" 2>/dev/null || echo '[]' ;;
 *list_users*) cat "$here/users" 2>/dev/null || echo '[{{"user":"guest","tags":["administrator"]}}]' ;;
@@ -80,6 +83,11 @@ class Stage:
         fresh = self.folder / "fresh"
         fresh.write_text(json.dumps(answer))
         fresh.rename(self.folder / f"status-{node}")
+
+    def has_replicas(self, replicas: Replicas) -> None:
+        fresh = self.folder / "fresh"
+        fresh.write_bytes(msgspec.json.encode({"value": replicas}))
+        fresh.rename(self.folder / "replicas")
 
     @property
     def calls(self) -> list[str]:

@@ -20,7 +20,22 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from fogactors.roles.cluster.plan import Action, Peer, StoreView, View, majority, plan
+from msgspec.structs import replace
+
+from fogactors.roles.cluster.plan import (
+    REBUILD_AFTER,
+    Action,
+    Block,
+    BootFailure,
+    Peer,
+    Replicas,
+    ReplicaSet,
+    StoreView,
+    View,
+    boot_problem,
+    majority,
+    plan,
+)
 
 __all__ = ["BLANK", "FAULTS", "Cluster", "Metadata", "Node", "Queue", "State", "Volume"]
 
@@ -29,8 +44,19 @@ NAMES: Final = ("a", "b", "c")
 SETS: Final = tuple(frozenset(NAMES[i] for i in NODES if mask >> i & 1) for mask in range(8))
 """The node names for each bitmask. The state represents every set of nodes as a bitmask."""
 MAJORITY: Final = tuple(majority(mask.bit_count()) for mask in range(8))
-DESTRUCTIVE: Final = ("Bootstrap", "Join", "ForgetThenJoin", "WipeThenJoin")
-FAULTS: Final = ("crash", "wipe", "move", "move with Redis", "cut", "cut from peers", "power", "redis", "stall")
+DESTRUCTIVE: Final = ("Bootstrap", "Join", "ForgetThenJoin", "Rebuild", "WipeThenJoin")
+FAULTS: Final = (
+    "crash",
+    "damage",
+    "wipe",
+    "move",
+    "move with Redis",
+    "cut",
+    "cut from peers",
+    "power",
+    "redis",
+    "stall",
+)
 
 
 class Metadata(NamedTuple):
@@ -55,13 +81,18 @@ class Queue(NamedTuple):
 
 
 class Volume(NamedTuple):
-    """The contents of a node's disk. `joining` is the target node of an unfinished join, or -1 if there is none."""
+    """The contents of a node's disk. `joining` is the target node of an unfinished join, or -1 if there is none.
+
+    A node cannot boot from a `damaged` volume. The message on such a volume still counts as a copy that must be kept,
+    because an operator may be able to extract it.
+    """
 
     joining: int = -1
     growing: bool = False
     incarnation: int = 0
     metadata: Metadata | None = None
     queue: Queue | None = None
+    damaged: bool = False
 
 
 BLANK: Final = Volume()
@@ -288,7 +319,7 @@ class Cluster:
                 x, y, z = (numbers[j][number] for j, number in enumerate(found.incarnations))
                 version = versions[found.cluster][found.version]
                 found = Metadata(clusters[found.cluster], found.members, version, found.users, (x, y, z))
-            return Volume(volume.joining, volume.growing, numbers[i][volume.incarnation], found, queue)
+            return Volume(volume.joining, volume.growing, numbers[i][volume.incarnation], found, queue, volume.damaged)
 
         a, b, c = (
             Node(
@@ -373,7 +404,23 @@ class Cluster:
                 elif self.master == i:
                     self.master = -1
                 store = (self.master, 0)
-        return _view(i, data, server, failed, members, running, tuple(peers), store, n.volume.incarnation)
+        view = _view(i, data, server, failed, members, running, tuple(peers), store, n.volume.incarnation)
+        if n.volume.damaged and failed:
+            return replace(view, failure=BootFailure("damage", "", REBUILD_AFTER), replicas=self._replicas_of(view))
+        return view
+
+    def _replicas_of(self, view: View) -> Replicas | None:
+        """Model `NodeSentinel._ask_replicas`."""
+        if not view.up:
+            return None
+        peer = NAMES.index(view.up[0].name)
+        queue = self.queue(peer)
+        online = frozenset(NAMES[j] for j in self.replicas(peer))
+        sets: tuple[ReplicaSet, ...] = ()
+        # The metadata store lists the queue, even if no replica is running.
+        if any(n.volume.queue for n in self.nodes):
+            sets = (ReplicaSet(type="quorum", name="q", members=SETS[queue.replicas if queue else 0], online=online),)
+        return Replicas(nodes=view.up[0].members, serving=view.up[0].running, sets=sets)
 
     # -- sentinel actions
 
@@ -423,7 +470,7 @@ class Cluster:
         assert n.planned is not None
         (kind, peer), n.planned = n.planned, None
         number = max(self.incarnations[i], n.volume.incarnation) + 1
-        if kind == "ForgetThenJoin":
+        if kind in ("ForgetThenJoin", "Rebuild"):
             return f"{NAMES[i]} does {kind}{'' if self._forget(i, peer) else ', which fails'}"
         self._note_harm(i)
         if kind == "WipeThenJoin":
@@ -462,6 +509,11 @@ class Cluster:
             others = [self.nodes[j].volume.metadata for j in self.holders() if j != i]
             if not any(other and other.cluster == cluster for other in others):
                 self.harm = "the only copy of a confirmed message"
+        if volume.damaged and volume.metadata and volume.queue:
+            others = [self.nodes[j].volume.queue for j in NODES if j != i]
+            latest = max((queue for queue in others if queue), key=lambda queue: queue.version, default=volume.queue)
+            if latest.replicas >> i & 1 and latest.replicas.bit_count() - 1 < MAJORITY[latest.replicas]:
+                self.harm = "a replica that the queue's majority depends on"
 
 
 @cache
@@ -505,10 +557,17 @@ def _decide(view: View) -> Action:
     return plan(view)
 
 
-def decisions(state: State, *, pauses: bool) -> list[Action | None]:
-    """Return each sentinel's next action, or `None` for a sentinel that stops a server whose join failed."""
-    views = [Cluster(state, pauses=pauses).look(i) for i in NODES]
-    return [view and _decide(view) for view in views]
+def problems(state: State, *, pauses: bool) -> Iterator[str]:
+    """Yield what the sentinels report to an operator."""
+    for i in NODES:
+        view = Cluster(state, pauses=pauses).look(i)
+        if view is None:
+            continue
+        action = _decide(view)
+        if isinstance(action, Block):
+            yield action.reason
+        if text := boot_problem(view):
+            yield text
 
 
 def steps(state: State, *, pauses: bool) -> Iterator[Step]:
@@ -544,6 +603,9 @@ def _look_and_decide(s: Cluster, i: int) -> str | None:
     if kind == "Start":
         if s.has_redis(i):
             s.says[i] = -1
+        if n.volume.damaged:
+            n.stop(failed=True)
+            return f"{name} fails to boot with its damaged data"
         n.start(joins=n.volume.joining if n.volume.metadata is None else -1)
         return f"{name} starts with its data"
     if view.server == "up" and kind in ("Wait", "Block"):
@@ -650,6 +712,11 @@ def faults(state: State, kinds: frozenset[str], *, pauses: bool) -> Iterator[Ste
             s = Cluster(state, pauses=pauses)
             s.nodes[i].alive = False
             yield f"FAULT: {name}'s container is killed", s
+        if "damage" in kinds and n.volume.metadata and n.volume.joining < 0 and not n.volume.damaged:
+            s = Cluster(state, pauses=pauses)
+            s.nodes[i].alive = False
+            s.nodes[i].write(damaged=True)
+            yield f"FAULT: {name} crashes, and its data is damaged", s
         if "wipe" in kinds and n.volume != BLANK:
             s = Cluster(state, pauses=pauses)
             loses(s, i, BLANK)

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from itertools import permutations
 from typing import Any, Final
 
-from fogactors.roles.cluster.plan import Block
 from tests.roles.cluster.model.cluster import (
     NODES,
     Metadata,
@@ -15,9 +14,9 @@ from tests.roles.cluster.model.cluster import (
     Queue,
     State,
     Volume,
-    decisions,
     faults,
     is_complete,
+    problems,
     steps,
     violation,
 )
@@ -93,7 +92,7 @@ def explore(start: State, kinds: tuple[str, ...], count: int, *, pauses: bool = 
     told: list[int] = []
     for at, good in enumerate(whole):
         if not good:
-            reasons = [each.reason for each in decisions(states[at], pauses=pauses) if isinstance(each, Block)]
+            reasons = list(problems(states[at], pauses=pauses))
             told += [at] if reasons else []
             for why in reasons:
                 found.people.setdefault(why, trace(at))
@@ -140,6 +139,7 @@ def _signature(state: State, i: int) -> int:
         return (
             it.joining >= 0,
             it.growing,
+            it.damaged,
             it.incarnation,
             found and (found.cluster, found.version, found.members >> i & 1, found.members.bit_count()),
             queue and (queue.version, queue.holds, queue.replicas >> i & 1, queue.replicas.bit_count()),
@@ -176,7 +176,7 @@ def _reordered(state: State, order: tuple[int, int, int]) -> State:
             found = Metadata(found.cluster, masks[found.members], found.version, found.users, numbers)
         if queue is not None:
             queue = Queue(masks[queue.replicas], queue.version, queue.holds)
-        return Volume(new[it.joining], it.growing, it.incarnation, found, queue)
+        return Volume(new[it.joining], it.growing, it.incarnation, found, queue, it.damaged)
 
     def node(it: Node) -> Node:
         planned = it.planned and (it.planned[0], new[it.planned[1]])

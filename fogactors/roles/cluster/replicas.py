@@ -1,0 +1,88 @@
+"""Inspect and change the replicas of quorum queues, streams and the stream coordinator.
+
+Most of this needs `rabbitmqctl eval`. The management API lists a quorum queue's replica as online whenever its node is
+running, and `rabbitmq-streams coordinator_status` crashes if a replica is stopped (RabbitMQ 4.0.5 and 4.3.6). In the
+expressions below, `_1`, `_2` and `_3` are the command's arguments.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from fogactors.roles.cluster.ctl import Ctl, CtlFailed
+from fogactors.roles.cluster.plan import Replicas, ReplicaSet
+from fogactors.roles.cluster.replica_plan import Repair
+
+_INSPECT: Final = """
+Describe = fun(Queue) ->
+    {resource, VHost, queue, Name} = amqqueue:get_name(Queue),
+    Info = maps:from_list(rabbit_amqqueue:info(Queue, [type, members])),
+    [{online, Online}] = try rabbit_amqqueue:info(Queue, [online]) catch _:_ -> [{online, []}] end,
+    Info#{vhost => VHost, name => Name, online => Online}
+end,
+Types = [rabbit_quorum_queue, rabbit_stream_queue],
+Queues = [Describe(Queue) || Queue <- rabbit_amqqueue:list(), lists:member(amqqueue:get_type(Queue), Types)],
+Hosts = [Node || Node <- rabbit_nodes:list_running(),
+                 is_pid(erpc:call(Node, erlang, whereis, [rabbit_stream_coordinator], 10000))],
+Members = [Member || Host <- Hosts,
+                     {ok, Servers, _} <- [ra:members({local, {rabbit_stream_coordinator, Host}})],
+                     {_, Member} <- Servers],
+Coordinator = [#{type => coordinator, members => Members, online => Hosts} || Hosts =/= []],
+#{nodes => rabbit_nodes:list_members(), serving => rabbit_nodes:list_serving(), sets => Coordinator ++ Queues}."""
+_RESTART_QUEUE: Final = """
+{ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(_1, queue, _2)),
+{Name, _} = amqqueue:get_pid(Queue),
+ok = ra:restart_server(quorum_queues, {Name, binary_to_atom(_3)})."""
+_RESTART_COORDINATOR: Final = "ok = ra:restart_server(coordination, {rabbit_stream_coordinator, binary_to_atom(_1)})."
+_REMOVE_COORDINATOR: Final = """
+Server = {rabbit_stream_coordinator, binary_to_atom(_1)},
+Others = [{rabbit_stream_coordinator, Node} || Node <- rabbit_nodes:list_running()] -- [Server],
+{ok, _, _} = ra:remove_member(Others, Server),
+_ = ra:force_delete_server(coordination, Server),
+ok."""
+_SHRINK_QUEUE: Final = "ok = rabbit_quorum_queue:force_shrink_member_to_current_member(_1, _2)."
+_SHRINK_COORDINATOR: Final = (
+    "ok = ra_server_proc:force_shrink_members_to_current_member({rabbit_stream_coordinator, node()})."
+)
+
+
+async def inspect_replicas(ctl: Ctl, node: str | None = None) -> Replicas:
+    """Query `node` (the local node by default) for the replicas in all virtual hosts. Raises `CtlFailed`."""
+    value = await ctl.evaluate(_INSPECT, node=node)
+    try:
+        return msgspec.convert(value, Replicas)
+    except msgspec.ValidationError as error:
+        raise CtlFailed(f"the broker described its replicas in an unknown format: {error}", "failed") from error
+
+
+async def apply_repair(ctl: Ctl, repair: Repair) -> None:
+    """Add, restart or remove a replica. Raises `CtlFailed`."""
+    name = repair.replica_set.name
+    vhost = repair.replica_set.vhost
+    match repair.replica_set.type, repair.action:
+        case "coordinator", "restart":
+            await ctl.evaluate(_RESTART_COORDINATOR, repair.node)
+        case "coordinator", _:
+            await ctl.evaluate(_REMOVE_COORDINATOR, repair.node)
+        case "quorum", "restart":
+            await ctl.evaluate(_RESTART_QUEUE, vhost, name, repair.node)
+        case "quorum", "add":
+            await ctl.change("rabbitmq-queues", "add_member", name, repair.node, vhost=vhost)
+        case "quorum", "remove":
+            await ctl.change("rabbitmq-queues", "delete_member", name, repair.node, vhost=vhost)
+        case "stream", "restart":
+            await ctl.change("rabbitmq-streams", "restart_stream", name, vhost=vhost)
+        case "stream", "add":
+            await ctl.change("rabbitmq-streams", "add_replica", name, repair.node, vhost=vhost)
+        case "stream", "remove":
+            await ctl.change("rabbitmq-streams", "delete_replica", name, repair.node, vhost=vhost)
+
+
+async def shrink_to_local(ctl: Ctl, replica_set: ReplicaSet) -> None:
+    """Make the local replica the only member of its set, abandoning the others. Raises `CtlFailed`."""
+    if replica_set.type == "coordinator":
+        await ctl.evaluate(_SHRINK_COORDINATOR)
+    else:
+        await ctl.evaluate(_SHRINK_QUEUE, replica_set.vhost, replica_set.name)
