@@ -24,7 +24,10 @@ from fogactors.wire.topology import Policy, Queue, Topology
 
 TIMEOUT_S: Final = 10.0
 SITE_LIMITS: Final = {"max-connections": 100, "max-channels": 1000}
-"""The limits of a site's user. A site needs one connection, but the broker keeps lost connections for a while."""
+"""The limits of a site's user. A site needs one connection, but the broker keeps lost connections for a while.
+
+RabbitMQ asks every node for its counts, so the limits stall a site's login until an unreachable node is declared down.
+"""
 REPLACE: Final = "the broker cannot change this (PRECONDITION_FAILED): empty and delete it, then apply the topology"
 UNBIND: Final = "this binding also routes messages to the queue: unbind it, or add it to the bindings"
 _QUOTED_CHARS: Final = 200

@@ -170,7 +170,8 @@ _SECTIONS = {
     "one broker isolated": (
         "Broker isolated",
         "One broker is cut off from the other two, but its clients can still reach it. The submitter, a busy worker, "
-        "an idle worker and an edge site are all connected to it. The three brokers run without Swarm.",
+        "an idle worker and two edge sites are all connected to it. One site has no connection limits, which "
+        "[delay the other's login](cluster.md#network-partitions). The three brokers run without Swarm.",
     ),
     "a host's link down": (
         "Host disconnected",
@@ -268,6 +269,7 @@ _LABELS = {
     "first confirm after one returned, s": "First confirm after restart (s)",
     "tasks resumed, s": "Task recovery (s)",
     "idle worker resumed, s": "Idle worker recovery (s)",
+    "unlimited site resumed, s": "Site recovery without limits (s)",
     "site resumed, s": "Site recovery (s)",
     "updated, s": "Update duration (s)",
     "image fogactors above its base, MB": "Image size excluding base (MB)",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from itertools import count
 from pathlib import Path
 
@@ -29,13 +30,14 @@ async def wake() -> None:
 
 
 @hub.task(name="report")
-async def report(number: int) -> None:
-    _append("reported", number)
+async def report(name: str, number: int) -> None:
+    _append(f"{name}.reported", number)
 
 
 @site.background
 async def report_steadily() -> None:
+    name = os.environ["SITE"]
     for number in count(1):
-        await report.submit(number)
-        _append("submitted", number)
+        await report.submit(name, number)
+        _append(f"{name}.submitted", number)
         await asyncio.sleep(0.2)
