@@ -5,6 +5,7 @@ from fogactors.features.flows.events import FlowDelayed, FlowLost
 from fogactors.features.limits.limiter import PermitLost
 from fogactors.features.messaging.log_events import EventGroupFull, RequestDropped
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
+from fogactors.tasks.declaration import TopologyRestored
 from fogactors.tasks.events import (
     CancellationsUnknown,
     ConsumerStalled,
@@ -76,6 +77,7 @@ __all__ = [
     "TaskRequeued",
     "TaskStarted",
     "ThreadAbandoned",
+    "TopologyRestored",
     "WorkerCrashed",
     "WorkerEvent",
     "QuarantineEnded",

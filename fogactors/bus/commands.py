@@ -25,6 +25,7 @@ from fogactors.bus.base import Bus, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S, ConsumerActor
 from fogactors.bus.replies import ReplyQueue
 from fogactors.core import ChildSpec, Exit
+from fogactors.core.scopes import background
 from fogactors.errors import AccessRefused, ActorError, BusError, BusUnavailable, QueueFull, WireError
 from fogactors.util.clock import utc_now
 from fogactors.util.entropy import random_hex
@@ -44,6 +45,8 @@ Enough = Callable[[list[ControlReply]], bool]
 CommandHandler = Callable[["ControlActor", Control], Awaitable[Any]]
 """A function that executes a command in a role and returns the `data` of the reply. It may raise `ActorError`."""
 
+REBIND_S: Final = 300.0
+"""The interval at which a role repeats its command queue's bindings, in seconds. Every process has such a queue."""
 COMMAND_PREFETCH: Final = 16
 REPLY_TIMEOUT_S: Final = 2.0
 
@@ -202,6 +205,8 @@ class ControlActor(ConsumerActor):
         self._node = node
         self._role = role
         self._handlers = _COMMON | handlers
+        exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
+        self._bindings = tuple((exchange, "") for exchange in exchanges)
         self._on_listening = on_listening
 
     async def on_start(self) -> None:
@@ -212,8 +217,7 @@ class ControlActor(ConsumerActor):
     async def _subscribe(self) -> None:
         # Use a new name each time, because the broker may keep the old queue for a while after a lost connection.
         name = control_queue(self.bus.user, self._node, self._role, random_hex(4))
-        exchanges = dict.fromkeys(command_exchange(command) for command in self._handlers)
-        self._queue = await self.bus.open_exclusive(name, tuple((exchange, "") for exchange in exchanges))
+        self._queue = await self.bus.open_exclusive(name, self._bindings)
         # If the mailbox is full, the command is dropped without a reply.
         await self.consume(self._queue, self.put, COMMAND_PREFETCH)
 
@@ -224,7 +228,8 @@ class ControlActor(ConsumerActor):
             # The callback notifies an actor. If that actor is down, it will reload its state when it restarts.
             with suppress(ActorError):
                 await self._on_listening(self)
-        await super().run()
+        async with background(partial(self.keep_bound, self._queue, self._bindings, REBIND_S)):
+            await super().run()
 
     async def on_message(self, message: Delivery) -> None:
         await self._execute(message)

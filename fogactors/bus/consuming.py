@@ -14,6 +14,7 @@ from fogactors.bus.base import Bus, Consumer, Delivery
 from fogactors.core import Actor, Exit
 from fogactors.errors import ActorError, BusError, BusUnavailable
 from fogactors.util.clock import loop_time
+from fogactors.wire.topology import Binding, Topology
 
 CLOSE_S: Final = 3.0
 """The timeout for closing the channels, in seconds."""
@@ -93,6 +94,14 @@ class ConsumerActor(Actor[Any]):
 
         consumer = await self.bus.consume(queue, take, prefetch=prefetch, on_lost=on_lost)
         self.consumers.append(consumer)
+
+    async def keep_bound(self, queue: str, bindings: Iterable[tuple[str, str]], interval_s: float) -> None:
+        """Repeat the `(exchange, key)` bindings of an exclusive queue until cancelled, in case they were deleted."""
+        topology = Topology(bindings=tuple(Binding(exchange, key, queue) for exchange, key in bindings))
+        while True:
+            await anyio.sleep(interval_s)
+            with suppress(BusError):
+                await self.bus.declare(topology)
 
     def put(self, message: object) -> None:
         """Put a message into the mailbox. If the actor is stopping, drop the message; the broker will redeliver it."""

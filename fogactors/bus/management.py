@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -19,8 +19,9 @@ import httpx2
 
 from fogactors.errors import AccessRefused, BusUnavailable, ConfigError
 from fogactors.wire.definitions import policies, policy_definition, policy_name
+from fogactors.wire.inventory import Inventory, Policies, release_policies
 from fogactors.wire.sites import SITE_LOGIN_PREFIX, SITE_TAG, ingress, site_login, site_permissions
-from fogactors.wire.topology import Policy, Queue, Topology
+from fogactors.wire.topology import Binding, Policy, Queue, Topology
 
 TIMEOUT_S: Final = 10.0
 SITE_LIMITS: Final = {"max-connections": 100, "max-channels": 1000}
@@ -170,7 +171,36 @@ class Management:
     async def apply_policies(self, topology: Topology) -> None:
         """Set each queue's policy. Call this before declaring the queues, so that their limits apply from the start."""
         for name, policy in policies(topology):
-            await self._call("PUT", f"/api/policies/{self._vhost}/{quote(name, safe='')}", json=policy)
+            await self._put_policy(name, policy)
+
+    async def restore_policies(self, missing: Policies) -> None:
+        """Create policies that were deleted, and release the messages that their delay queues have held since then.
+
+        Restore the queues and bindings first, because a released message is lost if its destination is missing.
+        """
+        if not missing:
+            return
+        releases = release_policies(missing, await self.inventory())
+        for name in missing:
+            if name in releases:
+                await self._put_policy(name, releases[name])
+            await self._put_policy(name, missing[name])
+
+    async def _put_policy(self, name: str, policy: Mapping[str, Any]) -> None:
+        await self._call("PUT", f"/api/policies/{self._vhost}/{quote(name, safe='')}", json=policy)
+
+    async def inventory(self) -> Inventory:
+        """Return the items in the virtual host. They come from the broker's metadata, not its delayed statistics."""
+        names_only = "?disable_stats=true&columns=name"
+        exchanges = await self._list("exchanges", names_only)
+        queues = await self._list("queues", names_only)
+        bindings = [row for row in await self._list("bindings") if row["source"] and row["destination_type"] == "queue"]
+        return Inventory(
+            exchanges=frozenset(row["name"] for row in exchanges),
+            queues=frozenset(row["name"] for row in queues),
+            bindings=frozenset(Binding(row["source"], row["routing_key"], row["destination"]) for row in bindings),
+            policies={row["name"]: row for row in await self._list("policies")},
+        )
 
     async def diff(self, topology: Topology) -> list[Difference]:
         """Return the differences between the broker and a topology. Skip other applications' exchanges and queues."""
@@ -231,8 +261,8 @@ class Management:
     async def delete_queue(self, name: str) -> None:
         await self._call("DELETE", f"/api/queues/{self._vhost}/{quote(name, safe='')}")
 
-    async def _list(self, what: str) -> list[dict[str, Any]]:
-        return await self._call("GET", f"/api/{what}/{self._vhost}")
+    async def _list(self, what: str, query: str = "") -> list[dict[str, Any]]:
+        return await self._call("GET", f"/api/{what}/{self._vhost}{query}")
 
     async def _call(
         self,

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import math
+from contextlib import suppress
 from itertools import count
 from typing import Final, Generic, Protocol, TypeVar
 
 import anyio
 
 from fogactors.bus.base import Bus, Consumer, Delivery
+from fogactors.errors import BusError
+from fogactors.util.clock import loop_time
 from fogactors.util.entropy import random_hex
 from fogactors.wire.access import control_queue, reply_key
-from fogactors.wire.topology import REPLIES
+from fogactors.wire.topology import REPLIES, Binding, Topology
 
 PREFETCH: Final = 1000
+SILENCE_S: Final = 10.0
+"""The time in seconds without any reply after which the queue's binding is repeated, in case it was deleted."""
 
 
 class PendingRequest(Protocol):
@@ -54,20 +60,30 @@ class ReplyQueue(Generic[R]):
         self._connection = 0
         self._lock = anyio.Lock()
         self._unacked: list[Delivery] = []
+        self._rebind_at = math.inf
 
     @property
     def is_open(self) -> bool:
         """Whether replies can arrive. After a connection loss, this is false until `open` is called again."""
         return self._bus.is_open and self._connection == self._bus.stats.connections
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether no reply has arrived for `SILENCE_S` after a request. If so, call `open` before the next request."""
+        return self._rebind_at < math.inf and loop_time() >= self._rebind_at
+
     def new_id(self) -> str:
         """Return a unique request ID."""
+        if self._rebind_at == math.inf:
+            self._rebind_at = loop_time() + SILENCE_S
         return f"{self._id}-{next(self._numbers):x}"
 
     async def open(self) -> None:
         """Declare the reply queue and start consuming, unless already consuming. Raises `BusError` on failure."""
         async with self._lock:
             if self.is_open:
+                if self.is_silent:
+                    await self._rebind()
                 return
             bus = self._bus
             connection = self._bus.stats.connections
@@ -77,6 +93,11 @@ class ReplyQueue(Generic[R]):
             self.name = await bus.open_exclusive(control_queue(bus.user, self._label, suffix), ((REPLIES, self.key),))
             self._consumer = await bus.consume(self.name, self._deliver, prefetch=PREFETCH, on_lost=self._on_lost)
             self._connection = connection
+
+    async def _rebind(self) -> None:
+        self._rebind_at = math.inf
+        with suppress(BusError):
+            await self._bus.declare(Topology(bindings=(Binding(REPLIES, self.key, self.name),)))
 
     async def close(self) -> None:
         """Stop consuming and notify the pending requests."""
@@ -93,6 +114,7 @@ class ReplyQueue(Generic[R]):
         if not self._unacked:
             self._acking = asyncio.create_task(self._ack())  # No task group is needed, because acks never block.
         self._unacked.append(delivery)
+        self._rebind_at = math.inf
         request = self.pending.get(delivery.correlation_id or "")
         if request is not None:
             request.on_reply(delivery)

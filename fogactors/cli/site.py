@@ -18,7 +18,7 @@ from fogactors.cli.common import Json, in_loop, print_json, print_result, remote
 from fogactors.cli.nodes import ago
 from fogactors.errors import StoreUnavailable
 from fogactors.ops import enrollment
-from fogactors.ops.formats import backlog_text, offloaded_text
+from fogactors.ops.formats import backlog_text, count_of, offloaded_text
 from fogactors.ops.nodes import condition_of, read_nodes, shared_names
 from fogactors.runtime.boot import print_stderr
 from fogactors.runtime.config.token import decode_token
@@ -110,6 +110,15 @@ async def remove(name: Name, json: Json = False) -> None:
             await enrollment.find_site(clients, name)
         await enrollment.remove_site(clients, name)
     print_result(json, {"removed": name}, f"removed site {name}")
+
+
+@site.command()
+@in_loop
+async def repair(json: Json = False) -> None:
+    """Restore the sites' deleted exchanges, queues and bindings. Their tokens stay valid."""
+    async with _open_clients() as clients:
+        names = await enrollment.repair_sites(clients)
+    print_result(json, {"sites": names}, f"declared the queues of {count_of(len(names), 'site')}")
 
 
 @site.command("list")

@@ -105,6 +105,15 @@ async def issue_token(clients: Clients, site: Enrollment, addresses: Sequence[st
     return token
 
 
+async def repair_sites(clients: Clients) -> list[str]:
+    """Create the missing exchanges, queues and bindings of all enrolled sites, and return the sites' names."""
+    store = await clients.open_store()
+    names = sorted(await store.sites.read())
+    bus = await clients.open_bus()
+    await bus.declare(sum(map(site_topology, names), Topology()))
+    return names
+
+
 async def remove_site(clients: Clients, name: str) -> None:
     """Disconnect a site, and delete its user, its queues and its enrollment. This is idempotent."""
     if not clients.settings.uses_up:  # Revoke the credential first, because this works without the store.

@@ -32,7 +32,7 @@ from fogactors.ops.actors import ActorSummary, summarize
 from fogactors.ops.dlq import Selection, find
 from fogactors.ops.nodes import read_nodes
 from fogactors.ops.queues import Queues, read_queues, with_current_reaper
-from fogactors.ops.topology import open_management
+from fogactors.ops.topology import DeletedTopology, open_management, read_deleted
 from fogactors.runtime.config.settings import Settings, updated
 from fogactors.runtime.connect import Clients, connect
 from fogactors.store import Store
@@ -48,6 +48,8 @@ CONNECT_S: Final = 3.0
 
 It is shorter than `[bus] boot_wait_s`, because a user is waiting for the output.
 """
+TOPOLOGY_S: Final = 15.0
+"""The timeout for finding deleted topology, in seconds."""
 LAST_ERRORS: Final = 3
 ACTOR_PROBLEMS: Final = 50
 """The maximum number of blocked or retrying actors that a snapshot names."""
@@ -152,6 +154,7 @@ class SystemStatus(Struct, kw_only=True):
     store: StoreStatus
     replication: Replication | None = None
     queues: Queues | None = None
+    deleted_topology: DeletedTopology | None = None
     processes: tuple[Heartbeat, ...] | None = None
     nodes: tuple[NodeState, ...] | None = None
     sites: dict[str, SiteReport] = {}
@@ -214,6 +217,7 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
         return
     async with anyio.create_task_group() as readers:
         readers.start_soon(_read_queues, clients, bus, status)
+        readers.start_soon(_read_topology, clients, status)
         if not clients.settings.uses_up:
             readers.start_soon(_read_cluster, clients.settings, bus, status.broker)
 
@@ -227,6 +231,11 @@ async def _read_queues(clients: Clients, bus: Bus, status: SystemStatus) -> None
     if not clients.settings.uses_up:
         with suppress(BusError):
             status.queues = await with_current_reaper(status.queues, bus)
+
+
+async def _read_topology(clients: Clients, status: SystemStatus) -> None:
+    with anyio.move_on_after(TOPOLOGY_S), suppress(BusError):  # This user may lack permission to inspect the queues.
+        status.deleted_topology = await read_deleted(clients)
 
 
 async def _read_cluster(settings: Settings, bus: Bus, broker: BrokerStatus) -> None:

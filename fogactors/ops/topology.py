@@ -1,4 +1,4 @@
-"""Apply the configured topology to a broker.
+"""Apply the configured topology to a broker, and find the parts of it that have been deleted.
 
 This module is used by the `fogactors topology` command and by programs that define their own queues.
 """
@@ -11,19 +11,23 @@ from dataclasses import dataclass
 from typing import Final
 
 import anyio
+from msgspec import Struct
 
 from fogactors.bus.amqp.login import require_supported
 from fogactors.bus.hosts import default_management_urls, parse_hosts
 from fogactors.bus.management import Difference, Management
 from fogactors.embedded.broker.registry import embedded_broker
-from fogactors.errors import AccessRefused, BrokerUnsupported, BusError, BusUnavailable, ConfigError
+from fogactors.errors import AccessRefused, BrokerUnsupported, BusError, BusUnavailable, ConfigError, StoreError
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.topology import topology_of
-from fogactors.runtime.connect import connect
+from fogactors.runtime.connect import Clients, connect
+from fogactors.wire.inventory import Inventory, find_deleted, incomplete_sites, permanent
+from fogactors.wire.sites import site_topology
 from fogactors.wire.topology import Topology
 
 HOST_TIMEOUT_S: Final = 3.0
 """Seconds to wait for a broker's first response before trying the next host."""
+SITES_TIMEOUT_S: Final = 1.0
 ASK_ADMINISTRATOR: Final = (
     "without that access, run `fogactors topology export --no-users` and ask an administrator to import the file with "
     "`rabbitmqctl import_definitions`"
@@ -168,15 +172,64 @@ async def apply_topology(settings: Settings, *, create_vhost: bool = False) -> A
         for difference in before:
             if difference.fatal:
                 raise ConfigError(f"{difference} (nothing was changed)")
-        try:
-            await management.apply_policies(wanted)
-        except AccessRefused as error:
-            # An administrator may already have imported the policies.
-            if any(difference.what.startswith("policy ") for difference in before):
-                raise AccessRefused(f"{error}; {ASK_ADMINISTRATOR}") from error
+        actual = await management.inventory()
+        deleted = find_deleted(wanted, actual).policies
         async with BrokerAdmin.open(settings.bus.url, "topology") as admin:
+            if deleted:
+                await admin.declare(wanted)  # Restoring a policy can release messages to the other queues.
+            try:
+                await management.restore_policies(deleted)
+                await management.apply_policies(wanted)
+            except AccessRefused as error:
+                # An administrator may already have imported the policies.
+                if any(difference.what.startswith("policy ") for difference in before):
+                    raise AccessRefused(f"{error}; {ASK_ADMINISTRATOR}") from error
             await admin.declare(wanted)
         with suppress(AccessRefused):  # Only an administrator can enroll sites or change their permissions.
             await management.upgrade_site_users()
         left = await management.diff(wanted)
     return Applied(wanted, len(before) - len(left), left)
+
+
+class DeletedTopology(Struct, frozen=True):
+    """The deleted items that no process has restored.
+
+    Attributes:
+        items: A description of each configured exchange, queue, binding and policy that is missing.
+        sites: The enrolled sites that lack their exchange, a queue or a binding.
+    """
+
+    items: tuple[str, ...] = ()
+    sites: tuple[str, ...] = ()
+
+
+async def read_deleted(clients: Clients) -> DeletedTopology:
+    """Compare the broker with the settings and the enrolled sites. Raises `BusError`.
+
+    Services are not compared, because their workers restore their queues, and a service without workers may have been
+    removed. Neither are the settings of `fogactors up`, which restores its own topology.
+    """
+    sites: list[str] = []
+    with anyio.move_on_after(SITES_TIMEOUT_S), suppress(StoreError):
+        sites = list(await clients.store.sites.read())
+    wanted = Topology()
+    if not clients.settings.uses_up:
+        wanted = topology_of(clients.settings)
+    actual = await _read_inventory(clients, sum(map(site_topology, sites), permanent(wanted)))
+    return DeletedTopology(tuple(find_deleted(wanted, actual).names), tuple(incomplete_sites(sites, actual)))
+
+
+async def _read_inventory(clients: Clients, candidates: Topology) -> Inventory:
+    """Return the broker's items. Without the management API, only the candidate exchanges and queues are checked."""
+    if not clients.settings.uses_up:
+        with suppress(BusUnavailable, AccessRefused):
+            async with open_management(clients.settings) as management:
+                return await management.inventory()
+    bus = await clients.open_bus()
+    missing = await bus.check(candidates)
+    exchanges = [exchange.name for exchange in candidates.exchanges]
+    queues = [queue.name for queue in candidates.queues]
+    return Inventory(
+        exchanges=frozenset(name for name in exchanges if f"exchange {name} is missing" not in missing),
+        queues=frozenset(name for name in queues if f"queue {name} is missing" not in missing),
+    )

@@ -33,6 +33,7 @@ from fogactors.util.clock import utc_now
 from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.messages import BrokerProblem, Command, Control, UplinkReport
+from fogactors.wire.topology import Topology
 
 
 @dataclass(slots=True)
@@ -88,6 +89,7 @@ class RoleContext:
         cluster: The configuration of `node-sentinel`.
         broker_url: The broker's AMQP URL, or an empty string if the broker is embedded.
         definitions: Returns the RabbitMQ definitions to import. Its argument specifies whether to include queues.
+        topology: The configured exchanges, queues, bindings and policies.
     """
 
     node: str
@@ -123,6 +125,7 @@ class RoleContext:
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     broker_url: str = field(default="", repr=False)
     definitions: Callable[[bool], Mapping[str, Any]] | None = None
+    topology: Topology = field(default_factory=Topology)
 
     async def on_drain(self, _: ControlActor, __: Control) -> None:
         """Handle the `drain` command."""

@@ -41,6 +41,7 @@ async def embedded_servers(
     keyspace = embedded_store(settings.store.url)
     # Declare the topology explicitly, because the broker may have been created earlier without it.
     broker.declare(topology)
+    broker.apply_policies(topology)
     keyspace.max_memory = settings.store.memory_mb << 20
 
     if journal is not None:

@@ -302,6 +302,7 @@ def role_context(
         cluster=settings.cluster,
         broker_url="" if settings.bus.is_embedded else settings.bus.url,
         definitions=lambda queues: broker_definitions(settings, queues=queues),
+        topology=topology_of(settings),
     )
 
 

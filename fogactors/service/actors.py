@@ -274,7 +274,8 @@ async def serve_actors(
         ChildSpec(id="connect", factory=lambda: CoroutineActor(connect), restart="temporary"),
         ChildSpec(id="host", factory=lambda: Host(config), shutdown_s=session.timings.event_drain_s + RELEASE_S + 1),
     )
-    consumer = partial(FallbackConsumer, fallback, ActorStore(store, idempotency_ttl_s))
+    declaration = session.declaration(fallback.topology, store)
+    consumer = partial(FallbackConsumer, fallback, ActorStore(store, idempotency_ttl_s), declaration, session.timings)
     await session.start(ChildSpec(id="actors", factory=consumer))
     tree = SupervisorSpec(id=f"actors-{service.name}", children=children, exceeded="pause", backoff=_BACKOFF)
     root = await system.start(tree, context=service.internals.connection.lend())

@@ -1,7 +1,8 @@
 """Damage reports for corrupt entries that a script has set aside, and for records lost from a damaged journal.
 
 A script that finds a corrupt entry in a shared key removes the entry, so that it cannot block other work, and adds a
-report. `fogactors status` shows the reports until an operator acknowledges them.
+report. A process that restores deleted topology also adds one. `fogactors status` shows the reports until an operator
+acknowledges them.
 
 | Key | Type | Content |
 |---|---|---|
@@ -11,7 +12,7 @@ report. `fogactors status` shows the reports until an operator acknowledges them
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
@@ -19,7 +20,7 @@ from msgspec import Struct
 
 from fogactors.store.scripts import LuaScript
 from fogactors.store.transport import Operations
-from fogactors.util.text import printable
+from fogactors.util.text import listed, printable
 
 REPORTS: Final = "fog:damage:reports"
 CLASSES: Final = "fog:damage:classes"
@@ -28,6 +29,8 @@ MAX_REPORTS: Final = 100
 """The number of reports at which scripts stop adding reports."""
 MAX_DETAIL: Final = 1000
 """The maximum number of bytes of a corrupt entry that its report includes."""
+_RESTORED: Final = "restored "
+"""The prefix of the subject of a report about deleted topology."""
 _MAX_TIME_DIGITS: Final = 10
 """The length of a plausible Unix time in seconds."""
 
@@ -60,6 +63,18 @@ class DamageReport(Struct, frozen=True):
     subject: str
     at: datetime | None
     detail: str
+
+    @property
+    def restored(self) -> str:
+        """The topology that was deleted and restored, or an empty string if this is another kind of report."""
+        if self.subject.startswith(_RESTORED):
+            return self.subject.removeprefix(_RESTORED)
+        return ""
+
+
+def restoration_report(items: Iterable[str], at: datetime) -> DamageReport:
+    """Return the report for deleted exchanges, queues, bindings or policies that have been restored."""
+    return DamageReport(f"{_RESTORED}{listed(items)}", at, "deleted from the broker, so messages may be lost")
 
 
 class Damage(Struct, frozen=True):

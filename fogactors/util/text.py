@@ -1,4 +1,4 @@
-"""Functions that escape untrusted text before it is written to a terminal or log.
+"""Functions that shorten lists, and escape untrusted text, before they are written to a terminal or log.
 
 Names, errors and values come from messages, heartbeats, headers and file names, which attackers may control. If printed
 unescaped, they could clear the terminal, set its title, reverse the text direction or forge a log line.
@@ -7,7 +7,19 @@ unescaped, they could clear the terminal, set its title, reverse the text direct
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from typing import Final
+
+MAX_LISTED: Final = 5
+
+
+def listed(names: Iterable[str]) -> str:
+    """Return the first few names in sorted order, followed by the number of the others."""
+    unique = sorted(set(names))
+    text = ", ".join(unique[:MAX_LISTED])
+    if len(unique) > MAX_LISTED:
+        text += f" and {len(unique) - MAX_LISTED} more"
+    return text
 
 
 def printable(text: str, keep: str = "") -> str:

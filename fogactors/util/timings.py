@@ -28,6 +28,8 @@ class Timings(Struct, frozen=True, kw_only=True):
     """Delay before retrying a store call or publish that failed."""
     placement_poll_s: float = 60.0
     """Interval in seconds at which workers and submitters check that the store lists their size classes and labels."""
+    topology_poll_s: float = 20.0
+    """Interval in seconds at which a process checks that the queues and bindings that it has declared still exist."""
     cancel_poll_s: float = 2.0
     """Interval in seconds at which an executor looks for cancellations that the broker may not have delivered."""
     store_load_s: float = 30.0
@@ -148,6 +150,8 @@ class Timings(Struct, frozen=True, kw_only=True):
     """Timeout for a `rabbitmqctl` query."""
     cluster_poll_s: float = 3.0
     """Interval between status checks while a cluster member is starting or unresponsive."""
+    cluster_topology_s: float = 10.0
+    """Interval at which the holder of the master lease looks for deleted exchanges, queues, bindings and policies."""
     peer_poll_s: float = 5.0
     """Interval at which a node that has not joined the cluster queries its peers."""
     cluster_wait_s: float = 180.0

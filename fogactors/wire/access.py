@@ -250,10 +250,11 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~rabbitmq:cluster:members ~fog:incarnation:* +smembers +sadd +srem",
             "~rabbitmq:node:* +exists +set",
             "&fog:cluster:events +publish",
+            _REPORT_DAMAGE,
         ),
     ),
-    # The broker permissions let a process that has no other role reply to `ping` and `tree`.
-    "heartbeat": Grant(write=(REPLIES,), read=(CONTROL,), control=True, redis=_HEARTBEATS),
+    # A worker without tasks has this role. It replies to `ping` and `tree`, and reports the queues that it restores.
+    "heartbeat": Grant(write=(REPLIES,), read=(CONTROL,), control=True, redis=(*_HEARTBEATS, _REPORT_DAMAGE)),
     "submitter": _SUBMITTER,
     # This role may not create task queues, because a user can read any queue that it creates.
     "task-submitter": Grant(
@@ -276,7 +277,13 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
         write=(DLX, *_RETRY),
         read=(EVENTS,),
         declares=(EVENTS_PREFIX, LIVE_PREFIX),
-        redis=(_SCRIPTS, "~fog:once:@event:* +get +type +set", "~fog:sites:subscriptions +smembers +sadd", *_BUDGET),
+        redis=(
+            _SCRIPTS,
+            "~fog:once:@event:* +get +type +set",
+            "~fog:sites:subscriptions +smembers +sadd",
+            _REPORT_DAMAGE,
+            *_BUDGET,
+        ),
     ),
     "rpc-caller": Grant(write=(RPC,), read=(REPLIES,), inspects=(RPC_PREFIX,), control=True),
     "rpc-server": Grant(write=(REPLIES,), read=(RPC,), declares=(RPC_PREFIX,)),

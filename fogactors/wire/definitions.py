@@ -67,6 +67,14 @@ def policy_definition(queue: Queue) -> dict[str, Any]:
     return definition
 
 
+def queue_arguments(queue: Queue) -> dict[str, Any]:
+    """Return the arguments of a queue's declaration, which are the settings that a policy cannot specify."""
+    arguments: dict[str, Any] = {"x-queue-type": queue.type}
+    if queue.policy.single_active_consumer:
+        arguments["x-single-active-consumer"] = True
+    return arguments
+
+
 def policy_from_arguments(arguments: Mapping[str, Any]) -> Policy:
     """Return the policy that is equivalent to the arguments of a queue declaration.
 
@@ -112,7 +120,8 @@ def policies(topology: Topology) -> Iterator[tuple[str, dict[str, Any]]]:
     for queue in topology.queues:
         # Skip queues that belong to a family and have only default settings. A per-queue policy would override the
         # family policy.
-        if policy_definition(queue) and not (queue.policy == Policy() and queue.name.startswith(prefixes)):
+        is_default = queue.policy in (Policy(), Policy(single_active_consumer=True))
+        if policy_definition(queue) and not (is_default and queue.name.startswith(prefixes)):
             yield policy_name(queue.name), _policy(queue)
     for family in topology.families:
         yield policy_name(family.queue.name), _family_policy(family, topology.families)
@@ -129,9 +138,7 @@ def definitions(topology: Topology, vhost: str) -> dict[str, Any]:
             {"name": exchange.name, "type": exchange.type, **durable, "internal": False, "arguments": {}}
             for exchange in topology.exchanges
         ],
-        "queues": [
-            {"name": queue.name, **durable, "arguments": {"x-queue-type": queue.type}} for queue in topology.queues
-        ],
+        "queues": [{"name": queue.name, **durable, "arguments": queue_arguments(queue)} for queue in topology.queues],
         "bindings": [
             {"source": binding.exchange, "destination": binding.queue, "routing_key": binding.key, **to_queue}
             for binding in topology.bindings

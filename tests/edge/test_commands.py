@@ -205,3 +205,15 @@ async def test_submit_each_includes_offline_sites(tmp_path):
         assert sorted(handles) == ["north", "south"]
         await net.connect()
         assert await handles["north"].result(TIMEOUT_S) == "setting"
+
+
+async def test_gateway_restores_the_deleted_queue_of_a_sites_tasks(tmp_path, monkeypatch):
+    monkeypatch.setattr("fogactors.edge.gateway.deliveries.QUEUES_S", 0.1)
+    async with Network.open(tmp_path) as net, net.cams, net.running_site(), net.site_worker():
+        await (await net.look.options(on="north").submit("before")).result(TIMEOUT_S)
+        [queue] = [name for name in net.broker.queues if name.startswith("due.") and name.endswith("@north")]
+        net.broker.delete_queue(queue)
+        await eventually(lambda: queue in net.broker.queues, "the queue")
+        await eventually(net.admin.store.damage.read, "the report")
+        [report] = (await net.admin.store.damage.read()).reports
+        assert report.restored == f"queue {queue}"

@@ -91,12 +91,12 @@ def test_idle_scheduler_does_not_poll_every_second(monkeypatch):
     run_virtual(scenario)
 
 
-def test_idle_subscriber_does_not_query_its_queue(monkeypatch):
+def test_idle_subscriber_queries_its_queue_only_to_check_the_topology(monkeypatch):
     async def scenario():
         async with idle_worker(UNMETERED):
             queues = count_calls(monkeypatch, MemoryBus, "inspect")
             await anyio.sleep(30)
-            assert not [queue for queue in queues if queue.startswith("events.")]
+            assert queues["events.shop.order.paid"] == 30 // UNMETERED.topology_poll_s
 
     run_virtual(scenario)
 

@@ -6,6 +6,7 @@ import asyncio
 import errno
 from collections.abc import Iterable
 
+from fogactors.wire.topology import TASK_QUEUES, Binding
 from tests.simulation.history import Run
 from tests.simulation.network import Link, Socket
 from tests.simulation.system import Role, System
@@ -26,10 +27,14 @@ FAULTS = (
     "deploy",
     "restart_up",
     "clock_step",
+    "delete_topology",
 )
 SERVERS = ("broker", "store")
 DURATIONS_S = (0.3, 1.2, 2.5, 4, 6, 6, 12, 25)
 """The possible durations of a fault. Some are shorter and some longer than the timeouts and leases (1 to 10 s)."""
+DELAY_QUEUES = ("due.work.shop", "due.work.shop.high", "due.work.shop.low")
+RESTORE_S = 25
+"""The time until a worker has restored a delay queue, and the broker has retried the messages for it."""
 BOOT_S = 0.05
 NOTICE_S = 1.1
 RUNS_PER_FREEZE = 60
@@ -136,6 +141,21 @@ class Nemesis:
         await asyncio.sleep(seconds)
         self._full_periods -= 1
         self._system.keyspace.full = self._full_periods > 0
+
+    async def delete_topology(self, _: float) -> None:
+        """Delete an empty delay queue of the service, or the binding through which its tasks return."""
+        broker = self._system.broker
+        delay_queue = self._rng.choice(DELAY_QUEUES)
+        depth = broker.depths().get(delay_queue)
+        if depth is None:
+            return
+        if depth.ready or depth.stalled or self._rng.random() < 0.5:
+            self._log(f"delete the binding of {delay_queue}")
+            broker.unbind(Binding(TASK_QUEUES, delay_queue, delay_queue.removeprefix("due.")))
+        else:
+            self._log(f"delete {delay_queue}")
+            broker.delete_queue(delay_queue)
+        self._disturb("delay the tasks of {links}", self._links_to("broker"), RESTORE_S)
 
     async def deploy(self, seconds: float) -> None:
         """Deploy version 2 of the application: first the clients, and then one worker at a time."""

@@ -128,7 +128,10 @@ ALLOWED = {
     "fog:actor:state:a/B": {**RUN_ACTORS, COUNTERS: "hlen", READERS: "hget hscan", "operator": "hdel"},
     "fog:actor:timers:a": {**RUN_ACTORS, RECORDERS: "zadd", "operator": "zcount zrem zscore"},
     "fog:actor:held:a": {"task-worker": f"{RUN_ACTORS['task-worker']} zscore", "operator": "zrem"},
-    "fog:damage:reports": {f"{EXECUTORS} dlq-reaper": "hlen hset", "operator": "del hgetall smembers"},
+    "fog:damage:reports": {
+        f"{EXECUTORS} dlq-reaper node-sentinel heartbeat event-subscriber": "hlen hset",
+        "operator": "del hgetall smembers",
+    },
     "fog:damage:classes": {"task-worker": "exists sadd", READERS: "sismember", "operator": "del hgetall smembers"},
     "fog:actor:early:a": {**RUN_ACTORS},
     "fog:actor:types": {**RUN_ACTORS, SENDERS: "sadd", COUNTERS: "smembers", "operator": "srem"},

@@ -193,6 +193,11 @@ _SECTIONS = {
         "Redis killed",
         "Redis is killed and restarted after a minute. Heartbeat recovery is measured from the restart.",
     ),
+    "topology deleted": (
+        "Topology deleted",
+        "On three brokers without Swarm, a service's delay queue, a system queue, an exchange, a binding and a policy "
+        "are deleted in turn, each while a delayed task is submitted. The table shows when each item was restored.",
+    ),
     "after a restore": ("After a restore", "The stack runs tasks after `make restore` has restored a backup."),
     "rolling update": ("Rolling update", "`make update` rolls out new images to every service."),
     "all services changed": ("Simultaneous update", "A single `docker stack deploy` updates every service at once."),
@@ -270,6 +275,11 @@ _LABELS = {
     "tasks resumed, s": "Task recovery (s)",
     "idle worker resumed, s": "Idle worker recovery (s)",
     "unlimited site resumed, s": "Site recovery without limits (s)",
+    "delay queue restored, s": "Delay queue (s)",
+    "system queue restored, s": "System queue (s)",
+    "exchange restored, s": "Exchange (s)",
+    "binding restored, s": "Binding (s)",
+    "policy restored, s": "Policy (s)",
     "site resumed, s": "Site recovery (s)",
     "updated, s": "Update duration (s)",
     "image fogactors above its base, MB": "Image size excluding base (MB)",

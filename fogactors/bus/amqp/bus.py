@@ -41,7 +41,7 @@ from fogactors.errors import BusError, BusUnavailable, QueueMissing, Unroutable
 from fogactors.util.clock import loop_time
 from fogactors.util.entropy import random_hex
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
-from fogactors.wire.definitions import policy_definition
+from fogactors.wire.definitions import policy_definition, queue_arguments
 from fogactors.wire.topology import Topology
 
 DECLARE_TIMEOUT_S: Final = 60.0
@@ -343,9 +343,7 @@ def _declarations(topology: Topology, policies_as_arguments: bool) -> Generator[
     for exchange in topology.exchanges:
         yield commands.Exchange.Declare(exchange=exchange.name, exchange_type=exchange.type, durable=True)
     for queue in topology.queues:
-        arguments: dict[str, Any] = {"x-queue-type": queue.type}
-        if queue.policy.single_active_consumer:
-            arguments["x-single-active-consumer"] = True
+        arguments = queue_arguments(queue)
         if policies_as_arguments:
             arguments |= {f"x-{key}": value for key, value in policy_definition(queue).items()}
         yield commands.Queue.Declare(0, queue.name, durable=True, arguments=arguments)

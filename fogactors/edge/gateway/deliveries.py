@@ -47,15 +47,18 @@ from fogactors.runtime.connect import routes_of
 from fogactors.store import placements_key
 from fogactors.store.budget import Backpressure
 from fogactors.tasks.deadletter import from_task, publish_dead_letter
+from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.tasks.executor.admission import early_by, now_of
+from fogactors.tasks.logs.events import log_event
 from fogactors.tasks.payloads.retries import PERMANENT
 from fogactors.tasks.placement import Placement
+from fogactors.tasks.routes import TaskRoutes
 from fogactors.util.clock import loop_time
 from fogactors.wire.calls import BAD_VALUE, error_info, from_json, to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import FLOW, flow_of, node_of, scoped
 from fogactors.wire.messages import TaskMessage, TaskResult
-from fogactors.wire.topology import DLX
+from fogactors.wire.topology import DLX, Topology
 
 PREFETCH: Final = 16
 MAIL_ITEMS: Final = 16
@@ -98,6 +101,7 @@ class Deliveries:
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._consumers: dict[str, Consumer] = {}
+        self._declarations: dict[Topology, Declaration] = {}
         self._services: list[str] = []
         self._searched_at = -math.inf
         self._held: list[_Held] = []
@@ -307,8 +311,19 @@ class Deliveries:
                 if Placement.parse(placement).label != self._peer.name:
                     continue
                 with suppress(QueueMissing):
-                    for queue in routes.queues_of(placement):
-                        await self._subscribe(service, queue)
+                    await self._serve(routes, placement)
+
+    async def _serve(self, routes: TaskRoutes, placement: str) -> None:
+        """Consume a placement's queues if they exist, and restore them if they are deleted later."""
+        topology = routes.topology_of(placement)
+        if topology in self._declarations:
+            await self._declarations[topology].check()
+        for queue in routes.queues_of(placement):
+            await self._subscribe(routes.service, queue)
+        if topology not in self._declarations:
+            declaration = Declaration(self._center.bus, topology, RestorationReporter(self._store, log_event))
+            await declaration.declare()
+            self._declarations[topology] = declaration
 
     async def _subscribe(self, service: str, queue: str) -> None:
         def on_delivery(delivery: Delivery) -> None:

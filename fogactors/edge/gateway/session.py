@@ -51,7 +51,6 @@ from fogactors.tasks.payloads.index import Holder
 from fogactors.tasks.process.frames import QueryFlow
 from fogactors.tasks.requests import HeldTaskStatus
 from fogactors.util.clock import loop_time
-from fogactors.util.entropy import random_hex
 from fogactors.wire.calls import to_json
 from fogactors.wire.codec import decode, encode
 from fogactors.wire.ids import scoped
@@ -327,7 +326,7 @@ class SiteSession:
         replies = center.replies
         self.peer.require(request.service)
         await replies.open()
-        request = replace(request, id=random_hex(16), reply_to=replies.key, created=self._store.clock.now())
+        request = replace(request, id=replies.new_id(), reply_to=replies.key, created=self._store.clock.now())
         request.timeout_s = timeout_s
         self.peer.require_payloads(bytes(request.args))
         await center.payloads.store_references(request.args, Holder(f"call {request.id}", ttl_s=timeout_s))

@@ -93,6 +93,7 @@ class MemoryBroker:
         self._exchanges: dict[str, Router] = {}
         self._queues: dict[str, MemoryQueue | MemoryStream] = {}
         self._families: dict[str, QueueFamily] = {}
+        self._policies: dict[str, Policy] = {}
         self._idle = IdleSkipper(self._queues, self._pump, self._timers, skip)
         self._connections: dict[MemoryConnection, None] = {}
         self._ids = count(1)
@@ -195,6 +196,10 @@ class MemoryBroker:
         """The journal that persists messages, or `None` if messages are kept only in memory."""
         return None if self._log is None else self._log.journal
 
+    def apply_policies(self, topology: Topology) -> None:
+        """Give these queues their policies whenever they are created. As in RabbitMQ, a policy outlives its queue."""
+        self._policies = {queue.name: queue.policy for queue in topology.queues}
+
     def declare(self, topology: Topology, *, auto_delete: bool = False) -> None:
         """Create missing exchanges, queues and bindings. Existing queues keep their policies.
 
@@ -249,10 +254,8 @@ class MemoryBroker:
 
     def missing(self, topology: Topology) -> list[str]:
         """Return a description of each exchange and queue in the topology that is missing from the broker."""
-        lines = [
-            f"exchange {exchange.name!r}" for exchange in topology.exchanges if exchange.name not in self._exchanges
-        ]
-        lines += [f"queue {queue.name!r}" for queue in topology.queues if queue.name not in self._queues]
+        lines = [f"exchange {exchange.name}" for exchange in topology.exchanges if exchange.name not in self._exchanges]
+        lines += [f"queue {queue.name}" for queue in topology.queues if queue.name not in self._queues]
         return [f"{line} is missing" for line in lines]
 
     def topology(self) -> Topology:
@@ -515,6 +518,7 @@ class MemoryBroker:
         self, queue: Queue, *, owner: MemoryConnection | None = None, auto_delete: bool = False
     ) -> MemoryQueue | MemoryStream:
         created: MemoryQueue | MemoryStream
+        queue = replace(queue, policy=self._policies.get(queue.name, queue.policy))
         if queue.type == "stream":
             created = MemoryStream(queue.name, queue.policy, pump=self._pump, timers=self._timers)
             created.log = self._log_for(created)

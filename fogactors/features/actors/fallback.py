@@ -6,6 +6,7 @@ Replayed dead letters also return to their actors through this queue.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -13,12 +14,16 @@ from msgspec import Raw, json
 
 from fogactors.bus.base import Bus, Delivery
 from fogactors.bus.consuming import ConsumerActor
+from fogactors.core.scopes import background
 from fogactors.errors import BusError, StoreError, WireError
 from fogactors.features.actors.store import ActorStore, Batch
 from fogactors.features.actors.turn import reply_id
+from fogactors.tasks.declaration import Declaration
+from fogactors.util.timings import Timings
 from fogactors.wire.calls import BAD_VALUE
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import ActorBatch, ActorMessage
+from fogactors.wire.topology import WORK_PREFIX, Topology
 from fogactors.wire.work import actor_queue, work_topology
 
 BATCH_TYPE: Final = "actor_batch"
@@ -45,6 +50,10 @@ class FallbackQueue:
     bus: Bus
     unposted: int = 0
 
+    @property
+    def topology(self) -> Topology:
+        return work_topology(actor_queue(self.service).removeprefix(WORK_PREFIX), levels=True)
+
     async def has_backlog(self) -> bool:
         """Return whether any batches may still be on their way to the store."""
         try:
@@ -57,17 +66,22 @@ class FallbackQueue:
 class FallbackConsumer(ConsumerActor):
     """An actor that moves batches from a service's fallback queue to the mailboxes in the store."""
 
-    def __init__(self, queue: FallbackQueue, store: ActorStore) -> None:
+    def __init__(self, queue: FallbackQueue, store: ActorStore, declaration: Declaration, timings: Timings) -> None:
         super().__init__(queue.bus)
+        self._declaration = declaration
+        self._timings = timings
         self._queue = queue
         self._service = queue.service
         self._store = store
 
     async def on_start(self) -> None:
-        queue = actor_queue(self._service)
-        await self.bus.declare(work_topology(queue.partition(".")[2], levels=True))
+        await self._declaration.declare()
         self._queue.unposted = 0
-        await self.consume(queue, self._receive, prefetch=PREFETCH)
+        await self.consume(actor_queue(self._service), self._receive, prefetch=PREFETCH)
+
+    async def run(self) -> None:
+        async with background(partial(self._declaration.keep, self._timings)):
+            await super().run()
 
     def _receive(self, delivery: Delivery) -> None:
         self._queue.unposted += 1

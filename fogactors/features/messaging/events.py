@@ -315,7 +315,7 @@ class EventBus(Connected, EventBusOptions):
         )
 
         try:
-            await self.session.start(child(subscription), timeout=self.connect_timeout_s)
+            await self.session.start(child(subscription, self._store), timeout=self.connect_timeout_s)
         except SpecError as error:
             raise SpecError(
                 f"{self.source} is already subscribed to queue {name}; unsubscribe first", code="duplicate"

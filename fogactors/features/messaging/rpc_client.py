@@ -258,7 +258,8 @@ class RPCClient(Connected):
         return cast("Delivery", outcome)
 
     def _is_ready(self, service: str) -> bool:
-        return self.replies.is_open and self._served.get(service) == self.replies.key
+        replies = self.replies
+        return replies.is_open and not replies.is_silent and self._served.get(service) == replies.key
 
     async def _prepare(self, service: str, deadline: float) -> None:
         """Wait until the reply queue is open, then check that an RPC server is running for the service.

@@ -35,6 +35,7 @@ from msgspec.structs import replace
 from fogactors.bus.base import CONNECT_TIMEOUT_S, Delivery, Message
 from fogactors.bus.consuming import CLOSE_S
 from fogactors.core import ChildSpec
+from fogactors.core.scopes import background
 from fogactors.core.signals import stop_signal
 from fogactors.errors import (
     BusError,
@@ -49,6 +50,7 @@ from fogactors.errors import (
 from fogactors.features.messaging.consumer import ConcurrentConsumer
 from fogactors.features.messaging.log_events import RequestDropped
 from fogactors.features.messaging.session import Connected, Session
+from fogactors.tasks.declaration import Declaration
 from fogactors.tasks.events import RequestFailed
 from fogactors.tasks.interception import Interceptor, intercept
 from fogactors.tasks.payloads.index import Holder
@@ -239,10 +241,13 @@ class RPCServer(Connected, RPCServerOptions):
         if handler is None:
             raise UsageError(f"{self.service} has no handler; register one with @server.handler")
         handler.validate()
+        queue = service_queue(self.service)
+        topology = Topology(queues=(Queue(queue),), bindings=(Binding(self.exchange, self.service, queue),))
+        declaration = session.declaration(topology, may_expire=True)
         await session.start(
             ChildSpec(
                 id=self._id,
-                factory=lambda: _ServerActor(session, self, handler, self._threads, self._prefetch),
+                factory=lambda: _ServerActor(session, self, declaration, handler, self._threads, self._prefetch),
                 shutdown_s=self.drain_s + CLOSE_S,
                 mailbox=self._prefetch + 1,
             )
@@ -351,11 +356,18 @@ class _ServerActor(ConcurrentConsumer):
     """The actor that consumes requests, calls the handler and publishes the replies."""
 
     def __init__(
-        self, session: Session, server: RPCServer, handler: RequestHandler, threads: ThreadLimiter, prefetch: int
+        self,
+        session: Session,
+        server: RPCServer,
+        declaration: Declaration,
+        handler: RequestHandler,
+        threads: ThreadLimiter,
+        prefetch: int,
     ) -> None:
         super().__init__(session.bus, server.drain_s)
         self._session = session
         self._server = server
+        self._declaration = declaration
         self._handler = handler
         self._threads = threads
         self._prefetch = prefetch
@@ -367,12 +379,9 @@ class _ServerActor(ConcurrentConsumer):
 
     async def on_start(self) -> None:
         self._last_tick = self.ctx.now()
-        service = self._server.service
-        exchange = self._server.exchange
-        queue = service_queue(service)
-        await self._session.require_exchanges(exchange, REPLIES)
-        await self.bus.declare(Topology(queues=(Queue(queue),), bindings=(Binding(exchange, service, queue),)))
-        await self.consume(queue, self._take, self._prefetch)
+        await self._session.require_exchanges(self._server.exchange, REPLIES)
+        await self._declaration.declare()
+        await self.consume(service_queue(self._server.service), self._take, self._prefetch)
 
     async def on_message(self, message: _Received) -> None:
         self.start_job(self._serve, message)
@@ -382,6 +391,10 @@ class _ServerActor(ConcurrentConsumer):
         self.put(_Received(delivery, now, self._unread_s(now)))
 
     async def monitor(self) -> None:
+        async with background(self._watch_stalls):
+            await self._declaration.keep(self._session.timings)
+
+    async def _watch_stalls(self) -> None:
         """Detect when the event loop is blocked or the whole process is suspended."""
         while True:
             self._last_tick = self.ctx.now()

@@ -50,6 +50,8 @@ from fogactors.errors import (
     TopologyMismatch,
     UsageError,
 )
+from fogactors.store import Store
+from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.tasks.logs.events import Log
 from fogactors.tasks.payloads.client import NO_STORE, Payloads
 from fogactors.tasks.payloads.index import Holder
@@ -212,6 +214,16 @@ class Session:
         missing = await self.bus.check(Topology(exchanges=exchanges))
         if missing:
             raise TopologyMismatch(f"{self.name}: {missing[0]}; run `fogactors topology apply`")
+
+    def declaration(self, topology: Topology, store: Store | None = None, *, may_expire: bool = False) -> Declaration:
+        """Return the declaration of a consumer's queues. It reports restorations to the store, if there is one.
+
+        :meta private:
+        """
+        if store is None and self.payloads is not None:
+            store = self.payloads.store
+        reporter = RestorationReporter(store, self.events.emit)
+        return Declaration(self.bus, topology, reporter, may_expire=may_expire)
 
     async def ensure_queues(self, routes: TaskRoutes) -> None:
         """Declare the broker queues for a service or task queue.

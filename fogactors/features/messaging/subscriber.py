@@ -40,6 +40,7 @@ from fogactors.features.messaging.log_events import EventGroupFull
 from fogactors.store import Store
 from fogactors.store.breaker import CircuitBreaker
 from fogactors.tasks.deadletter import publish_dead_letter, unhandled, unreadable
+from fogactors.tasks.declaration import Declaration
 from fogactors.tasks.events import MessageDeadLettered, MessageRetried, MessageUnknown
 from fogactors.tasks.interception import Interceptor, intercept, reason_of, report_unreadable
 from fogactors.tasks.payloads.index import Holder
@@ -309,11 +310,13 @@ class Subscription:
 class Subscriber(ConcurrentConsumer):
     """The actor that consumes a subscription's queue for the lifetime of one connection."""
 
-    def __init__(self, bus: Bus, spec: Subscription, drain_s: float) -> None:
+    def __init__(self, bus: Bus, spec: Subscription, declaration: Declaration | None, drain_s: float) -> None:
         super().__init__(bus, drain_s)
         self._event_bus = spec.bus
         self._spec = spec
         self._queue = spec.queue
+        self._declaration = declaration
+        self._bindings = ((spec.bus.exchange, spec.pattern),)
         self._slots = anyio.Semaphore(spec.concurrency)
         self._isolation = anyio.Lock()
         self._has_dead_lettered = False
@@ -328,15 +331,13 @@ class Subscriber(ConcurrentConsumer):
 
     async def on_start(self) -> None:
         spec = self._spec
-        exchange = self._event_bus.exchange
-        if spec.is_ours:
-            binding = Binding(exchange, spec.pattern, spec.queue)
-            await self.bus.declare(Topology(queues=(Queue(spec.queue),), bindings=(binding,)))
+        if self._declaration is not None:
+            await self._declaration.declare()
         elif not self._is_durable:
             # Limit the queue length, so that a slow subscriber cannot exhaust the broker's memory.
             name = f"{LIVE_PREFIX}{random_hex(8)}"
             limit = self._event_bus.max_length
-            self._queue = await self.bus.open_exclusive(name, ((exchange, spec.pattern),), max_length=limit)
+            self._queue = await self.bus.open_exclusive(name, self._bindings, max_length=limit)
         await self.consume(self._queue, self.put, spec.prefetch)
 
     async def on_message(self, message: Delivery) -> None:
@@ -344,6 +345,15 @@ class Subscriber(ConcurrentConsumer):
         self.start_job(self._work, message)
 
     async def monitor(self) -> None:
+        timings = self._event_bus.session.timings
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._watch_depth)
+            if self._declaration is not None:
+                tasks.start_soon(self._declaration.keep, timings)
+            elif not self._is_durable:
+                tasks.start_soon(self.keep_bound, self._queue, self._bindings, timings.idle_s(timings.topology_poll_s))
+
+    async def _watch_depth(self) -> None:
         """Emit a warning when the subscription's queue is full.
 
         Queues that the application declared itself are not monitored, because their length limits are unknown.
@@ -663,12 +673,16 @@ class Subscriber(ConcurrentConsumer):
         }
 
 
-def child(spec: Subscription) -> ChildSpec:
+def child(spec: Subscription, store: Store | None) -> ChildSpec:
     session = spec.bus.session
+    declaration = None
+    if spec.is_ours:
+        binding = Binding(spec.bus.exchange, spec.pattern, spec.queue)
+        declaration = session.declaration(Topology(queues=(Queue(spec.queue),), bindings=(binding,)), store)
     drain_s = session.timings.event_drain_s
     return ChildSpec(
         id=spec.id,
-        factory=lambda: Subscriber(session.bus, spec, drain_s),
+        factory=lambda: Subscriber(session.bus, spec, declaration, drain_s),
         start_s=15.0,
         shutdown_s=drain_s + CLOSE_S,
         mailbox=2 * spec.prefetch + 16,

@@ -21,6 +21,8 @@ CriticalCode = Literal[
     "cluster_blocked",
     "replica_majority_lost",
     "no_topology",
+    "topology_missing",
+    "topology_restored",
     # Store
     "store_unavailable",
     "store_is_replica",

@@ -13,16 +13,20 @@ from fogactors.ops.nodes import condition_of
 from fogactors.ops.problems.codes import NEAR, Problem, service_command
 from fogactors.ops.queues import QueueState, with_full_workers
 from fogactors.ops.status import MIB, SystemStatus
+from fogactors.ops.topology import DeletedTopology
+from fogactors.store.damage import Damage
 from fogactors.tasks.placement import Placement
 from fogactors.tasks.routes import placement_of
 from fogactors.tasks.tiers import Amount
+from fogactors.util.text import listed
 from fogactors.wire.access import control_queue
 from fogactors.wire.messages import Heartbeat
 from fogactors.wire.topology import DLQ, RESULTS_PENDING, SITE_INGRESS_PREFIX, SITE_REPLIES_PREFIX, WORK_PREFIX
 from fogactors.wire.work import actor_service
 
 
-def check_consumers(snapshot: SystemStatus) -> Iterator[Problem]:
+def check_topology(snapshot: SystemStatus) -> Iterator[Problem]:
+    deleted = snapshot.deleted_topology or DeletedTopology()
     if _lacks_dlq(snapshot):
         yield Problem(
             "no_topology",
@@ -30,7 +34,32 @@ def check_consumers(snapshot: SystemStatus) -> Iterator[Problem]:
             "The topology has not been applied, so workers cannot start.",
             "fogactors topology apply",
         )
+    elif deleted.items:
+        yield Problem(
+            "topology_missing",
+            f"missing from the broker: {listed(deleted.items)}",
+            "Work that needs these items fails or waits, and their messages may be lost.",
+            "fogactors topology apply",
+        )
+    if deleted.sites:
+        yield Problem(
+            "topology_missing",
+            f"the broker lacks an exchange, a queue or a binding of these sites: {listed(deleted.sites)}",
+            "These sites cannot reach the center, and keep their backlogs.",
+            "fogactors site repair",
+        )
 
+    damage = snapshot.store.damage or Damage()
+    if restored := [report.restored for report in damage.reports if report.restored]:
+        yield Problem(
+            "topology_restored",
+            f"deleted from the broker, and restored: {listed(restored)}",
+            "Their messages may be lost. Work continues.",
+            "fogactors damage    (then resubmit any lost work, and run `fogactors damage acknowledge`)",
+        )
+
+
+def check_consumers(snapshot: SystemStatus) -> Iterator[Problem]:
     # Find the queues that have no consumer, and group them by the command that starts the required worker.
     by_command: dict[str, list[QueueState]] = {}
     for queue in _unserved_queues(snapshot):

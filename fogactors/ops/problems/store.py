@@ -9,7 +9,7 @@ from fogactors.ops.formats import count_of, size_text
 from fogactors.ops.problems.codes import NEAR, START_UP, Problem
 from fogactors.ops.status import UP, StoreStatus, SystemStatus
 from fogactors.store.budget import HEADROOM, MIN_RETENTION_S
-from fogactors.store.damage import ALL_CLASSES
+from fogactors.store.damage import ALL_CLASSES, Damage
 from fogactors.store.loss import WARN_FOR
 from fogactors.wire.messages import LiveKind, StoreMemory
 from fogactors.wire.topology import RESULTS_PENDING
@@ -222,12 +222,13 @@ def check_replication(snapshot: SystemStatus) -> Iterator[Problem]:
 
 
 def check_damage(snapshot: SystemStatus) -> Iterator[Problem]:
-    damage = snapshot.store.damage
-    if not damage:
+    damage = snapshot.store.damage or Damage()
+    reports = [report for report in damage.reports if not report.restored]
+    if not (reports or damage.classes):
         return
     summary = "data was damaged"
-    if damage.reports:
-        first, *others = damage.reports
+    if reports:
+        first, *others = reports
         summary += f": {first.subject}: {first.detail:.200}"
         if others:
             summary += f" (and {count_of(len(others), 'other report')})"

@@ -13,7 +13,7 @@ import json
 import os
 import re
 import signal
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,13 +23,13 @@ from typing import Any, Final, Literal
 import anyio
 
 from fogactors.errors import FogError
+from fogactors.util.text import listed
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 
 CALL_S: Final = 60.0
 LONG_S: Final = 300.0
 """The timeout in seconds for a command that iterates over all queues."""
 KILLED_S: Final = 5.0
-NAMED: Final = 5
 GROW_TRIES: Final = 5
 MAX_REASON_LENGTH: Final = 300
 _QUEUE: Final = re.compile(r"(?:queue|stream) '([^']+)' in vhost")
@@ -132,7 +132,7 @@ class Ctl:
                 # delays node shutdown.
                 if kind == "stream":
                     await self.run("rabbitmq-streams", "-q", "add_replica", name, self._node, "--vhost", vhost)
-        raise CtlFailed(f"{self._node} has no replica of {', '.join(sorted(lacking)[:NAMED])} yet", "failed")
+        raise CtlFailed(f"{self._node} has no replica of {listed(lacking)} yet", "failed")
 
     async def change(self, program: str, *words: str, vhost: str) -> None:
         """Run a command that changes the replicas of one queue or stream. Raises `CtlFailed`."""
@@ -248,15 +248,6 @@ class Ctl:
                 os.killpg(process.pid, signal.SIGKILL)
             with anyio.move_on_after(KILLED_S, shield=True):
                 await process.aclose()
-
-
-def listed(queues: Iterable[str]) -> str:
-    """Return the first few queue names in sorted order, followed by the number of the others."""
-    names = sorted(set(queues))
-    text = ", ".join(names[:NAMED])
-    if len(names) > NAMED:
-        text += f" and {len(names) - NAMED} more"
-    return text
 
 
 def _kind(output: str) -> Literal["refused", "unavailable", "failed"]:

@@ -17,7 +17,8 @@ import msgspec
 
 from fogactors.errors import FogError
 from fogactors.roles.cluster.config import ClusterConfig, host_of
-from fogactors.roles.cluster.ctl import Ctl, Status, listed
+from fogactors.roles.cluster.ctl import Ctl, Status
+from fogactors.util.text import listed
 
 if TYPE_CHECKING:
     from fogactors.bus.management import Management
@@ -67,6 +68,10 @@ class NodeQueries:
         hosts = [host_of(node) for node in config.nodes]
         self._ctl = ctl
         self._urls = {host: url for host, url in urls.items() if hosts.count(host) == 1}
+
+    def api_url(self, node: str) -> str | None:
+        """Return the URL of a node's management API, or `None` if it is unknown."""
+        return self._urls.get(host_of(node))
 
     async def status(self, node: str) -> Status:
         """Return the cluster status as reported by `node`. Alarms may be a few seconds old. Raises `CtlFailed`."""

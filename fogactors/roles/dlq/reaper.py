@@ -54,6 +54,7 @@ from fogactors.features.deadletters.stream import publish_update
 from fogactors.features.worker import UPKEEP
 from fogactors.roles.base import RoleContext, controlled
 from fogactors.roles.dlq.budget_keeper import BudgetKeeper
+from fogactors.roles.dlq.topology_keeper import TopologyKeeper
 from fogactors.store import Recorded
 from fogactors.store.breaker import CircuitBreaker, within
 from fogactors.store.budget import Backpressure, FlowBackpressure
@@ -66,13 +67,16 @@ from fogactors.tasks.deadletter import (
     unhandled,
     unreadable,
 )
+from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.tasks.events import DeadLetterReplayed, DeadLetterStored, DeliveryLimitReached, DuplicateResult
 from fogactors.tasks.executor.crashes import CRASHES_ALLOWED, RECYCLE_DELAY_S, start_of
 from fogactors.tasks.executor.settle import announce, dead_lettered
 from fogactors.tasks.history import HistoryConfig, HistoryWriter
+from fogactors.tasks.logs.events import log_event
 from fogactors.tasks.payloads.client import Payloads
 from fogactors.tasks.payloads.reaper import PayloadReaper
 from fogactors.wire.codec import amend, decode, encode
+from fogactors.wire.inventory import permanent
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
 from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING
 
@@ -524,7 +528,10 @@ def tree(context: RoleContext) -> SupervisorSpec:
         payloads = Payloads(context.store, executor.payloads, context.timings)
         return PayloadReaper(payloads, context.dlq.retention_s, context.timings)
 
-    children: list[ChildSpec] = []
+    reporter = RestorationReporter(context.store, log_event)
+    declaration = Declaration(bus, permanent(context.topology), reporter, is_shared=False)
+    keeper = partial(TopologyKeeper, bus, declaration, context.timings)
+    children = [ChildSpec(id="topology", factory=keeper, restart="transient")]
     history = None
     if context.history is not None:
         history = HistoryWriter(context.store, f"{context.node}/dlq-reaper")

@@ -4,15 +4,26 @@ The holder of the master lease runs these steps, and each is idempotent. In a ne
 so that clients can log in. All other steps wait up to `LATE_S` for missing nodes, because importing definitions would
 compete with a booting node for CPU time, and RabbitMQ does not place replicas on nodes that are down. Queues are
 declared again whenever the last missing node returns.
+
+Once the cluster has this sentinel's topology, the lease holder also restores any part of it that is deleted.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from fogactors.roles.cluster.applied import (
+    PARAMETER,
+    decode_fingerprints,
+    encode_fingerprints,
+    fingerprints,
+    without_applied_policies,
+)
 from fogactors.roles.cluster.data import DataError, private_file
+from fogactors.roles.sentinel.restore import TopologyRestorer
 from fogactors.roles.sentinel.state import SentinelActor, SentinelState, SetupDone
 from fogactors.wire.access import TAG
 
@@ -35,6 +46,9 @@ class ClusterSetup(SentinelActor):
         self._cluster_done = False
         self._queues_done = False
         self._late_at: float | None = None
+        self._fingerprints = fingerprints(state.definitions(True))
+        self._applied: frozenset[str] = frozenset()
+        self._restorer = TopologyRestorer(state, self._load, lambda event: self.ctx.emit(event))
 
     async def _tick(self) -> float:
         state = self._state
@@ -46,8 +60,20 @@ class ClusterSetup(SentinelActor):
             self._late_at = None
             return float("inf")
         if self._late_at is None:
+            self._applied = await self._read_applied()
             self._late_at = self.ctx.now() + LATE_S
-        is_late = self.ctx.now() >= self._late_at
+        # Check before importing, because an import would restore deleted items without reporting them.
+        if self._applied == self._fingerprints and state.has_majority:
+            await self._restorer.check()
+        await self._configure(is_late=self.ctx.now() >= self._late_at)
+
+        rest_s = state.timings.cluster_topology_s
+        if self._queues_done:
+            return rest_s
+        return min(rest_s, max(0.1, self._late_at - self.ctx.now()))
+
+    async def _configure(self, *, is_late: bool) -> None:
+        state = self._state
         if not self._users_done and (state.fresh or state.is_complete or is_late):
             await self._import(queues=False)
             await self._remove_users()
@@ -66,9 +92,13 @@ class ClusterSetup(SentinelActor):
             await self._import(queues=True)
             self._queues_done = True
             self._emit_done("topology, without the nodes that are missing")
-        if self._queues_done:
-            return float("inf")
-        return max(0.1, self._late_at - self.ctx.now())
+
+    async def _read_applied(self) -> frozenset[str]:
+        state = self._state
+        if state.fresh:
+            return frozenset()
+        value = await state.queries.parameter(state.node, PARAMETER)
+        return decode_fingerprints(value)
 
     async def _remove_users(self) -> None:
         """Remove RabbitMQ's default user, and any users created by fogactors that are no longer in `[users]`.
@@ -88,10 +118,17 @@ class ClusterSetup(SentinelActor):
             self._emit_done(f"removed users that are not in [users]: {', '.join(removed)}")
 
     async def _import(self, *, queues: bool) -> None:
-        """Import the definitions. They contain password hashes, so they are passed in a private temporary file."""
+        state = self._state
+        await self._load(without_applied_policies(state.definitions(queues), self._applied))
+        if queues and self._applied != self._fingerprints:
+            await state.ctl.set_parameter(PARAMETER, encode_fingerprints(self._fingerprints))
+            self._applied = self._fingerprints
+
+    async def _load(self, definitions: Mapping[str, Any]) -> None:
+        """Import definitions. They may contain password hashes, so they are passed in a private temporary file."""
         file = Path(self._state.config.data_dir) / DEFINITIONS
         try:
-            private_file(file, json.dumps(self._state.definitions(queues)))
+            private_file(file, json.dumps(definitions))
             await self._state.ctl.import_definitions(file)
         except OSError as error:
             raise DataError(f"[cluster] data_dir: {error}") from error

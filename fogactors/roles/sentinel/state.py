@@ -26,6 +26,7 @@ from fogactors.roles.cluster.server import ServerProcess
 from fogactors.store import Lease, Store
 from fogactors.util.timings import Timings
 from fogactors.wire.messages import BrokerProblem, ClusterChange, ClusterCondition
+from fogactors.wire.topology import Topology
 
 MAX_DESCRIPTION_LENGTH: Final = 1000
 """The longest text that a heartbeat can contain."""
@@ -169,6 +170,7 @@ class SentinelState:
     data: DataDir
     store: Store
     definitions: Callable[[bool], Mapping[str, Any]]
+    topology: Topology
     broker_addresses: tuple[tuple[str, int], ...]
     now: Callable[[], datetime]
     settled: bool = False

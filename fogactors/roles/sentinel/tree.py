@@ -74,6 +74,7 @@ def state_of(context: RoleContext, inherited: Mapping[str, str] = os.environ) ->
         data=DataDir(Path(config.data_dir), config.node),
         store=context.store,
         definitions=definitions,
+        topology=context.topology,
         broker_addresses=addresses,
         now=context.now,
         timings=context.timings,

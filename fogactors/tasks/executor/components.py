@@ -150,6 +150,7 @@ class Components:
         group.start_soon(self.placements.run)
         group.start_soon(self.placements.poll)
         group.start_soon(self.placements.search_broker)
+        group.start_soon(self.intake.keep_declared)
         group.start_soon(self._connect_when_ready)
         group.start_soon(self._watchdog.run)
         for hooks in self.hooks:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final
 
 import anyio
 
 from fogactors.bus.base import Consumer, Delivery
 from fogactors.errors import BusError, QueueMissing
+from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.tasks.events import QueueUnavailable
 from fogactors.tasks.executor.held import HeldTask
 from fogactors.tasks.executor.hooks import ExecutorContext
@@ -31,12 +31,6 @@ PREFERRED_PRIORITY: Final = 10
 
 The broker delivers the queue's tasks to other workers only when all consumers with this priority are full.
 """
-
-
-@dataclass(slots=True)
-class _Declaration:
-    topology: Topology
-    is_done: bool = False
 
 
 class Intake:
@@ -64,13 +58,23 @@ class Intake:
         self._emit = executor.emit
         self._consumers: dict[QueueConsumer[HeldTask], Consumer] = {}
         self._declaring = anyio.Lock()
-        self._declarations: dict[Source[HeldTask], _Declaration] = {}
+        self._declarations: dict[Source[HeldTask], Declaration] = {}
+        self._declared: set[Declaration] = set()
+        self._reporter = RestorationReporter(executor.store, executor.emit)
         if topology is not None:
             self.declare_for(state.sources, topology)
 
     def declare_for(self, sources: list[Source[HeldTask]], topology: Topology) -> None:
         """Register a topology to be declared before these queues are consumed and whenever one of them is missing."""
-        self._declarations |= dict.fromkeys(sources, _Declaration(topology))
+        self._declarations |= dict.fromkeys(sources, Declaration(self._bus, topology, self._reporter))
+
+    async def keep_declared(self) -> None:
+        """Restore deleted delay queues and bindings, until cancelled."""
+        timings = self._config.timings
+        while True:
+            await anyio.sleep(timings.idle_s(timings.topology_poll_s))
+            for declaration in dict.fromkeys(self._declarations.values()):
+                await declaration.check()
 
     async def carry_out(self, instruction: ConsumerInstruction[HeldTask]) -> None:
         """Carry out an instruction, and report its result to the state machine."""
@@ -120,12 +124,12 @@ class Intake:
 
     async def _declare(self, source: Source[HeldTask]) -> None:
         declaration = self._declarations.get(source)
-        if declaration is None or declaration.is_done:
+        if declaration is None or declaration in self._declared:
             return
         async with self._declaring:  # Declare once for all queues, because each declaration is a round trip.
-            if not declaration.is_done:
-                await self._bus.declare(declaration.topology)
-                declaration.is_done = True
+            if declaration not in self._declared:
+                await declaration.declare()
+                self._declared.add(declaration)
 
     async def _close(self, subscription: QueueConsumer[HeldTask]) -> None:
         consumer = self._consumers.pop(subscription, None)
@@ -137,7 +141,7 @@ class Intake:
         """Handle a failure to start or cancel a consumer, as happens while a queue is electing a new leader."""
         source = subscription.source
         if isinstance(error, QueueMissing) and source in self._declarations:
-            self._declarations[source].is_done = False
+            self._declared.discard(self._declarations[source])
 
         is_first_failure = not source.failures and not subscription.is_confirmed
         if is_first_failure and subscription.is_active and self._bus.is_open:

@@ -1,0 +1,38 @@
+"""Decide which policies to import, so that a deploy changes only those whose settings have changed.
+
+The cluster keeps a fingerprint of each policy that a sentinel has imported. An operator's edit therefore survives
+failovers and deploys, until `actors.toml` changes the same policy.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+PARAMETER: Final = "fogactors-topology"
+"""The global parameter that holds the fingerprints, as a JSON string of words."""
+
+
+def fingerprints(definitions: Mapping[str, Any]) -> frozenset[str]:
+    """Return a fingerprint for each policy, and one for all exchanges, queues and bindings."""
+    others = [definitions[kind] for kind in ("exchanges", "queues", "bindings")]
+    return frozenset(map(_fingerprint, [others, *definitions["policies"]]))
+
+
+def without_applied_policies(definitions: Mapping[str, Any], applied: frozenset[str]) -> dict[str, Any]:
+    changed = [policy for policy in definitions["policies"] if _fingerprint(policy) not in applied]
+    return {**definitions, "policies": changed}
+
+
+def encode_fingerprints(applied: frozenset[str]) -> str:
+    return json.dumps(" ".join(sorted(applied)))
+
+
+def decode_fingerprints(value: str) -> frozenset[str]:
+    return frozenset(value.strip('"').split())
+
+
+def _fingerprint(item: object) -> str:
+    return hashlib.sha256(json.dumps(item, sort_keys=True).encode()).hexdigest()[:12]
