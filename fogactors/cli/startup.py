@@ -85,10 +85,18 @@ async def _serve_role(settings: Settings, roles: tuple[str, ...], name: str) -> 
         if "dlq-reaper" in roles:
             await process.start_background(partial(start_gateway, program))
         await process.start_store_check(program)
+        if name == "metrics-sink":
+            await process.start_background(partial(_watch_problems, program, settings))
         if name == CONSOLE:
             await process.enter(_console(program, settings, is_guest=False))
         await process.run_until_stopped()
     return process.stopping.finish()
+
+
+async def _watch_problems(program: Program, settings: Settings) -> None:
+    from fogactors.ops.problems.watch import watch_problems  # Only the metrics sink needs this module.
+
+    await watch_problems(settings, program.context.problems)
 
 
 def _require_shared_broker(settings: Settings) -> None:
@@ -208,6 +216,8 @@ async def _serve_up(
 
         # Limit the wait, so that a worker that cannot open a resource does not delay the broker's clients.
         await process.start_workers(workers, reachable, WORKERS_START_S)
+        if settings.metrics.port:
+            await process.start_background(partial(_watch_problems, program, reachable))
         if site is not None:
             # The workers have started, so the first report does not list them as missing.
             await process.start_background(partial(_report_to_center, reachable, site, application))

@@ -245,7 +245,8 @@ class ConnectionActor(Actor[Any]):
         statuses: object = request.statuses
         if self._uplink.settings.timings.is_metered:  # On a metered link, task progress is not urgent.
             statuses = len(request.statuses)
-        return beat.cpu, beat.stuck, beat.failing_jobs, beat.process_problems, uplink_error, statuses
+        problems = (beat.stuck, beat.failing_jobs, beat.restarting_actors, beat.process_problems)
+        return beat.cpu, problems, uplink_error, statuses
 
     async def _heartbeat(self) -> Beat:
         """Summarize the heartbeats of the site's own processes."""

@@ -58,6 +58,7 @@ async def read_installation(settings: Settings) -> Installation:
     """Query the broker and the store. Raises the same exceptions as `read_status`."""
     snapshot = await read_status(settings)
     setup = Installation(settings=settings, snapshot=snapshot, limit_mb=memory_limit_mb())
+    setup.unchecked += [f"{part}: {reason}" for part, reason in snapshot.unchecked.items()]
     if settings.uses_up or snapshot.broker.error:
         return setup
     if not (snapshot.store.sync or snapshot.store.error):
@@ -95,8 +96,8 @@ async def _test_dead_lettering(setup: Installation) -> None:
 def findings_of(setup: Installation) -> list[Problem]:
     """Return all findings: current failures first, then configuration problems."""
     # Dead letters and lost nodes are records of failures rather than problems with the installation.
-    # `_check_topology` reports the consumer timeout.
-    omitted = ("dead_letters", "node_lost", "consumer_timeout")
+    # `_check_topology` reports the consumer timeout, and `Installation.unchecked` lists the skipped checks.
+    omitted = ("dead_letters", "node_lost", "consumer_timeout", "status_incomplete")
     current = [problem for problem in problems_of(setup.snapshot) if problem.code not in omitted]
     checks = (
         _check_redis,

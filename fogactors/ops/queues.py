@@ -63,6 +63,8 @@ AGED: Final = 20
 
 The longest queues are chosen. Each estimate takes one or two management API requests.
 """
+REPLICAS: Final = 3
+"""The number of replicas of a quorum queue or stream, unless its arguments specify another."""
 SAMPLES: Final = ((600, 5), (3600, 60))
 """RabbitMQ's default sample retention, as pairs of maximum age and sampling interval in seconds."""
 
@@ -86,6 +88,9 @@ class QueueState(Struct, frozen=True, kw_only=True):
         is_system: Whether the queue belongs to fogactors rather than to an application.
         has_tasks: Whether this is a task queue. Only task queues can be paused.
         has_full_workers: Whether the queue has no consumers only because its workers are full.
+        members: The RabbitMQ nodes that have a replica, including those that are down. Empty if they are unknown, or if
+            the queue is not replicated or belongs to another application.
+        wanted_members: The number of replicas that the queue should have if the cluster has enough nodes.
     """
 
     name: str
@@ -106,6 +111,8 @@ class QueueState(Struct, frozen=True, kw_only=True):
     has_tasks: bool = False
     is_paused: bool = False
     has_full_workers: bool = False
+    members: tuple[str, ...] = ()
+    wanted_members: int = REPLICAS
 
     @property
     def is_unserved(self) -> bool:
@@ -298,7 +305,11 @@ async def _read_rabbitmq(settings: Settings) -> Queues:
         if rows and not any("messages_ready" in row for row in rows):
             raise BusUnavailable(f"{management} returned no queue statistics")
         consumers = await management.consumers()
-        queues = _with_consumers(map(state_of_row, rows), consumers)
+        members = {row["name"]: row.get("members") for row in await management.members()}
+        rows = [{**row, "members": members.get(row["name"])} for row in rows]
+        topology = topology_of(settings)
+        states = [state_of_row(row, is_ours=topology.has_queue(row["name"])) for row in rows]
+        queues = _with_consumers(states, consumers)
         waiting = [queue for queue in queues if queue.ready and not (queue.is_feed or delayed_s(queue.name))]
         longest = sorted(waiting, key=lambda queue: -queue.ready)[:AGED]
         ages = {queue.name: await _estimate_oldest(management, queue.name) for queue in longest}
@@ -332,12 +343,14 @@ def oldest_s_of(row: Mapping[str, Any]) -> float:
     return (waited[0]["timestamp"] - waited[-1]["timestamp"]) / 1000
 
 
-def state_of_row(row: Mapping[str, Any]) -> QueueState:
-    """Return the state of a queue from its row in the management API."""
+def state_of_row(row: Mapping[str, Any], *, is_ours: bool = True) -> QueueState:
+    """Return the state of a queue from its row in the management API. `is_ours` is false for another application's."""
     policy: dict[str, Any] = row.get("effective_policy_definition") or {}  # The API returns [] if there is no policy.
     arguments: dict[str, Any] = row.get("arguments") or {}
     lengths = [limit for limit in (policy.get("max-length"), arguments.get("x-max-length")) if limit is not None]
     overflow = policy.get("overflow") or arguments.get("x-overflow")
+    group_size = arguments.get("x-quorum-initial-group-size") or arguments.get("x-initial-cluster-size")
+    members: list[str] = row.get("members") or []
     return QueueState(
         name=row["name"],
         ready=row.get("messages_ready", 0),
@@ -351,6 +364,8 @@ def state_of_row(row: Mapping[str, Any]) -> QueueState:
         max_bytes=policy.get("max-length-bytes"),
         drops_oldest=bool(lengths) and overflow != "reject-publish",
         consumer_timeout_s=policy.get("consumer-timeout", 0) / 1000 or None,
+        members=tuple(members) if is_ours else (),
+        wanted_members=group_size or REPLICAS,
     )
 
 

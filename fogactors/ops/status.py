@@ -6,9 +6,10 @@ recorded in the snapshot rather than raised.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
-from datetime import datetime
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 import anyio
@@ -24,13 +25,15 @@ from fogactors.errors import (
     ConfigError,
     QueueFull,
     StoreError,
+    StoreRejected,
     StoreUnavailable,
+    leaves,
 )
 from fogactors.features.deadletters.store import DeadLetterEntry, DeadLetterIndex
 from fogactors.features.schedules.manage import ScheduleClient
 from fogactors.ops.actors import ActorSummary, summarize
+from fogactors.ops.certificates import Certificate, read_certificates
 from fogactors.ops.dlq import Selection, find
-from fogactors.ops.nodes import read_nodes
 from fogactors.ops.queues import Queues, read_queues, with_current_reaper
 from fogactors.ops.topology import DeletedTopology, open_management, read_deleted
 from fogactors.runtime.config.settings import Settings, updated
@@ -38,6 +41,7 @@ from fogactors.runtime.connect import Clients, connect
 from fogactors.store import Store
 from fogactors.store.damage import Damage
 from fogactors.store.loss import DataLoss
+from fogactors.store.nodes import merged
 from fogactors.store.replication import Replication
 from fogactors.tasks.payloads.index import PayloadIndex, PayloadUsage
 from fogactors.util.clock import utc_now
@@ -48,8 +52,10 @@ CONNECT_S: Final = 3.0
 
 It is shorter than `[bus] boot_wait_s`, because a user is waiting for the output.
 """
-TOPOLOGY_S: Final = 15.0
-"""The timeout for finding deleted topology, in seconds."""
+READ_S: Final = 60.0
+"""The timeout in seconds for reading everything from one server."""
+REUSE_FOR: Final = timedelta(minutes=5)
+"""The period during which later snapshots reuse the data that is expensive to read."""
 LAST_ERRORS: Final = 3
 ACTOR_PROBLEMS: Final = 50
 """The maximum number of blocked or retrying actors that a snapshot names."""
@@ -145,7 +151,8 @@ class SystemStatus(Struct, kw_only=True):
     unavailable. `replication` is `None` unless the store uses Redis Sentinel. `schedule_errors` holds the errors of the
     first few failing schedules, by schedule ID. `nodes` is also `None` while the store rejects writes, because every
     node would appear lost. `sites` holds the last report of each edge site, by name. `consumer_timeout_s` is the
-    value of `[bus] consumer_timeout_s`.
+    value of `[bus] consumer_timeout_s`. `certificates` is sorted by expiry. `unchecked` holds the reason for each part
+    of a reachable server that could not be read. `fully_read_at` is the time of the last snapshot that reused nothing.
     """
 
     at: datetime
@@ -162,6 +169,13 @@ class SystemStatus(Struct, kw_only=True):
     schedule_errors: dict[str, str] | None = None
     actors: ActorSummary | None = None
     consumer_timeout_s: float = 0.0
+    certificates: tuple[Certificate, ...] = ()
+    unchecked: dict[str, str] = {}
+    fully_read_at: datetime | None = None
+
+    @property
+    def expired_certificates(self) -> list[Certificate]:
+        return [certificate for certificate in self.certificates if certificate.expires <= self.at]
 
 
 async def read_status(
@@ -192,12 +206,47 @@ async def read_status(
         store=StoreStatus(address=_address(settings.store.url), kind=kind),
         consumer_timeout_s=settings.bus.consumer_timeout_s,
     )
-    previous_letters = before.letters if before else None
+    if before is not None and not _is_recent(before.fully_read_at, status.at):
+        before = None
+    status.fully_read_at = before.fully_read_at if before else status.at
+    rejections: list[BaseException] = []
+
+    async def read(name: str, reader: Callable[[], Awaitable[None]], server: BrokerStatus | StoreStatus) -> None:
+        try:
+            with anyio.fail_after(READ_S):
+                await reader()
+        except* TimeoutError:
+            status.unchecked[name] = f"reading {name} took more than {READ_S:g} s"
+        except* (AccessRefused, StoreRejected) as errors:
+            server.error = str(leaves(errors)[0])
+            rejections.extend(leaves(errors))
+
     async with connect(settings, "status", bus, store) as clients, anyio.create_task_group() as readers:
-        readers.start_soon(_read_broker, clients, status)
-        readers.start_soon(_read_store, clients, status, previous_letters)
+        readers.start_soon(read, "the broker", partial(_read_broker, clients, status), status.broker)
+        readers.start_soon(read, "the store", partial(_read_store, clients, status, before), status.store)
         status.replication = await clients.store.transport.replication()
+
+    if before is None or before.expired_certificates or rejections:
+        status.certificates = await read_certificates(settings, status.replication)
+    else:
+        status.certificates = before.certificates
+    # An expired certificate makes connections fail in the same way as wrong settings, but it is an outage.
+    if rejections and not status.expired_certificates:
+        raise rejections[0]
     return status
+
+
+def _is_recent(at: datetime | None, now: datetime) -> bool:
+    return at is not None and abs(now - at) < REUSE_FOR
+
+
+@contextmanager
+def _checking(status: SystemStatus, part: str) -> Generator[None]:
+    """Record a part as unchecked if reading it fails, for example because the user lacks a permission."""
+    try:
+        yield
+    except (BusError, StoreError) as error:
+        status.unchecked[part] = str(error)
 
 
 def _address(url: str) -> str:
@@ -219,7 +268,7 @@ async def _read_broker(clients: Clients, status: SystemStatus) -> None:
         readers.start_soon(_read_queues, clients, bus, status)
         readers.start_soon(_read_topology, clients, status)
         if not clients.settings.uses_up:
-            readers.start_soon(_read_cluster, clients.settings, bus, status.broker)
+            readers.start_soon(_read_cluster, clients.settings, bus, status)
 
 
 async def _read_queues(clients: Clients, bus: Bus, status: SystemStatus) -> None:
@@ -231,17 +280,20 @@ async def _read_queues(clients: Clients, bus: Bus, status: SystemStatus) -> None
     if not clients.settings.uses_up:
         with suppress(BusError):
             status.queues = await with_current_reaper(status.queues, bus)
+    if status.queues.note:
+        status.unchecked["all queues"] = status.queues.note
 
 
 async def _read_topology(clients: Clients, status: SystemStatus) -> None:
-    with anyio.move_on_after(TOPOLOGY_S), suppress(BusError):  # This user may lack permission to inspect the queues.
+    with _checking(status, "deleted topology"):
         status.deleted_topology = await read_deleted(clients)
 
 
-async def _read_cluster(settings: Settings, bus: Bus, broker: BrokerStatus) -> None:
+async def _read_cluster(settings: Settings, bus: Bus, status: SystemStatus) -> None:
     """Read the cluster's members. Unless all of them are known to be running, also test each host."""
+    broker = status.broker
     rows: list[dict[str, Any]] = []
-    with suppress(BusUnavailable, AccessRefused):  # Ignore the error here, because `Queues.note` already reports it.
+    with _checking(status, "alarms and cluster members"):
         async with open_management(settings) as management:
             rows = await management.nodes()
     version = ".".join(map(str, bus.version))
@@ -267,14 +319,14 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
 # -- Store
 
 
-async def _read_store(clients: Clients, status: SystemStatus, previous: DeadLetterSummary | None) -> None:
+async def _read_store(clients: Clients, status: SystemStatus, before: SystemStatus | None) -> None:
     """Query the store, and set the fields of `status` that are derived from it."""
     try:
         store = await clients.open_store(allow_unsafe=True)
         status.at = store.clock.now()
         if not clients.settings.uses_up:
             info = await store.transport.describe()
-            status.store = _redis_status(status.store.address, info)
+            _describe_redis(status.store, info)
     except StoreUnavailable as error:
         status.store.error = str(error)
         return
@@ -282,42 +334,49 @@ async def _read_store(clients: Clients, status: SystemStatus, previous: DeadLett
         await store.check_writable()
     except StoreUnavailable as error:
         status.store.write_error = str(error)
-    with suppress(StoreError):  # This user may lack permission to read the budget.
+    with _checking(status, "memory"):
         status.store.memory = await store.budget.usage()
+    with _checking(status, "payloads"):
         status.store.payloads = await PayloadIndex(store).report()
-    with suppress(StoreUnavailable):
-        status.store.data_loss = await store.loss.check()
-    with suppress(StoreError):  # The same applies to damage reports.
+    with _checking(status, "data loss"):
+        await store.loss.check()
+        losses = await store.loss.recorded()  # Unlike `check`, this raises an error if it is not permitted.
+        status.store.data_loss = losses[-1] if losses else None
+    with _checking(status, "damage"):
         status.store.damage = await store.damage.read()
-    with suppress(StoreError):  # The same applies to schedules.
+    with _checking(status, "schedules"):
         failing = await ScheduleClient(store).failing()
         status.schedule_errors = {schedule.id: schedule.error for schedule in failing}
-    with suppress(StoreError):  # The same applies to actors.
+    with _checking(status, "durable actors"):
         status.actors = await summarize(store, ACTOR_PROBLEMS)
-    # Reading the heartbeats also removes old ones, and a replica may reject that write.
-    with suppress(StoreUnavailable):
-        status.processes = tuple(await store.heartbeats())
-        status.letters = await _read_dead_letters(store, previous)
-        if not status.store.write_error:
-            status.nodes = tuple(await read_nodes(store, status.processes))
-            status.sites = await store.nodes.reports([node.name for node in status.nodes if node.uplink])
+    with _checking(status, "nodes"):
+        await _read_nodes(store, status)
+    with _checking(status, "dead letters"):
+        status.letters = await _read_dead_letters(store, before.letters if before else None)
 
 
-def _redis_status(address: str, info: Mapping[str, Any]) -> StoreStatus:
-    kind = f"Redis {info.get('redis_version', '')}".strip()
+async def _read_nodes(store: Store, status: SystemStatus) -> None:
+    """Set `status.processes`, `status.nodes` and `status.sites`."""
+    is_writable = not status.store.write_error
+    status.processes = tuple(await store.heartbeats(prune=is_writable))
+    if is_writable:
+        # The running nodes are known even if this user may not read the records of lost ones.
+        status.nodes = tuple(merged((), status.processes, store.clock.now()))
+        status.nodes = tuple(await store.nodes.read(status.processes))
+        status.sites = await store.nodes.reports([node.name for node in status.nodes if node.uplink])
+
+
+def _describe_redis(store: StoreStatus, info: Mapping[str, Any]) -> None:
+    store.kind = f"Redis {info.get('redis_version', '')}".strip()
     if info.get("valkey_version"):
-        kind = f"Valkey {info['valkey_version']}"
-    return StoreStatus(
-        address=address,
-        kind=kind,
-        role=info.get("role"),
-        replicas=info.get("connected_slaves"),
-        used_mb=_mb(info.get("used_memory")),
-        max_mb=_mb(info.get("maxmemory")),
-        eviction=info.get("maxmemory_policy"),
-        append_only=bool(info["aof_enabled"]) if "aof_enabled" in info else None,
-        sync=info.get("appendfsync"),
-    )
+        store.kind = f"Valkey {info['valkey_version']}"
+    store.role = info.get("role")
+    store.replicas = info.get("connected_slaves")
+    store.used_mb = _mb(info.get("used_memory"))
+    store.max_mb = _mb(info.get("maxmemory"))
+    store.eviction = info.get("maxmemory_policy")
+    store.append_only = bool(info["aof_enabled"]) if "aof_enabled" in info else None
+    store.sync = info.get("appendfsync")
 
 
 def _mb(size: int | None) -> float | None:

@@ -21,12 +21,10 @@ from fogactors.core import (
     Exit,
     Intensity,
     StopRequested,
-    SupervisorPaused,
     SupervisorSpec,
 )
 from fogactors.core.scopes import move_on_when
 from fogactors.errors import ActorDead
-from fogactors.util.clock import monotonic
 
 _PREFIX: Final = "background-"
 _ALWAYS_PAUSE: Final = Intensity(max_restarts=0, period_s=30.0)
@@ -69,20 +67,11 @@ class CoroutineActor(Actor[Any]):
             self._error = error
 
 
-class FailingJobs:
-    """A record of the jobs that have failed at least twice in a row, and have not yet recovered."""
-
-    def __init__(self) -> None:
-        self._until: dict[str, float] = {}
-
-    def on_paused(self, event: object) -> None:
-        if isinstance(event, SupervisorPaused) and event.path.startswith(_PREFIX) and event.pauses > 1:
-            name = event.path.removeprefix(_PREFIX).partition("/")[0]
-            self._until = self._until | {name: monotonic() + event.delay_s + _ALWAYS_PAUSE.period_s}
-
-    def names(self) -> tuple[str, ...]:
-        """Return the names of the failing jobs. This method is thread-safe."""
-        return tuple(name for name, until in self._until.items() if monotonic() < until)
+def job_of(path: str) -> str:
+    """Return the name of the job that an actor belongs to, or an empty string."""
+    if not path.startswith(_PREFIX):
+        return ""
+    return path.removeprefix(_PREFIX).partition("/")[0]
 
 
 def tree(name: str, job: ChildSpec | SupervisorSpec, backoff: Backoff) -> SupervisorSpec:

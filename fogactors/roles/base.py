@@ -20,6 +20,7 @@ from fogactors.errors import AccessRefused, QueueMissing, TopologyMismatch
 from fogactors.features.deadletters.policy import DlqConfig
 from fogactors.roles.cluster.config import ClusterConfig
 from fogactors.roles.health import Health
+from fogactors.roles.metrics.problems import ProblemCounts
 from fogactors.roles.metrics.reports import MetricsServer, Reports
 from fogactors.store import Store
 from fogactors.tasks.capacity import Budget
@@ -74,6 +75,7 @@ class RoleContext:
         create_bus: Returns a dedicated broker client for each tree, so that trees cannot interfere with each other.
         history: The task history limits that the reaper applies, or `None` to apply no limits.
         serve_metrics: Starts the metrics server. It is injected because only `observe` may import Prometheus.
+        problems: The counts that this server exports. The CLI updates them, because this package cannot import `ops`.
         budget: The capacity that this process's executors share. By default, each executor has a separate budget.
         health: The registry where roles register their health checks.
         request_stop: Asks the program to stop, as SIGTERM does. The `drain` command calls it.
@@ -106,6 +108,7 @@ class RoleContext:
     history: HistoryConfig | None = None
     metrics: MetricsConfig | None = None
     serve_metrics: Callable[[Reports], MetricsServer] | None = None
+    problems: ProblemCounts = field(default_factory=ProblemCounts)
     intensity: Intensity = field(default_factory=Intensity)
     backoff: Backoff = field(default_factory=Backoff)
     timings: Timings = DEFAULT_TIMINGS

@@ -25,11 +25,11 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from fogactors.core import Actor, ActorStarted, ChildSpec, Exit, StopRequested, SupervisorPaused, SupervisorSpec
+from fogactors.core import Actor, ActorStarted, ChildSpec, Exit, StopRequested, SupervisorSpec
 from fogactors.errors import ActorError, StoreError
-from fogactors.roles.background import FailingJobs
 from fogactors.roles.base import RoleContext
 from fogactors.roles.metrics.loads import loads_of, total
+from fogactors.roles.restarts import RestartTracker
 from fogactors.store.clock import SKEW_WARNING_S, skew_text
 from fogactors.store.outage import ComponentOutage
 from fogactors.tasks.events import QuarantineEnded, TaskIsolated, WorkerQuarantined, WorkerStuck
@@ -104,7 +104,7 @@ class _HeartbeatThread:
         # Do not subclass Thread: new Python versions add private attributes to it, such as `_context` in 3.14.
         self.thread = threading.Thread(target=self._run, name="fogactors heartbeat", daemon=True)
         self.loads: list[Load] = []
-        self.failing_jobs = FailingJobs()
+        self.restarts = RestartTracker()
         self.last_tick = time.monotonic()
         self.stopped = threading.Event()
         self.is_leaving = False
@@ -128,8 +128,8 @@ class _HeartbeatThread:
         self._reconnects = 0
 
     def on_event(self, event: object) -> None:
-        """Record a failed background job or a broker reconnection. The event loop calls this method."""
-        self.failing_jobs.on_paused(event)
+        """Record a failed actor or a broker reconnection. The event loop calls this method."""
+        self.restarts.on_event(event)
         if isinstance(event, ActorStarted) and event.incarnation > 1 and event.path.endswith("/link"):
             self._reconnects += 1
 
@@ -191,9 +191,10 @@ class _HeartbeatThread:
             # A local heartbeat causes no network traffic, so it is also updated whenever the report changes.
             backlog = str(uplink) if self._context.store.transport.is_local else ""
             problems.append((str(uplink.is_connected), uplink.error, backlog))
-        if jobs := self.failing_jobs.names():
-            problems.append(jobs)
         problems.append(tuple(self._context.broker_problems().values()))
+        failing = (*self.restarts.failing_jobs(), *self.restarts.restarting_actors())
+        if failing:
+            problems.append(failing)
         return problems
 
     def _beat(self, lag_s: float) -> bool:
@@ -216,8 +217,9 @@ class _HeartbeatThread:
             at=self._clock.now(),
             lag_s=round(lag_s, 3),
             interval_s=context.heartbeat.interval_s,
-            failing_jobs=self.failing_jobs.names(),
             broker_problems={**context.broker_problems()},
+            failing_jobs=self.restarts.failing_jobs(),
+            restarting_actors=self.restarts.restarting_actors(),
             services=context.services,
             labels=context.labels,
             instance=context.instance,
@@ -319,7 +321,7 @@ class HeartbeatActor(Actor[Any]):
 
         self._heartbeat = _HeartbeatThread(self._context, loop, emit)
         self._unsubscribe = self.ctx.system.events.subscribe(
-            self._heartbeat.on_event, lambda kind: kind in (SupervisorPaused, ActorStarted)
+            self._heartbeat.on_event, lambda kind: kind in (*RestartTracker.EVENTS, ActorStarted)
         )
         self._heartbeat.thread.start()
 

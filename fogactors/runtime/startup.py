@@ -18,6 +18,7 @@ from fogactors.embedded.journal import Journal
 from fogactors.errors import StoreError, StoreRejected, exit_code
 from fogactors.roles.health import OK, Health
 from fogactors.roles.registry import CONSOLE
+from fogactors.roles.restarts import RestartTracker
 from fogactors.runtime.boot import Stopping, notify_ready, print_stderr, retry_start
 from fogactors.runtime.config.load import masked
 from fogactors.runtime.config.settings import Settings
@@ -113,8 +114,11 @@ class MainProcess:
         if workers is not None:
             self.health.workers = workers.checks
             url = reachable.bus.url if reachable.uses_up else ""
+            restarts = RestartTracker()
+            if "heartbeat" not in self.roles:  # Otherwise, that role reports the restarts.
+                self.events.subscribe(restarts.on_event)
             await self.enter(workers.running(url, self.stopping, self.events))
-            await self.start_background(partial(report_problems, workers, reachable, self.name))
+            await self.start_background(partial(report_problems, workers, restarts, reachable, self.name))
 
         await self.start_background(partial(watch_hangups, workers, self.stopping))
         await anyio.lowlevel.checkpoint()  # Install the signal handler before announcing readiness.

@@ -167,7 +167,8 @@ def merge_heartbeats(beats: list[Heartbeat]) -> Heartbeat:
     whole = max(beats, key=lambda beat: (bool(beat.cpu), beat.at))
     for name in ("cpu_used", "memory_used_mb", "running", "waiting", "limited", "unrecorded"):
         setattr(whole, name, round(sum(getattr(beat, name) for beat in beats), 3))
-    for name in ("unknown", "quarantined", "isolated", "services", "failing_jobs", "process_problems"):
+    problems = ("unknown", "quarantined", "isolated", "failing_jobs", "restarting_actors", "process_problems")
+    for name in ("services", *problems):
         items = [item for beat in beats for item in getattr(beat, name)]
         setattr(whole, name, tuple(dict.fromkeys(items)))
     whole.stuck = dict(sum((Counter(beat.stuck) for beat in beats), Counter[str]()))

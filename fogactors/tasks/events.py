@@ -29,6 +29,7 @@ class MessageEvent(Struct, frozen=True, kw_only=True):
         kind: `task`, `event`, `call` or `actor`, as in middleware. It also selects the logger.
         message_id: The ID of the message. It may be empty if the message could not be decoded.
         name: The task name, event type, name of the remote function, or `<class>.<method>` of an actor.
+        service: The service or task queue of a task that is retried, unless the task is defined with `@task`.
         worker: The name of the worker, such as `node-1/light`, for a task. The path of the server's actor for a call.
         queue: The queue of an event or of a dead-lettered task, or the address of an actor.
         queue_tier: The tier of the queue that a task came from. It is not set for a dead letter.
@@ -41,6 +42,7 @@ class MessageEvent(Struct, frozen=True, kw_only=True):
     kind: Literal["task", "event", "call", "actor"]
     message_id: str
     name: str
+    service: str | None = None
     worker: str | None = None
     queue: str | None = None
     queue_tier: str | None = None
@@ -134,10 +136,12 @@ class TaskEvent(WorkerEvent, frozen=True, kw_only=True):
     """The base class for events about a single task.
 
     `queue_tier` is the tier of the queue that the task came from. It may be a smaller tier than the executor's.
+    `service` is set when a task of a service or task queue starts, finishes or is rejected.
     """
 
     task_id: str
     name: str
+    service: str | None = None
     queue_tier: str
     priority: Priority
     attempt: int

@@ -34,3 +34,8 @@ class MetricsConfig(Struct, frozen=True, kw_only=True):
         The period is long enough to tolerate two lost reports.
         """
         return 3 * (self.interval_s or MetricsConfig().interval_s)
+
+    @property
+    def problems_interval_s(self) -> float:
+        """The number of seconds between the sink's evaluations of the problems, which cost more than a report."""
+        return self.silent_s

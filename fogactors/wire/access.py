@@ -236,7 +236,22 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             _READ_NODES,
         ),
     ),
-    "metrics-sink": Grant(write=(REPLIES,), read=(CONTROL, "metrics.node"), control=True, redis=_HEARTBEATS),
+    "metrics-sink": Grant(
+        write=(REPLIES,),
+        read=(CONTROL, "metrics.node"),
+        control=True,
+        # The sink evaluates the same problems as `fogactors status`.
+        broker_tags=("monitoring",),
+        redis=(
+            *_HEARTBEATS,
+            *_BUDGET,  # Measuring the usage also removes expired entries from it.
+            _SCRIPTS,
+            _READ_NODES,
+            "~fog:paused +smembers",
+            "~fog:damage:* +hgetall +smembers",
+            "~fog:loss:* +get +type +zcard +zcount +zrange +zscore",
+        ),
+    ),
     "node-sentinel": Grant(
         write=(CLUSTER, METRICS, REPLIES),
         read=(CONTROL,),

@@ -483,6 +483,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
         uplink: The state of the uplink, if the process runs an edge site.
         interval_s: The time in seconds until the next heartbeat is due, or 0 if it is unspecified.
         failing_jobs: The background jobs that keep failing.
+        restarting_actors: The paths of the other supervised actors that keep failing.
         process_problems: Descriptions of the worker processes that are frozen or cannot start, from their parent.
         broker_problems: A sentinel's description of each `BrokerProblem`. Readers ignore keys that they do not know.
     """
@@ -503,6 +504,7 @@ class Heartbeat(Load, kw_only=True, omit_defaults=True):
     uplink: UplinkReport | None = None
     interval_s: Seconds = 0.0
     failing_jobs: tuple[Text, ...] = ()
+    restarting_actors: tuple[Text, ...] = ()
     process_problems: tuple[Text, ...] = ()
     broker_problems: dict[Text, Text] = {}
 
@@ -571,6 +573,22 @@ class QueueTotals(Struct, kw_only=True, omit_defaults=True):
     requeued: Count = field(default=0, name="handed_back")
     crashed: Count = 0
     wait: Histogram
+    run: Histogram
+
+
+class TaskTotals(Struct, kw_only=True, omit_defaults=True):
+    """Cumulative statistics for one task name, since the process started.
+
+    Attributes:
+        service: The name of the service or task queue, or an empty string for a task that is defined with `@task`.
+        retried: The number of failed attempts that will be retried.
+        run: A histogram of the duration of each task's last attempt.
+    """
+
+    service: Text = ""
+    name: Text
+    finished: dict[TaskState, Count] = {}
+    retried: Count = 0
     run: Histogram
 
 
@@ -681,6 +699,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
         limits: The backlog of each limit that has waiting tasks, as seen by a reaper.
         nodes: The state of each node, as seen by a reaper.
         bounds_s: The bucket bounds of all histograms, in seconds.
+        tasks: The statistics of each task name that the process has run.
     """
 
     id: Count
@@ -707,6 +726,7 @@ class ProcessTotals(Struct, kw_only=True, omit_defaults=True):
     nodes: tuple[NodeState, ...] = ()
     bounds_s: list[Number] = []
     queue_totals: list[QueueTotals] = field(default=[], name="lanes")
+    tasks: list[TaskTotals] = []
 
 
 class NodeMetrics(Struct, kw_only=True, omit_defaults=True):

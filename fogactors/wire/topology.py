@@ -222,6 +222,11 @@ class Topology(Struct, frozen=True):
             families=tuple(dict.fromkeys(self.families + other.families)),
         )
 
+    def has_queue(self, name: str) -> bool:
+        """Return whether a queue is listed, or belongs to one of the families."""
+        is_listed = any(queue.name == name for queue in self.queues)
+        return is_listed or any(name.startswith(family.prefix) for family in self.families)
+
     def amqp_bindings(self) -> Iterator[tuple[Binding, str, dict[str, Any]]]:
         """Yield each binding with its routing key and arguments. A headers exchange uses only the arguments."""
         by_headers = {"amq.headers"} | {exchange.name for exchange in self.exchanges if exchange.type == "headers"}

@@ -43,14 +43,14 @@ def optional_server(request):
 
 @pytest_asyncio.fixture
 async def stores(optional_server):
-    """Yield the store clients of a worker, an operator and a reaper."""
+    """Yield the store clients of a worker, an operator, a reaper and a metrics sink."""
     if optional_server is None:
-        yield [local_store(Keyspace())] * 3
+        yield [local_store(Keyspace())] * 4
         return
     server, clients = optional_server, []
     with redis.Redis.from_url(server.url) as raw:
         raw.flushall()
-        for roles in (("task-worker", "task-submitter"), ("operator",), ("dlq-reaper",)):
+        for roles in (("task-worker", "task-submitter"), ("operator",), ("dlq-reaper",), ("metrics-sink",)):
             user = User(roles[0], roles, password="secret")
             raw.execute_command("ACL SETUSER", user.name, *redis_rules(user).split())
             clients.append(create_store(server.url_for(user.name, user.password), "test"))
@@ -142,7 +142,7 @@ async def test_skip_resumes_paused_actor(stores, run):
 
 @pytest.mark.asyncio
 async def test_skip_leaves_claimed_and_healthy_actors_unchanged(stores):
-    worker, operator, _ = stores
+    worker, operator, *_ = stores
     await ActorStore(worker).post(Batch("sender", 1, 0, [(A, MESSAGE, "")]))
     with raises(ActorError, "neither blocked"):
         await actors.skip(operator, A)
@@ -154,7 +154,7 @@ async def test_skip_leaves_claimed_and_healthy_actors_unchanged(stores):
 
 @pytest.mark.asyncio
 async def test_ready_actors_are_stalled_only_without_busy_worker(stores):
-    worker, operator, _ = stores
+    worker, operator, *_ = stores
     await ActorStore(worker).post(Batch("sender", 1, 0, [(A, MESSAGE, ""), ("s/Cart/c", MESSAGE, "")]))
     assert (await actors.summarize(operator, 1)).stalled == ("s/Cart",)
     await claim(worker)
@@ -164,7 +164,7 @@ async def test_ready_actors_are_stalled_only_without_busy_worker(stores):
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("key", "member"), [("timers", f"{A}\ntick\nt"), ("wakeups", "worker dead")])
 async def test_overdue_work_is_stalled_only_without_busy_worker(stores, key, member):
-    worker, operator, _ = stores
+    worker, operator, *_ = stores
     await ActorStore(worker).post(Batch("sender", 1, 0, [(A, MESSAGE, "")]))
     token = (await claim(worker)).token
 
@@ -277,6 +277,6 @@ async def test_message_that_waits_long_is_reported(stores, age_s, is_slow, slots
     old = f'{{"id":"1","sent_ms":{round(time.time() - age_s) * 1000},"method":"add"}}'
     await ActorStore(stores[0]).post(Batch("sender", 1, 0, [(A, old, "")] * 2))
     await claim(stores[0], slots=slots)
-    slow = (await actors.summarize(stores[1], 10)).slow
+    slow = (await actors.summarize(stores[3], 10)).slow
     problem = Mentions("actors_slow", "s/Cart", "min for its turn", f"fogactors actor show {A}")
     assert test_problems.told(actors=actors.ActorSummary(types={}, slow=slow)) == [problem] * is_slow

@@ -20,6 +20,7 @@ from fogactors.runtime.observe.terminal import create_console
 from fogactors.store.loss import DataLoss
 from fogactors.store.replication import Member, Replication
 from fogactors.wire.messages import LIVE_KINDS, Heartbeat, StoreMemory
+from fogactors.wire.topology import fog_topology
 from tests.support.errors import Mentions
 
 NOW = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -376,3 +377,36 @@ def test_unavailable_embedded_servers_suggest_starting_them():
     store = StoreStatus(address="a", kind=UP, error="no store")
     found = told(broker=broker, store=store, queues=None, processes=None, letters=None)
     assert found == [Mentions("broker_unavailable", UP), Mentions("store_unavailable", UP)]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "row", "expected"),
+    [
+        ("a b c", {"members": ["a", "b", "c"]}, []),
+        ("a b c", {"members": ["a", "b"]}, ["replica_missing"]),
+        ("a b c", {"members": ["a", "b", "forgotten"]}, ["replica_missing"]),
+        ("a b c d e", {"members": ["a", "b", "c"]}, []),
+        ("a", {"members": ["a"]}, []),
+        ("a b -c", {"members": ["a", "b", "c"]}, ["member_down"]),
+        ("a b -c", {"members": ["a", "b"]}, ["member_down"]),
+        ("a b -c", {"members": ["a", "c"]}, ["member_down", "queue_unavailable", "replica_missing"]),
+        ("a -b -c", {"members": ["a", "b", "c"]}, ["quorum_lost"]),
+        ("a b c", {}, []),  # The queue is not replicated, or has no statistics yet.
+        ("a b c", {"members": ["a"], "arguments": {"x-quorum-initial-group-size": 1}}, []),
+    ],
+)
+def test_replicas_are_compared_with_the_cluster(nodes, row, expected):
+    cluster = tuple(BrokerNode(name=node.address, running=node.is_up) for node in members(*nodes.split()))
+    queues = Queues(queues=(REAPED, state_of_row({"name": "work.shop", **row})))
+    problems = problems_of(replace(WELL, broker=BrokerStatus(address="", nodes=cluster), queues=queues))
+    assert [problem.code for problem in problems] == expected
+
+
+@pytest.mark.parametrize(("name", "is_checked"), [("dlq.parked", True), ("work.shop.high", True), ("billing", False)])
+def test_replicas_of_other_applications_are_not_checked(name, is_checked):
+    state = state_of_row({"name": name, "members": ["a"]}, is_ours=fog_topology().has_queue(name))
+    assert bool(state.members) == is_checked
+
+
+def test_dead_letters_that_wait_for_a_running_reaper_are_reported():
+    assert told(queues=Queues(queues=(replace(REAPED, ready=3),))) == [Mentions("dead_letters_pending", 3)]

@@ -19,10 +19,11 @@ import yaml
 from typer.testing import CliRunner
 
 from fogactors.cli.main import app
+from fogactors.ops.problems.codes import CODES
 from fogactors.roles.metrics.reports import Reports
 from fogactors.runtime.observe.metrics import ReportsCollector
 from tests.images.servers import running
-from tests.runtime.observe.test_metrics import FULL, SENTINEL
+from tests.runtime.observe.test_metrics import FULL, SENTINEL, add_problems_and_tasks
 from tests.services import RabbitMQ, ServiceUnavailable, skip_or_fail
 from tests.services.archive import unpacked_program
 from tests.support.page import free_port
@@ -82,6 +83,14 @@ def test_each_alert_is_documented_tested_and_uses_valid_labels():
         assert all(used <= labels.keys() for labels in fired[alert["alert"]]), alert["alert"]
 
 
+def test_problem_codes_in_the_rules_exist():
+    patterns = re.findall(r'code=~?"(.*?)"', RULES.read_text())
+    assert patterns
+    for pattern in patterns:
+        matched = [code for code in CODES if re.fullmatch(pattern, code)]
+        assert len(matched) == pattern.count("|") + 1, pattern
+
+
 def test_commands_mentioned_in_alerts_exist():
     texts = [alert["annotations"]["description"] for alert in ALERTS]
     commands = {command for text in texts for command in re.findall(r"`fogactors ([^`]+)`", text)}
@@ -100,6 +109,7 @@ def test_dashboard_expressions_are_valid(promtool, tmp_path):
 def test_metrics_sink_serves_all_referenced_series():
     reports = Reports(("light",), ("dlq",))
     assert [reports.take(FULL), reports.take(SENTINEL)] == ["accepted", "accepted"]
+    add_problems_and_tasks(reports)
     served = {sample.name for family in ReportsCollector(reports).collect() for sample in family.samples}
     assert {name for name in SERIES if name.startswith("fogactors_")} <= served
 

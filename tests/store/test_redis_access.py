@@ -65,7 +65,7 @@ CLUSTER = LOOKS | {
 MAY = {
     "tier-executor": BEATS | RUNS,
     "dlq-reaper": BEATS | ENDS | REAPS,
-    "metrics-sink": BEATS,
+    "metrics-sink": BEATS | {"position", "scan", "paused"},
     "node-sentinel": BEATS | CLUSTER,
     "heartbeat": BEATS,
     "submitter": SUBMITS,
@@ -87,7 +87,7 @@ for operation, roles in {
     "history_read": READERS,
     "transfer_payload": set(ACCESS_ROLES) - {"metrics-sink", "node-sentinel", "heartbeat"},
     "free_payloads": ("dlq-reaper", "admin", "redis-admin"),
-    "limit_backlogs": (*READERS, "dlq-reaper"),
+    "limit_backlogs": (*READERS, "dlq-reaper", "metrics-sink"),
     "expire_steps": (*WORKERS, *READERS, "dlq-reaper"),
     "swap_schedule": (*READERS, "task-submitter", "task-worker"),
 }.items():

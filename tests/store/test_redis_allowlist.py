@@ -170,6 +170,27 @@ ALLOWED = {
     "__keyspace@0__:fog:beats": {},
     "other": {},
 }
+READ_FOR_PROBLEMS = {
+    "fog:loss:marks fog:loss:survivors": "get type zcard zcount zrange zscore",
+    "fog:budget:usage": "hdel hget hincrby hmget hset",
+    "fog:budget:buckets": "zadd zrange zrem",
+    "fog:budget:probe": "set",
+    "fog:history:index:state fog:schedule:state:a/b": "hget",
+    "fog:limit:state:a": "hmget zcard zcount zrange zrank",
+    "fog:actor:box:a/B/c": "lindex",
+    "fog:actor:ready:a/B fog:actor:suspects:a/B fog:actor:outboxes:a/B": "lindex llen",
+    "fog:actor:holders:a fog:actor:fence:a fog:actor:problems:a": "hscan",
+    "fog:actor:lease:a": "exists",
+    "fog:actor:wakeups:a fog:actor:timers:a": "zcount",
+    "fog:actor:state:a/B": "hlen",
+    "fog:actor:types fog:paused": "smembers",
+    "fog:damage:reports fog:damage:classes": "hgetall smembers",
+    "fog:dlq:letters": "get hlen hmget type zrange",
+    "fog:nodes": "hgetall",
+}
+for keys, commands in READ_FOR_PROBLEMS.items():
+    for key in keys.split():
+        ALLOWED[key]["metrics-sink"] = commands
 SHARED = ("budget:", "history:", "flow:due", "flow:resumed", "schedule:ids", "actor:types", "beats", "nodes", "paused")
 for shared in [key for key in ALLOWED if key.removeprefix("fog:").startswith((*SHARED, "damage:reports"))]:
     # The reaper replaces a shared key that has the wrong type.
@@ -177,8 +198,8 @@ for shared in [key for key in ALLOWED if key.removeprefix("fog:").startswith((*S
 ALLOWED_EVERYWHERE = {
     " ".join(ACCESS_ROLES): "client|setname ping select time wait",
     PROCESSES: "exec multi",
-    TRANSFERRERS: "info",
-    f"{TRANSFERRERS} node-sentinel": "evalsha script|load",
+    f"{TRANSFERRERS} metrics-sink": "info",
+    f"{TRANSFERRERS} metrics-sink node-sentinel": "evalsha script|load",
     "admin redis-admin": " ".join(commands for rules in ALLOWED.values() for commands in rules.values())
     + " bgrewriteaof bgsave client|kill client|list dbsize evalsha exec hgetall hlen info keys lastsave latency|latest"
     " llen lrange memory|usage multi role save scan script|kill script|load slowlog|get ttl xlen",

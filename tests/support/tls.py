@@ -43,21 +43,24 @@ def _openssl(*words: str | Path) -> None:
         raise ServiceFailed(f"openssl {words[0]}: {done.stderr}")
 
 
-def make_authority(folder: Path, name: str) -> Path:
+def make_authority(folder: Path, name: str, days: int = 2) -> Path:
     """Create a certificate authority and return its certificate's path. The key is in the same directory."""
     ca = folder / f"{name}.pem"
-    curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2")
+    curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", str(days))
     usage = ("-addext", "keyUsage=critical,keyCertSign")  # Python 3.13 rejects a CA without this extension.
     _openssl("req", "-x509", *curve, *usage, "-keyout", ca.with_suffix(".key"), "-out", ca, "-subj", f"/CN={name}")
     return ca
 
 
-def make_certificate(ca: Path, name: str) -> tuple[Path, Path]:
-    """Create a loopback certificate signed by `ca`, and return the paths of the certificate and its key."""
+def make_certificate(ca: Path, name: str, days: int = 2) -> tuple[Path, Path]:
+    """Create a loopback certificate signed by `ca`, and return the paths of the certificate and its key.
+
+    If `days` is 0, the certificate expires immediately.
+    """
     certificate, key, request = (ca.parent / f"{name}{end}" for end in (".crt", ".key.pem", ".csr"))
     curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
     _openssl("req", "-new", *curve, "-keyout", key, "-out", request, "-subj", f"/CN={name}", "-addext", _NAMES)
-    signer = ("-CA", ca, "-CAkey", ca.with_suffix(".key"), "-days", "2", "-copy_extensions", "copy")
+    signer = ("-CA", ca, "-CAkey", ca.with_suffix(".key"), "-days", str(days), "-copy_extensions", "copy")
     _openssl("x509", "-req", "-in", request, *signer, "-out", certificate)
     return certificate, key
 
@@ -76,9 +79,9 @@ def set_expiry(certificate: Path, ca: Path, at: float) -> None:
         _openssl("ca", "-batch", "-notext", *signer, *validity, "-in", folder / "request", "-out", certificate)
 
 
-def copy_into(home: Path, ca: Path, name: str) -> None:
+def copy_into(home: Path, ca: Path, name: str, days: int = 2) -> None:
     """Copy the certificates and key into the server's directory, which may be the only one that it can access."""
-    certificate, key = make_certificate(ca, name)
+    certificate, key = make_certificate(ca, name, days)
     for source, target in ((ca, "ca.pem"), (certificate, "cert.pem"), (key, "key.pem")):
         (home / target).write_bytes(source.read_bytes())
         (home / target).chmod(0o644)
@@ -139,11 +142,12 @@ class TlsRabbitMQ(RabbitMQ):
 class TlsRedis(RedisServer):
     """A Redis server whose only port uses TLS."""
 
-    def __init__(self, ca: Path) -> None:
+    def __init__(self, ca: Path, days: int = 2) -> None:
         files = {"tls-ca-cert-file": "ca.pem", "tls-cert-file": "cert.pem", "tls-key-file": "key.pem"}
         config = {key: f"{HOME}/{file}" for key, file in files.items()}
         super().__init__(config=config | {"port": "0", "tls-auth-clients": "no"})
         self._ca = ca
+        self._days = days
 
     def url_for(self, user: str, password: str) -> str:
         return super().url_for(user, password).replace("redis:", "rediss:") + f"?ssl_ca_certs={self._ca}"
@@ -151,4 +155,4 @@ class TlsRedis(RedisServer):
     def write_configuration(self) -> None:
         self._config["tls-port"] = str(self.port)
         super().write_configuration()
-        copy_into(self.home, self._ca, "redis")
+        copy_into(self.home, self._ca, "redis", self._days)

@@ -157,8 +157,9 @@ def test_user_has_broker_permissions_of_all_its_roles():
     assert permissions(user("dlq-reaper", "admin"), TIERS) == permissions(user("admin"), TIERS)
 
 
-def test_only_sentinels_operators_and_admins_have_management_tags():
+def test_only_roles_that_inspect_the_cluster_have_management_tags():
     assert {role: tags(user(role)) for role in ACCESS_ROLES if tags(user(role))} == {
+        "metrics-sink": ("monitoring",),
         "node-sentinel": ("monitoring", "policymaker"),
         "operator": ("monitoring",),
         "admin": ("administrator",),

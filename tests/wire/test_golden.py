@@ -40,6 +40,7 @@ from fogactors.wire.messages import (
     StoreMemory,
     TaskMessage,
     TaskResult,
+    TaskTotals,
     UplinkReport,
 )
 
@@ -202,6 +203,7 @@ MESSAGES = {
             QueueTotals(tier="light", priority="high", wait=Histogram(counts=[0, 0]), run=Histogram(counts=[0, 0]))
         ],
     ),
+    "task_totals": TaskTotals(service="s", name="n", finished={"failed": 1}, retried=2, run=Histogram(counts=[1])),
     "lane-minimal": QueueTotals(tier="light", priority="high", wait=Histogram(counts=[0]), run=Histogram(counts=[0])),
     "lane-full": QueueTotals(
         tier="light",
@@ -407,6 +409,7 @@ GOLDEN_JSON = {
         b'queues":{"dlq":4},"bounds_s":[0.5],"lanes":[{"tier":"light","priority":"high","wait":{"counts":[0,'
         b'0]},"run":{"counts":[0,0]}}]}'
     ),
+    "task_totals": (b'{"service":"s","name":"n","finished":{"failed":1},"retried":2,"run":{"counts":[1]}}'),
     "lane-minimal": (b'{"tier":"light","priority":"high","wait":{"counts":[0]},"run":{"counts":[0]}}'),
     "lane-full": (
         b'{"tier":"light","priority":"low","started":1,"ended":{"succeeded":2},"retried":3,"handed_back":4'
@@ -609,6 +612,10 @@ GOLDEN_MSGPACK = {
         "a7636c757374657281a5616c61726d02ac62726f6b65725f657869747306a671756575657381a3646c7104a8626f756e"
         "64735f7391cb3fe0000000000000a56c616e65739184a474696572a56c69676874a87072696f72697479a468696768a4"
         "7761697481a6636f756e7473920000a372756e81a6636f756e7473920000"
+    ),
+    "task_totals": (
+        "85a773657276696365a173a46e616d65a16ea866696e697368656481a66661696c656401a77265747269656402a372756e81"
+        "a6636f756e74739101"
     ),
     "lane-minimal": (
         "84a474696572a56c69676874a87072696f72697479a468696768a47761697481a6636f756e74739100a372756e81a6636f756e74739100"

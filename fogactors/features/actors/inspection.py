@@ -15,18 +15,24 @@ MAX_PROBLEMS: Final = 5000
 
 
 INSPECTION_GRANTS: Final[RedisGrants] = {
-    ("dlq-reaper", "operator"): (
+    ("dlq-reaper", "metrics-sink", "operator"): (
         "~fog:actor:types +smembers",
         "~fog:actor:state:* +hlen",
         "~fog:actor:ready:* ~fog:actor:suspects:* ~fog:actor:outboxes:* +llen",
         "~fog:actor:problems:* +hscan",
     ),
+    # These selectors allow the detection of stalled and slow actors.
+    ("metrics-sink", "operator"): (
+        "~fog:actor:fence:* ~fog:actor:holders:* +hscan",
+        "~fog:actor:box:* ~fog:actor:ready:* ~fog:actor:suspects:* ~fog:actor:outboxes:* +lindex",
+        "~fog:actor:lease:* +exists",
+        "~fog:actor:timers:* ~fog:actor:wakeups:* +zcount",
+    ),
     ("operator",): (
         "~fog:actor:state:* ~fog:actor:crashes:* +hget",
-        "~fog:actor:state:* ~fog:actor:fence:* ~fog:actor:holders:* +hscan",
-        "~fog:actor:box:* ~fog:actor:ready:* ~fog:actor:suspects:* ~fog:actor:outboxes:* +lindex +lrange",
-        "~fog:actor:lease:* +exists",
-        "~fog:actor:timers:* ~fog:actor:wakeups:* +zcount +zscore",
+        "~fog:actor:state:* +hscan",
+        "~fog:actor:box:* ~fog:actor:ready:* ~fog:actor:suspects:* ~fog:actor:outboxes:* +lrange",
+        "~fog:actor:timers:* ~fog:actor:wakeups:* +zscore",
         # These two selectors allow `fogactors actor skip`.
         "~fog:actor:problems:* +hset",
         "~fog:actor:wakeups:* +zadd",

@@ -92,6 +92,7 @@ class DeadLetterEntry(Struct, kw_only=True, omit_defaults=True):
 DEAD_LETTER_GRANTS: Final[RedisGrants] = {
     (*SUBMITTERS, "dlq-reaper"): ("~fog:dlq:* +hget +type +zscore",),
     ("dlq-reaper", "operator"): ("~fog:dlq:* +get +hlen +hmget +zrange +del +hdel +hset +zadd +zrem",),
+    ("metrics-sink",): ("~fog:dlq:* +get +hlen +hmget +type +zrange",),
     ("dlq-reaper",): ("~fog:dlq:* +hexists +set",),
 }
 

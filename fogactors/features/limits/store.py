@@ -192,7 +192,7 @@ LIMIT_GRANTS: Final[RedisGrants] = {
         "~fog:limit:* +hset +pexpire +unlink +zadd +zrem +zremrangebyrank +zremrangebyscore",
         "&fog:limit:* +publish +subscribe",
     ),
-    ("dlq-reaper", "operator"): ("~fog:limit:* +hmget +zcard +zcount +zrange +zrank",),
+    ("dlq-reaper", "metrics-sink", "operator"): ("~fog:limit:* +hmget +zcard +zcount +zrange +zrank",),
 }
 
 ACQUIRE: Final = LuaScript("limits/acquire")

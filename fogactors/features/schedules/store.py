@@ -169,6 +169,7 @@ SCHEDULE_GRANTS: Final[RedisGrants] = {
         "~fog:schedule:* +hget +zrange +del +hset +zadd +zrem &fog:schedule:wake:* +publish",
     ),
     ("task-worker",): ("&fog:schedule:wake:* +subscribe",),
+    ("metrics-sink",): ("~fog:schedule:failing +zrange", "~fog:schedule:state:* +hget"),
     ("dlq-reaper",): ("~fog:schedule:state:* +pttl",),
 }
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, Literal
 
-from fogactors.ops.problems import broker, features, nodes, queues, store
+from fogactors.ops.problems import broker, features, nodes, queues, servers, store
 from fogactors.ops.problems.codes import Problem
 from fogactors.ops.status import SystemStatus
 
@@ -18,9 +18,11 @@ __all__ = ["Area", "Problem", "problems_of", "problems_with_areas"]
 Area = Literal["servers", "nodes", "queues", "actors", "schedules", "dead_letters"]
 
 _CHECKS: Final[dict[Callable[[SystemStatus], Iterator[Problem]], Area]] = {
+    servers.check_expired: "servers",
     broker.check_broker: "servers",
     broker.check_sentinels: "servers",
     store.check_store: "servers",
+    broker.check_replicas: "servers",
     store.check_replication: "servers",
     store.check_store_memory: "servers",
     store.check_payloads: "servers",
@@ -38,6 +40,7 @@ _CHECKS: Final[dict[Callable[[SystemStatus], Iterator[Problem]], Area]] = {
     queues.check_task_sizes: "queues",
     nodes.check_threads: "nodes",
     nodes.check_jobs: "nodes",
+    nodes.check_restarts: "nodes",
     queues.check_queues: "queues",
     queues.check_consumer_timeout: "queues",
     features.check_actors: "actors",
@@ -45,6 +48,8 @@ _CHECKS: Final[dict[Callable[[SystemStatus], Iterator[Problem]], Area]] = {
     queues.check_reaper: "queues",
     features.check_dead_letters: "dead_letters",
     nodes.check_clocks: "nodes",
+    servers.check_expiring: "servers",
+    servers.check_completeness: "servers",
 }
 """The checks in order of urgency."""
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from typing import Final
 
 from fogactors.ops.formats import is_or_are
 from fogactors.ops.problems.codes import START_UP, Code, Problem
+from fogactors.ops.queues import QueueState
 from fogactors.ops.status import UP, BrokerStatus, SystemStatus
+from fogactors.util.text import listed
 from fogactors.wire.messages import BrokerProblem
 
 _SENTINEL_PROBLEMS: Final[dict[BrokerProblem, tuple[Code, str, str]]] = {
@@ -111,3 +114,40 @@ def check_sentinels(snapshot: SystemStatus) -> Iterator[Problem]:
         for beat in snapshot.processes or ():
             if kind in beat.broker_problems:
                 yield Problem(code, beat.broker_problems[kind], impact, fix.format(node=beat.node))
+
+
+def check_replicas(snapshot: SystemStatus) -> Iterator[Problem]:
+    nodes = {node.name for node in snapshot.broker.nodes}
+    running = {node.name for node in snapshot.broker.nodes if node.running}
+    if snapshot.queues is None or 2 * len(running) <= len(nodes):  # `check_broker` reports a lost majority.
+        return
+    replicated = [queue for queue in snapshot.queues.queues if queue.members]
+
+    unavailable = [queue.name for queue in replicated if not _has_majority(queue, running)]
+    if unavailable:
+        yield Problem(
+            "queue_unavailable",
+            f"{listed(unavailable)}: half or more of the replicas are on nodes that are down",
+            "These queues neither accept nor deliver messages until those nodes are running again.",
+            f"rabbitmq-queues quorum_status {shlex.quote(unavailable[0])} --vhost VHOST    (then start those nodes)",
+        )
+
+    lacking = [queue for queue in replicated if _lacks_replica(queue, nodes, running)]
+    if lacking:
+        node = min(running.difference(lacking[0].members))
+        yield Problem(
+            "replica_missing",
+            f"{listed([queue.name for queue in lacking])}: a replica is missing, for example on {node}",
+            "The loss of one more node can make these queues unavailable. node-sentinel restores replicas by itself.",
+            f"rabbitmq-queues grow {node} all    (for a stream, use rabbitmq-streams add_replica)",
+        )
+
+
+def _has_majority(queue: QueueState, running: set[str]) -> bool:
+    return 2 * len(running.intersection(queue.members)) > len(queue.members)
+
+
+def _lacks_replica(queue: QueueState, nodes: set[str], running: set[str]) -> bool:
+    """Return whether a queue has too few replicas, although a running node could take one."""
+    has_too_few = len(nodes.intersection(queue.members)) < queue.wanted_members
+    return has_too_few and not running.issubset(queue.members)

@@ -12,6 +12,8 @@ from typing import Any, Final, Literal, get_args
 from msgspec import Struct
 
 CriticalCode = Literal[
+    # Both servers
+    "certificate_expired",
     # Broker
     "broker_unavailable",
     "broker_alarm",
@@ -20,6 +22,7 @@ CriticalCode = Literal[
     "broker_boot_failed",
     "cluster_blocked",
     "replica_majority_lost",
+    "queue_unavailable",
     "no_topology",
     "topology_missing",
     "topology_restored",
@@ -53,10 +56,14 @@ CriticalCode = Literal[
 """Work has stopped or is about to stop, or data was lost."""
 
 WarningCode = Literal[
+    # Both servers
+    "certificate_expiring",
+    "status_incomplete",
     # Broker
     "member_down",
     "broker_isolated",
     "broker_data_archived",
+    "replica_missing",
     # Store
     "store_replica_down",
     "store_no_replica",
@@ -77,6 +84,7 @@ WarningCode = Literal[
     "task_isolated",
     "stuck_threads",
     "job_failing",
+    "actor_restarting",
     "clock_skew",
     # Queues
     "queue_paused",
@@ -85,6 +93,7 @@ WarningCode = Literal[
     "consumer_timeout",
     "results_pending",
     "no_reaper",
+    "dead_letters_pending",
     "dead_letters",
     # Durable actors and schedules
     "actors_slow",

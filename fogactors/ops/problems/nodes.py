@@ -197,6 +197,17 @@ def check_jobs(snapshot: SystemStatus) -> Iterator[Problem]:
             )
 
 
+def check_restarts(snapshot: SystemStatus) -> Iterator[Problem]:
+    for beat in snapshot.processes or ():
+        if beat.restarting_actors:
+            yield Problem(
+                "actor_restarting",
+                f"{beat.role} on {beat.node} keeps restarting {', '.join(beat.restarting_actors)}",
+                "Each failure interrupts the work of that actor, and its supervisor may pause between restarts.",
+                f"search the log on {beat.node} for ActorExited and RestartFailed, and fix the cause",
+            )
+
+
 def check_clocks(snapshot: SystemStatus) -> Iterator[Problem]:
     skews = {
         beat.node: beat.clock_skew_s for beat in snapshot.processes or () if abs(beat.clock_skew_s) >= SKEW_WARNING_S

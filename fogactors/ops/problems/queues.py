@@ -224,6 +224,13 @@ def check_reaper(snapshot: SystemStatus) -> Iterator[Problem]:
         if queue.ready:
             impact += f" {count_of(queue.ready, 'dead letter')} {is_or_are(queue.ready)} waiting."
         yield Problem("no_reaper", "dlq-reaper is not running", impact, "fogactors run dlq-reaper")
+    elif queue and queue.ready:
+        yield Problem(
+            "dead_letters_pending",
+            f"{count_of(queue.ready, 'dead letter')} {is_or_are(queue.ready)} waiting in {DLQ}",
+            "They are neither listed nor retried until dlq-reaper has stored them.",
+            "if this persists, check the log of dlq-reaper",
+        )
 
 
 def _all_queues(snapshot: SystemStatus) -> tuple[QueueState, ...]:

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol, get_args
 
+from fogactors.roles.metrics.problems import ProblemCounts
+from fogactors.roles.metrics.tasks import MAX_SINK_TASKS, TaskSums
 from fogactors.util.clock import monotonic
 from fogactors.wire.messages import NodeMetrics, ProcessTotals
 
@@ -67,6 +69,10 @@ class Reports:
         silent_s: The number of seconds without a report after which a process is considered stopped. A process that
             reports less often is allowed three times its report interval.
         clock: Returns the current time in seconds.
+        problems: The problem counts to export alongside the reports.
+
+    Attributes:
+        tasks: The totals of all processes, by service and task name.
     """
 
     def __init__(
@@ -76,7 +82,10 @@ class Reports:
         *,
         silent_s: float = 30.0,
         clock: Callable[[], float] = monotonic,
+        problems: ProblemCounts | None = None,
     ) -> None:
+        self.problems = problems or ProblemCounts()
+        self.tasks = TaskSums()
         self._tiers = frozenset(tiers)
         self._queues = frozenset(queues)
         self._silent_s = silent_s
@@ -114,6 +123,7 @@ class Reports:
         self._replaced = {sender: replaced for sender, replaced in self._replaced.items() if sender in alive}
         # Replace the dict instead of mutating it, because another thread may be reading it.
         self._seen = {**alive, key: ReceivedReport(report, process, now)}
+        self.tasks.take((key, process.incarnation), process, now)
         self.counts["accepted"] += 1
         return "accepted"
 
@@ -138,6 +148,8 @@ class Reports:
         """Return whether every name in a report is known, and no series would be repeated."""
         if _NODE.fullmatch(report.node) is None or report.role not in _ROLES:
             return False
+        if len(process.tasks) > MAX_SINK_TASKS:
+            return False
         tiers = [load.tier for load in report.tiers]
         task_queues = [(queue.tier, queue.priority) for queue in process.queue_totals]
         if len(set(tiers)) < len(tiers) or len(set(task_queues)) < len(task_queues):
@@ -154,4 +166,5 @@ def _has_valid_buckets(process: ProcessTotals) -> bool:
     if len({f"{bound:g}" for bound in bounds}) < len(bounds):
         return False
     histograms = [histogram for queue in process.queue_totals for histogram in (queue.wait, queue.run)]
+    histograms += [task.run for task in process.tasks]
     return all(len(histogram.counts) == len(bounds) + 1 for histogram in histograms)

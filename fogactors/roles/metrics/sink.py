@@ -104,7 +104,7 @@ def trees(context: RoleContext) -> tuple[SupervisorSpec, ...]:
     serve = context.serve_metrics
     if config is None or serve is None or config.port == 0:
         return ()
-    reports = Reports(context.tiers.names, (DLQ, RESULTS_PENDING), silent_s=config.silent_s)
+    reports = Reports(context.tiers.names, (DLQ, RESULTS_PENDING), silent_s=config.silent_s, problems=context.problems)
     endpoint = ChildSpec(id="endpoint", factory=partial(MetricsEndpoint, reports, serve))
     bus = context.create_bus(NAME)
     sink = ChildSpec(id="sink", factory=partial(MetricsSink, bus, reports))

@@ -1,13 +1,11 @@
 """Cumulative counters and gauges that describe this process.
 
-All values are derived from events. Durations use histograms with fixed bounds, because quantiles cannot be aggregated
-across processes.
+All values are derived from events.
 """
 
 from __future__ import annotations
 
 import os
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final
@@ -19,6 +17,8 @@ from fogactors.features.actors.events import TurnsCommitted
 from fogactors.features.schedules.rules import RunsMissed, RunsSkipped
 from fogactors.roles.dlq.budget_keeper import ActorsMeasured, LimitsMeasured, NodesMeasured, StoreMemoryMeasured
 from fogactors.roles.heartbeat import LoopBlocked
+from fogactors.roles.metrics.histograms import BOUNDS_S, new_histogram, observe
+from fogactors.roles.metrics.tasks import MAX_PROCESS_TASKS, TaskTable
 from fogactors.roles.sentinel.state import BrokerExited, ClusterChanged
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.tasks.events import (
@@ -34,10 +34,7 @@ from fogactors.tasks.events import (
     WorkerCrashed,
 )
 from fogactors.util.entropy import random_hex
-from fogactors.wire.messages import PRIORITIES, ClusterCondition, Histogram, Priority, ProcessTotals, QueueTotals
-
-BOUNDS_S: Final = (0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0)
-"""The histogram bucket bounds in seconds, ranging from typical queue latency to the default task time limit."""
+from fogactors.wire.messages import PRIORITIES, ClusterCondition, Priority, ProcessTotals, QueueTotals
 
 _EXECUTOR: Final = "/executor"
 _WATCHER: Final = "/node-sentinel/watcher"
@@ -47,8 +44,9 @@ _HEARTBEAT: Final = "/heartbeat/beat"
 class Totals:
     """The counters of one process. Pass the `count` method to `Events.subscribe`.
 
-    Memory use depends on the number of tiers, priorities and reasons, but not on the number of tasks. This object is
-    kept when the reporter actor restarts, because its incarnation ID must stay the same for the life of the process.
+    Memory use depends on the number of tiers, priorities, reasons and task names, but not on the number of tasks.
+    This object is kept when the reporter actor restarts, because its incarnation ID must stay the same for the life of
+    the process.
 
     Args:
         tiers: The tiers whose tasks the process runs. The first report includes their counters with a value of 0.
@@ -60,6 +58,7 @@ class Totals:
         self.queue_totals: dict[tuple[str, Priority], QueueTotals] = {
             (tier, priority): _no_tasks(tier, priority) for tier in tiers for priority in PRIORITIES
         }
+        self._tasks = TaskTable(MAX_PROCESS_TASKS)
         self._counts = ProcessTotals(id=os.getpid(), incarnation=random_hex(4), seq=0, bounds_s=list(BOUNDS_S))
         self.store_unavailable: set[str] = set()
         """The workers that currently cannot record results. The set also contains `_HEARTBEAT` if heartbeats fail."""
@@ -76,6 +75,7 @@ class Totals:
             store_unavailable=bool(self.store_unavailable),
             cluster=dict(Counter(what for what, _, _ in self._cluster)),
             queue_totals=list(self.queue_totals.values()),
+            tasks=list(self._tasks.rows.values()),
         )
 
     def count(self, event: object) -> None:
@@ -85,6 +85,7 @@ class Totals:
                 self._count_task(event)
             case MessageRetried(kind="task", queue_tier=str(tier), priority=str(priority)):
                 self._totals_for(tier, priority).retried += 1
+                self._tasks.row((event.service or "", event.name)).retried += 1
             case ActorExited():
                 self._forget_state_of(event.path)
             case _:
@@ -96,14 +97,18 @@ class Totals:
             case TaskStarted():
                 queue = self._totals_for(event.queue_tier, event.priority)
                 queue.started += 1
-                _add(queue.wait, event.wait_s)
+                observe(queue.wait, event.wait_s)
+                # Only a task that this process defines can start, so senders cannot add names of their choice.
+                self._tasks.add((event.service or "", event.name))
             case TaskFinished():
                 queue = self._totals_for(event.queue_tier, event.priority)
-                queue.finished[event.state] = queue.finished.get(event.state, 0) + 1
-                _add(queue.run, event.run_s)
+                for totals in (queue, self._tasks.row((event.service or "", event.name))):
+                    totals.finished[event.state] = totals.finished.get(event.state, 0) + 1
+                    observe(totals.run, event.run_s)
             case TaskRejected():
                 queue = self._totals_for(event.queue_tier, event.priority)
-                queue.finished["failed"] = queue.finished.get("failed", 0) + 1
+                for totals in (queue, self._tasks.row((event.service or "", event.name))):
+                    totals.finished["failed"] = totals.finished.get("failed", 0) + 1
             case TaskRequeued():
                 self._totals_for(event.queue_tier, event.priority).requeued += 1
             case WorkerCrashed():
@@ -183,14 +188,4 @@ def _source_of(event: StoreOutageStarted | StoreOutageEnded) -> str:
 
 
 def _no_tasks(tier: str, priority: Priority) -> QueueTotals:
-    return QueueTotals(tier=tier, priority=priority, finished={}, wait=_histogram(), run=_histogram())
-
-
-def _histogram() -> Histogram:
-    return Histogram(counts=[0] * (len(BOUNDS_S) + 1))
-
-
-def _add(histogram: Histogram, seconds: float) -> None:
-    duration_s = seconds if seconds > 0 else 0.0  # Clock skew between machines can make a duration negative.
-    histogram.counts[bisect_left(BOUNDS_S, duration_s)] += 1
-    histogram.sum_s += duration_s
+    return QueueTotals(tier=tier, priority=priority, finished={}, wait=new_histogram(), run=new_histogram())

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, get_args
 
 from prometheus_client import CollectorRegistry, MetricsHandler
@@ -14,6 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from fogactors.errors import ConfigError
+from fogactors.roles.metrics.histograms import BOUNDS_S
 from fogactors.roles.metrics.reports import ReceivedReport, Reports
 from fogactors.runtime.observe.http import Handler, HttpServer
 from fogactors.wire.messages import (
@@ -28,6 +29,7 @@ from fogactors.wire.messages import (
     Reason,
     StoreMemory,
     TaskState,
+    TaskTotals,
     UplinkReport,
 )
 
@@ -36,6 +38,7 @@ MIB: Final = 1 << 20
 PROCESS: Final = ("node", "role", "process")
 TIER: Final = (*PROCESS, "tier")
 QUEUE: Final = (*TIER, "priority")
+TASK: Final = ("service", "task")
 
 _NODE_GAUGES: Final[tuple[tuple[str, str, Callable[[NodeMetrics], float]], ...]] = (
     ("cpu_percent", "CPU usage across all cores since the last report", lambda report: report.cpu_percent),
@@ -103,6 +106,8 @@ class ReportsCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         alive = self._reports.alive()
+        yield _problems(self._reports.problems.current())
+        yield from _tasks(self._reports.tasks.rows())
         yield from _nodes(alive)
         yield from _processes(alive)
         yield from _turns(alive)
@@ -117,6 +122,29 @@ class ReportsCollector(Collector):
         for outcome, count in self._reports.counts.items():
             taken.add_metric((outcome,), count)
         yield from (age, interval, taken)
+
+
+def _problems(counts: Mapping[tuple[str, str], int]) -> Metric:
+    description = "Number of problems that `fogactors status` reports"
+    family = GaugeMetricFamily("fogactors_problem", description, labels=("code", "severity"))
+    for labels, count in counts.items():
+        family.add_metric(labels, count)
+    return family
+
+
+def _tasks(rows: list[TaskTotals]) -> Iterator[Metric]:
+    finished = CounterMetricFamily(
+        "fogactors_service_tasks_finished", "Tasks that reached a final state", labels=(*TASK, "state")
+    )
+    retried = CounterMetricFamily("fogactors_service_tasks_retried", "Attempts that will be retried", labels=TASK)
+    run = HistogramMetricFamily("fogactors_service_task_run_seconds", "Duration of a task's last attempt", labels=TASK)
+    for row in rows:
+        labels = (row.service, row.name)
+        for state in get_args(TaskState):
+            finished.add_metric((*labels, state), row.finished.get(state, 0))
+        retried.add_metric(labels, row.retried)
+        run.add_metric(labels, _buckets(BOUNDS_S, row.run), row.run.sum_s)
+    yield from (finished, retried, run)
 
 
 def _nodes(alive: list[ReceivedReport]) -> Iterator[Metric]:
@@ -166,10 +194,9 @@ def _fleet(nodes: tuple[NodeState, ...]) -> Iterator[Metric]:
 
 
 def _limits(backlogs: tuple[LimitBacklog, ...]) -> Iterator[Metric]:
-    labels = ("service", "task")
-    waiting = GaugeMetricFamily("fogactors_limit_waiting_tasks", "Tasks that are waiting for the limit", labels=labels)
+    waiting = GaugeMetricFamily("fogactors_limit_waiting_tasks", "Tasks that are waiting for the limit", labels=TASK)
     wait = GaugeMetricFamily(
-        "fogactors_limit_wait_seconds", "Estimated time until the last waiting task starts", labels=labels
+        "fogactors_limit_wait_seconds", "Estimated time until the last waiting task starts", labels=TASK
     )
     for backlog in backlogs:
         waiting.add_metric((backlog.service, backlog.task), backlog.waiting)
@@ -282,7 +309,7 @@ def _queues(alive: list[ReceivedReport]) -> Iterator[Metric]:
     yield from (started, finished, retried, requeued, crashed, wait, run)
 
 
-def _buckets(bounds_s: list[float], histogram: Histogram) -> list[tuple[str, float]]:
+def _buckets(bounds_s: Sequence[float], histogram: Histogram) -> list[tuple[str, float]]:
     """Convert a histogram to the cumulative buckets that Prometheus expects."""
     buckets: list[tuple[str, float]] = []
     total = 0

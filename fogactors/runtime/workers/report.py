@@ -13,6 +13,7 @@ import anyio
 import anyio.to_thread
 
 from fogactors.errors import StoreError
+from fogactors.roles.restarts import RestartTracker
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.connect import connect
 from fogactors.runtime.workers.parent import CHECK_S, Workers
@@ -24,16 +25,18 @@ WITHDRAW_S: Final = 1.0
 """The timeout for deleting the heartbeat, in seconds. If that fails, the heartbeat expires."""
 
 
-async def report_problems(workers: Workers, settings: Settings, name: str) -> None:
+async def report_problems(workers: Workers, restarts: RestartTracker, settings: Settings, name: str) -> None:
     """Publish the problems of the processes until cancelled. `name` is the worker's name, such as `worker-shop`."""
     while True:
         await anyio.sleep(CHECK_S)
-        if workers.problems():
+        if workers.problems() or restarts.restarting_actors():
             async with connect(settings, "parent") as clients:
-                await _report_until_recovered(workers, settings, clients.store, f"{name}-parent")
+                await _report_until_recovered(workers, restarts, settings, clients.store, f"{name}-parent")
 
 
-async def _report_until_recovered(workers: Workers, settings: Settings, store: Store, role: str) -> None:
+async def _report_until_recovered(
+    workers: Workers, restarts: RestartTracker, settings: Settings, store: Store, role: str
+) -> None:
     config = settings.heartbeat
     beat = Heartbeat(node=settings.node.name, role=role, at=store.clock.now(), instance=workers.instance)
     beat.interval_s = config.interval_s
@@ -50,9 +53,14 @@ async def _report_until_recovered(workers: Workers, settings: Settings, store: S
 
     due = loop_time()
     try:
-        while problems := workers.problems():
-            if problems != beat.process_problems or loop_time() >= due:
+        while True:
+            problems = workers.problems()
+            restarting = restarts.restarting_actors()
+            if not (problems or restarting):
+                return
+            if problems != beat.process_problems or restarting != beat.restarting_actors or loop_time() >= due:
                 beat.process_problems = problems
+                beat.restarting_actors = restarting
                 due = loop_time() + config.interval_s
                 await anyio.to_thread.run_sync(write, abandon_on_cancel=True)
             await anyio.sleep(min(CHECK_S, config.interval_s))

@@ -280,7 +280,7 @@ class TierExecutor(Actor[Any]):
             held.crashes = attempt.crashes or attempt.task.crashes
 
     async def _reject(self, rejection: Rejection) -> None:
-        self.ctx.emit(rejection.event(self._config.worker))
+        self.ctx.emit(rejection.event(self._config.worker, self._config.scope))
         await self._parts.settler.reject(rejection.delivery, rejection.dead_letter, rejection.task)
         self._state.rejected(rejection.subscription, self._now())
         self._stepper.schedule()

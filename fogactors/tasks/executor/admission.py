@@ -58,7 +58,7 @@ class Rejection(Struct, frozen=True):
     dead_letter: DeadLetter
     task: TaskMessage | None = None
 
-    def event(self, worker: str) -> TaskRejected:
+    def event(self, worker: str, service: str) -> TaskRejected:
         dead_letter = self.dead_letter
         source = self.subscription.source
         return TaskRejected(
@@ -66,6 +66,7 @@ class Rejection(Struct, frozen=True):
             worker=worker,
             task_id=dead_letter.task_id or "",
             name=dead_letter.name or "",
+            service=service or None,
             queue_tier=source.tier,
             priority=source.priority,
             attempt=dead_letter.attempts,

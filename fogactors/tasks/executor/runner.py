@@ -43,6 +43,7 @@ class Runner:
     ) -> None:
         self._config = executor.config
         self._worker = executor.config.worker
+        self._service = executor.config.scope or None
         self._jobs = executor.jobs
         self._emit = executor.emit
         self._changed = executor.changed
@@ -125,6 +126,7 @@ class Runner:
                 worker=self._worker,
                 task_id=task.id,
                 name=task.name,
+                service=self._service,
                 queue_tier=source.tier,
                 priority=source.priority,
                 attempt=task.attempt,

@@ -97,6 +97,7 @@ class Settler:
         self._emit = executor.emit
         self._history = executor.history
         self._worker = executor.config.worker
+        self._service = executor.config.scope or None
         self._config = executor.config
 
     async def settle(self, held: HeldTask, outcome: Outcome) -> bool:
@@ -256,6 +257,7 @@ class Settler:
 
         trace = retry_traceback(outcome.error, held.task.attempt)
         fields = held.message_event_fields(self._worker, self._config.now())
+        fields["service"] = self._service
         error = brief(outcome.error)
         self._emit(
             MessageRetried(**fields, attempt=held.task.attempt, error=error, delay_s=outcome.delay_s, traceback=trace)
@@ -423,6 +425,7 @@ class Settler:
                 worker=self._worker,
                 task_id=task.id,
                 name=task.name,
+                service=self._service,
                 queue_tier=source.tier,
                 priority=source.priority,
                 attempt=task.attempt,

@@ -78,6 +78,7 @@ PAYLOAD_GRANTS: Final[RedisGrants] = {
         "~fog:budget:probe +set",
         "~fog:history:index:state +hget",
     ),
+    ("metrics-sink",): ("~fog:payload:state +hget",),
     ("dlq-reaper",): ("~fog:payload:* +hdel +smembers +unlink +zrange +zrank", f"&{SHORTAGES} +subscribe"),
 }
 

@@ -48,9 +48,9 @@ class Up:
         self.address, self.fog, self._sent = f"{self.name}/Cart/<b>", Fog(Services("", ""), folder), 0
         (folder / "carts.py").write_text(APP.format(name=self.name))
 
-    async def start(self, *words: str) -> None:
+    async def start(self, *words: str, **env: str) -> None:
         settings = {"RUNTIME_DIR": str(self.fog.folder), "CONSOLE__TOKEN": TOKEN, "TASKS__UNKNOWN_FOR_S": "600"}
-        self.process = self.fog.start("up", *words, "--sync", "normal", **settings)
+        self.process = self.fog.start("up", *words, "--sync", "normal", **settings, **env)
         self.console = (await self.process.line("the console is at")).split()[-1]
         await self.process.line(" is up")
         url = msgspec.json.decode((self.fog.folder / "up.json").read_bytes(), type=Instance).url

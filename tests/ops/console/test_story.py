@@ -5,14 +5,11 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
-from subprocess import DEVNULL
 
 import anyio
-import httpx2
 import pytest
-import yaml
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import expect
 
@@ -21,9 +18,8 @@ from tests.images.servers import running
 from tests.ops.console import greenhouse, shop
 from tests.ops.console.support import TOKEN, browsing, shopping, start_console, start_worker
 from tests.ops.console.test_console import Up
-from tests.prometheus.test_alerts import GUIDE, RULES, YAML
+from tests.prometheus.server import prometheus
 from tests.services import RabbitMQ
-from tests.services.archive import unpacked_program
 from tests.store.walled import AclRedis
 from tests.support.errors import Mentions
 from tests.support.fog import Fog, Services, apply_topology
@@ -39,15 +35,10 @@ TRAFFIC_S = 200 if PICTURES else 0
 
 
 @asynccontextmanager
-async def installation(folder: Path, metrics_port: int):
+async def installation(folder: Path):
     """Provide a command runner on dedicated servers, and settings that limit a command to the `operator` role."""
     users = {"operator": User("operator", ("operator",), password="the-operators-own")}
-    settings = {
-        "prometheus.tcp.ip": "127.0.0.1",
-        "prometheus.tcp.port": str(metrics_port),
-        "collect_statistics_interval": "1000",
-    }
-    broker = RabbitMQ("4.3", plugins=("rabbitmq_prometheus",), settings=settings)
+    broker = RabbitMQ("4.3", settings={"collect_statistics_interval": "1000"})
     async with running(broker), running(AclRedis(users)) as redis:
         fog = Fog(Services(broker.amqp_url, broker.management_url, redis.url), folder)
         await apply_topology(fog.services)
@@ -56,40 +47,6 @@ async def installation(folder: Path, metrics_port: int):
             yield fog, Walled(fog.services, redis, users).as_("operator")
         finally:
             fog.clean_up()
-
-
-@asynccontextmanager
-async def prometheus(folder: Path, metrics_port: int):
-    """Run Prometheus with our rules, minus their `for` delays. Provide a function that waits for an alert."""
-    rules, (config,) = yaml.safe_load(RULES.read_text()), map(yaml.safe_load, YAML.findall(GUIDE.read_text()))
-    for rule in (rule for group in rules["groups"] for rule in group["rules"]):
-        rule.pop("for", None)
-    config["global"] = {"scrape_interval": "2s", "evaluation_interval": "1s"}
-    here = {"static_configs": [{"targets": [f"127.0.0.1:{metrics_port}"]}]}
-    config["scrape_configs"] = [job | here for job in config["scrape_configs"] if job["job_name"] == "rabbitmq-queues"]
-    (folder / RULES.name).write_text(yaml.safe_dump(rules))
-    (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
-    program = shutil.which("prometheus") or await unpacked_program("prometheus", "usr/bin/prometheus")
-    address = f"127.0.0.1:{free_port()}"
-    command = [program, "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"]
-
-    async def fires(name: str, queues: list[str]) -> None:
-        async def look() -> bool:
-            with suppress(httpx2.HTTPError):  # Prometheus is still starting
-                alerts = (await http.get(f"http://{address}/api/v1/alerts")).raise_for_status().json()["data"]["alerts"]
-                return [it["labels"]["queue"] for it in alerts if it["labels"]["alertname"] == name] == queues
-            return False
-
-        await eventually(look, f"{name} for {queues}")
-
-    async with (
-        await anyio.open_process(command, cwd=folder, stdout=DEVNULL, stderr=DEVNULL) as process,
-        httpx2.AsyncClient(trust_env=False) as http,
-    ):
-        try:
-            yield fires
-        finally:
-            process.kill()
 
 
 async def inspect(page, name: str) -> None:
@@ -110,7 +67,8 @@ async def click(page, name: str, role: str = "link") -> None:
 
 async def test_operator_clears_backlog_and_replays_failed_task(tmp_path):
     metrics_port = free_port()
-    async with installation(tmp_path, metrics_port) as (fog, as_operator), prometheus(tmp_path, metrics_port) as fires:
+    async with installation(tmp_path) as (fog, as_operator), prometheus(tmp_path, metrics_port) as alerts:
+        await fog.role("metrics-sink", NODE__NAME="gateway", METRICS__PORT=str(metrics_port), METRICS__INTERVAL_S="1")
         await fog.role("dlq-reaper", NODE__NAME="gateway")
         await start_worker(fog, "--tier", "light", NODE__NAME="edge-1")
         url = await start_console(fog, NODE__NAME="gateway", **as_operator)
@@ -121,11 +79,11 @@ async def test_operator_clears_backlog_and_replays_failed_task(tmp_path):
             await page.keyboard.press("Enter")
             await expect(page.get_by_text("No problems found.")).to_be_visible()
             await see_the_queue_grow(page, submitter)
-            await fires("FogactorsNoConsumer", ["work.shop.heavy"])
+            await alerts.wait_firing("no_worker")
             await ask_for_the_cause(page, fog)
             await start_worker(fog, "--tier", "heavy", NODE__NAME="edge-2")
             await expect(page.locator(".problem", has_text="work.shop.heavy")).to_have_count(0)
-            await fires("FogactorsNoConsumer", [])
+            await alerts.wait_resolved("no_worker")
             await find_the_failed_task(page)
             await edit_and_replay(page)
             await look_around(page, submitter)

@@ -15,6 +15,7 @@ from fogactors import task
 from fogactors.bus import Message
 from fogactors.core import ActorExited, ActorStarted, StopChild
 from fogactors.embedded.broker.client import MemoryBus
+from fogactors.embedded.store.registry import local_store
 from fogactors.errors import StartFailed
 from fogactors.roles.metrics.reporter import MetricsLost, MetricsRecovered
 from fogactors.roles.metrics.sink import ReportRejected
@@ -27,7 +28,8 @@ from fogactors.util.role_config import HeartbeatConfig, MetricsConfig
 from fogactors.wire.codec import decode
 from fogactors.wire.messages import PRIORITIES, NodeMetrics
 from fogactors.wire.topology import METRICS
-from tests.support.errors import raises
+from tests.ops.test_problems import told
+from tests.support.errors import Mentions, raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -253,6 +255,18 @@ async def test_metrics_page_shows_executor_activity():
         await page.until(series("fogactors_store_unavailable", 1.0))
         system.store.unavailable = False
         await page.until(series("fogactors_store_unavailable", 0.0))
+
+
+async def test_status_reports_an_actor_that_keeps_restarting():
+    async def is_reported() -> bool:
+        beats = await local_store(system.store).heartbeats()
+        return Mentions("actor_restarting", "fogactors/metrics/reporter") in told(processes=beats)
+
+    async with fog(("heartbeat", "dlq-reaper")) as system:
+        for incarnation in (2, 3, 4):
+            system.actors.ref("fogactors/metrics/reporter").kill()
+            await system.recorder.wait_for(ActorStarted, path="fogactors/metrics/reporter", incarnation=incarnation)
+        await eventually(is_reported, "the problem", 30)
 
 
 async def test_sink_rejects_malformed_report_and_continues():

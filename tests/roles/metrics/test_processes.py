@@ -3,9 +3,12 @@
 import pytest
 
 from fogactors import EventBus, PermanentError
+from tests.features.actors.test_operations import up
 from tests.support.fog import connected
 from tests.support.page import Scraped, free_port, shows
 from tests.support.polling import eventually
+
+__all__ = ["up"]  # fixtures
 
 pytestmark = [pytest.mark.services, pytest.mark.asyncio]
 
@@ -54,6 +57,34 @@ async def test_sink_exposes_task_metrics(fog):
     await shows(port, {("fogactors_tasks_finished_total", "high", "tier-executor", "succeeded", "heavy"): 1})
     for each in (heavy, reaper, again):
         assert (await each.stop()).code == 0
+
+
+SHOP = """
+from fogactors import Retry, Service
+
+shop = Service("shop")
+
+@shop.task(retry=Retry(attempts=2, first_s=1))
+async def charge() -> None:
+    raise ValueError("declined")
+"""
+
+
+async def test_up_exports_problems_and_metrics_by_task(up):
+    (up.fog.folder / "shop.py").write_text(SHOP)
+    port = free_port()
+    await up.start("shop:shop", "--data", "data", METRICS__PORT=str(port), METRICS__INTERVAL_S="0.3")
+    await shows(port, {("fogactors_problem", "dead_letters", "warning"): 0})
+    assert (await up.run("submit", "charge", "--service", "shop:shop")).code == 1
+    wanted = {
+        ("fogactors_service_tasks_finished_total", "shop", "failed", "shop.charge"): 1,
+        ("fogactors_service_tasks_retried_total", "shop", "shop.charge"): 1,
+        ("fogactors_service_task_run_seconds_count", "shop", "shop.charge"): 1,
+        ("fogactors_problem", "dead_letters", "warning"): 1,
+        ("fogactors_problem", "status_incomplete", "warning"): 0,
+    }
+    await shows(port, wanted)
+    assert (await up.process.stop()).code == 0
 
 
 async def test_event_dead_letter_counter_starts_at_zero(fog):

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 IMAGE = Path(__file__).parents[3] / "images/rabbitmq"
 PASSWORD = secrets.token_hex(8)
-USERS = ("ADMIN", "SENTINEL", "WORKER1", "SUBMITTER", "REAPER")
+USERS = ("ADMIN", "SENTINEL", "WORKER1", "SUBMITTER", "REAPER", "METRICS")
 DEFAULT_API_PORT = 15672
 # Use two schedulers and no busy waiting, because the nodes share a small machine with the code under test.
 _ERLANG = "+S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none"

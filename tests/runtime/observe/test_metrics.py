@@ -11,6 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from fogactors.errors import ConfigError
+from fogactors.roles.metrics.histograms import BOUNDS_S, new_histogram
 from fogactors.roles.metrics.reports import Reports
 from fogactors.roles.metrics.totals import Totals
 from fogactors.runtime.observe.metrics import serve_metrics
@@ -25,6 +26,7 @@ from fogactors.wire.messages import (
     ProcessTotals,
     QueueTotals,
     StoreMemory,
+    TaskTotals,
     UplinkReport,
 )
 from tests.support.errors import raises
@@ -95,6 +97,14 @@ SENTINEL = NodeMetrics(
     window_s=10.0,
     process=ProcessTotals(id=7, incarnation="a", seq=1, cluster={"alarm": 2}, broker_exits=1),
 )
+
+
+def add_problems_and_tasks(reports: Reports) -> None:
+    """Add the series that `FULL` and `SENTINEL` lack."""
+    reports.problems.update({("no_worker", "critical"): 1}, valid_s=600)
+    tasks = [TaskTotals(service="shop", name="shop.charge", run=new_histogram())]
+    process = ProcessTotals(id=8, incarnation="a", seq=1, bounds_s=list(BOUNDS_S), tasks=tasks)
+    assert reports.take(NodeMetrics(node="n", role="tier-executor", at=AT, window_s=1.0, process=process)) == "accepted"
 
 
 @pytest.fixture
@@ -215,6 +225,7 @@ def test_every_cluster_condition_is_exported_as_a_metric(reports, scrape):
 def test_docs_list_every_series_with_type_and_labels(reports, scrape):
     reports.take(FULL)
     reports.take(SENTINEL)
+    add_problems_and_tasks(reports)
     _, families = scrape()
     served = {
         family.samples[0].name.removesuffix("_bucket"): (
@@ -256,6 +267,14 @@ def test_latest_process_report_determines_node_metrics(reports, scrape):
 def test_sink_without_reports_serves_its_own_counters(scrape):
     samples, _ = scrape()
     assert {name for name, *_ in samples} == {"fogactors_sink_reports_total"}
+
+
+def test_outdated_problem_counts_are_not_exported(reports, scrape):
+    series = ("fogactors_problem", "no_worker", "critical")
+    reports.problems.update({series[1:]: 0}, valid_s=600)
+    assert scrape()[0][series] == 0
+    reports.problems.update({series[1:]: 0}, valid_s=0)
+    assert series not in scrape()[0]
 
 
 def test_port_in_use_raises_one_line_error(reports):

@@ -371,6 +371,14 @@ async def test_stuck_process_is_replaced_without_charging_its_other_tasks(app: A
     assert first not in await app.pids(1)
 
 
+async def test_process_that_keeps_crashing_is_reported(app: App):
+    await app.worker("--processes", "1")
+    for _ in range(3):
+        [pid] = await app.pids(1)
+        os.kill(pid, signal.SIGKILL)
+    await app.wait_for_status("keeps restarting worker-process-1/process")
+
+
 async def test_frozen_process_is_reported_and_does_not_stop_its_sibling(app: App):
     await app.worker("--processes", "2", "--cpu", "2", HEARTBEAT__LOOP_BLOCKED_S="1")
     frozen = min(await app.pids(2))
