@@ -5,16 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Final, Literal
+from typing import Final
 
 import anyio
-import anyio.to_thread
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from fogactors.core import StopRequested
 from fogactors.errors import FogError, StoreError
 from fogactors.roles.cluster import plan
-from fogactors.roles.cluster.boot import diagnose
 from fogactors.roles.cluster.ctl import CtlFailed, Status
 from fogactors.roles.cluster.data import ARCHIVE, DataError
 from fogactors.roles.cluster.peers import inspect_peers, probe_peers
@@ -22,8 +20,8 @@ from fogactors.roles.cluster.recover import recover
 from fogactors.roles.cluster.replicas import inspect_replicas
 from fogactors.roles.cluster.server import install_cookie, write_inetrc
 from fogactors.roles.sentinel.incarnation import Incarnations
+from fogactors.roles.sentinel.monitor import ServerMonitor
 from fogactors.roles.sentinel.state import (
-    BootFailed,
     BrokerStarted,
     ClusterBlocked,
     ClusterPlanned,
@@ -41,19 +39,8 @@ POLL_S: Final = 1.0
 """The interval in seconds between inexpensive polls, which run no command-line tools."""
 BOOT_POLL_S: Final = 2.0
 """The interval in seconds between polls during boot. A status call competes with the broker for CPU time."""
-PAUSE_FACTOR: Final = 2.0
-"""The minimum delay between status calls, as a multiple of the previous call's duration.
-
-On a busy machine, each call uses several seconds of CPU time that the brokers need.
-"""
-MAX_PAUSE_S: Final = 10.0
 MAX_DISAGREEMENTS: Final = 3
 """The maximum number of consecutive polls in which a peer's member list may differ from this node's."""
-MAX_UNRESPONSIVE: Final = 3
-"""The number of status calls in a row that must time out before a running node is checked for responsiveness.
-
-Unlike a status call, this check does not involve the node's peers.
-"""
 ANNOUNCEMENT_TTL_S: Final = 60.0
 """How long a node's announcement (that it has no data, or is joining a cluster) remains valid, in seconds.
 
@@ -61,12 +48,6 @@ The node renews the announcement each time it polls its peers. On a busy machine
 """
 RECOVER_S: Final = 600.0
 """The duration of the recovery lease in seconds. If the recovering sentinel crashes, other nodes wait this long."""
-RETRY_S: Final = 5.0
-"""The delay in seconds before a crashed server is restarted. It prevents a crash loop from saturating a CPU core.
-
-The delay is multiplied by the number of failed boots, up to `MAX_RETRY_S`.
-"""
-MAX_RETRY_S: Final = 30.0
 ARCHIVE_WARNING_S: Final = 86_400.0
 """How long a node reports that its data was archived, in seconds, unless an operator deletes the archive."""
 
@@ -94,17 +75,15 @@ class NodeSentinel(SentinelActor):
     def __init__(self, state: SentinelState) -> None:
         super().__init__(state)
         self._incarnations = Incarnations(state)
+        self._monitor = ServerMonitor(state, lambda event: self.ctx.emit(event))
         self._latest_incarnation = 0
         self._last_action: plan.Action | None = None
         self._waiting_on = ""
         self._waiting_since = 0.0
         self._peers: tuple[plan.Peer, ...] = ()
         self._peers_asked_at = float("-inf")
-        self._exited_at = float("-inf")
         self._own_status: Status | None = None
-        self._status_s = 0.0
         self._disagreements = 0
-        self._status_timeouts = 0
         self._poll_requested = state.poll_requested
 
     async def run(self) -> None:
@@ -152,7 +131,7 @@ class NodeSentinel(SentinelActor):
                 await self._start()
                 return POLL_S
             case plan.Start():
-                if delay_s := self._retry_delay():
+                if delay_s := self._monitor.retry_delay():
                     return delay_s
                 await self._announce(None)
                 # After an interrupted join, the node may not be a member yet. If it is not, it retries the join with
@@ -191,18 +170,9 @@ class NodeSentinel(SentinelActor):
                 state.has_started = state.has_started or self._own_status is not None
                 return state.timings.peer_poll_s
             case plan.Ready(missing):
-                if self._status_timeouts or not await self._settle(missing):
-                    return self._poll_interval(state.timings.cluster_poll_s)
+                if self._monitor.is_slow or not await self._settle(missing):
+                    return self._monitor.poll_interval(state.timings.cluster_poll_s)
                 return await self._watch_missing(missing)
-
-    def _retry_delay(self) -> float:
-        """Return the number of seconds until a server that failed to boot may be started again."""
-        state = self._state
-        if not state.server.starts or state.has_started:
-            return 0.0
-        failures = state.boot_failure.count if state.boot_failure else 1
-        start_at = self._exited_at + min(RETRY_S * failures, MAX_RETRY_S)
-        return max(0.0, start_at - time.monotonic())
 
     async def _watch_missing(self, missing: tuple[str, ...]) -> float:
         """Wait while the missing nodes are booting. Return the number of seconds until the next poll."""
@@ -237,12 +207,9 @@ class NodeSentinel(SentinelActor):
                     await state.queries.wait_for_api(node)
 
         if state.data.marked("recover") or not await all_refuse_clients():
-            return self._poll_interval(poll_s)
+            return self._monitor.poll_interval(poll_s)
         await self._sleep(timeout_s, any_has_booted)
         return 0.0
-
-    def _poll_interval(self, rest_s: float) -> float:
-        return max(rest_s, min(PAUSE_FACTOR * self._status_s, MAX_PAUSE_S))
 
     async def _sleep(self, seconds: float, *waits: Callable[[], Awaitable[None]]) -> None:
         """Wait until the next poll is due.
@@ -267,7 +234,9 @@ class NodeSentinel(SentinelActor):
         """
         state = self._state
         data = state.data.state()
-        server, own, failed = await self._observe_server()
+        server, own, failed = await self._monitor.observe()
+        if own is not None and not self._monitor.is_slow and state.data.marked("joining"):
+            await self._check_join(own)
         self._own_status = own
         # A running server may finish joining at any moment, so announce that this node is blank (has no data) only
         # while its server is stopped.
@@ -303,83 +272,6 @@ class NodeSentinel(SentinelActor):
             incarnation=state.data.incarnation(),
             abandoned=abandoned,
         )
-
-    async def _observe_server(self) -> tuple[Literal["stopped", "starting", "up"], Status | None, bool]:
-        """Return the local server's state, its cluster status, and whether it failed to start with its current data."""
-        state = self._state
-        server = self._state.server
-        if not server.running:
-            if state.settled:
-                state.unsettle("the server exited")
-            if server.starts and self._exited_at < server.started_at:
-                self._exited_at = time.monotonic()
-                await self._diagnose_exit()
-            return "stopped", None, server.starts > 0 and not state.has_started
-        # If the boot is slow, fall back to status calls, in case the broker URL has the wrong port for this node.
-        slow_at = server.started_at + min(state.timings.slow_boot_s, state.config.boot_timeout_s)
-        if not state.has_started and time.monotonic() < slow_at and await state.refuses_clients(state.node):
-            self._status_s = 0.0
-            return "starting", None, False
-        asked_at = time.monotonic()
-        try:
-            own = await state.queries.status(state.node)
-        except CtlFailed as error:
-            if error.kind == "timeout":
-                self._status_timeouts += 1
-            else:
-                self._status_timeouts = 0
-            if state.settled and await self._is_only_slow():
-                return "up", state.status, False
-            state.unsettle(f"the server's status check failed: {error}")
-            if state.has_started:
-                return "starting", None, False  # Never kill a server that booted successfully, even if it hangs.
-            booting_s = time.monotonic() - server.started_at
-            if booting_s > state.config.boot_timeout_s and not await self._may_be_serving(error):
-                await server.kill()
-                limit = f"[cluster] boot_timeout_s is {state.config.boot_timeout_s:g}"
-                self._record_failure(plan.BootFailure("other", f"the boot timed out; {limit}"))
-                return "stopped", None, True
-            return "starting", None, booting_s > state.timings.slow_boot_s
-        finally:
-            self._status_s = time.monotonic() - asked_at
-        self._status_timeouts = 0
-        if state.data.marked("joining"):
-            await self._check_join(own)
-        return "up", own, False
-
-    async def _may_be_serving(self, error: CtlFailed) -> bool:
-        """Return whether a server whose status call failed may have finished booting anyway.
-
-        On a host that is short of CPU time, the command-line tools fail long before the broker stops serving clients.
-        """
-        state = self._state
-        if state.client_ports(state.node):
-            return not await state.refuses_clients(state.node)
-        return error.kind == "timeout"
-
-    async def _diagnose_exit(self) -> None:
-        """Record why the server exited, if it did so by itself while booting."""
-        state = self._state
-        if state.has_started or state.server.was_stopped:
-            return
-        output = await state.server.error_output()
-        spare_bytes = await anyio.to_thread.run_sync(state.data.spare_bytes)
-        self._record_failure(diagnose(output, state.server.returncode, spare_bytes))
-
-    def _record_failure(self, failure: plan.BootFailure) -> None:
-        state = self._state
-        previous = state.boot_failure
-        if previous is not None and previous.cause == failure.cause:
-            failure = replace(failure, count=previous.count + 1)
-        state.boot_failure = failure
-        state.unsettle(f"the server failed to boot: {failure.error}")
-        self.ctx.emit(BootFailed(at=state.now(), broker=state.node, **asdict(failure)))
-
-    async def _is_only_slow(self) -> bool:
-        """Return whether a node whose status call failed is still up, but slow or waiting for an unresponsive peer."""
-        if self._status_timeouts == 0:
-            return False
-        return self._status_timeouts < MAX_UNRESPONSIVE or await self._state.ctl.is_responsive()
 
     async def _check_join(self, own: Status) -> None:
         """Remove the `joining` marker after a successful join. Raises `NotFormed` if the node is the only member."""
@@ -574,7 +466,7 @@ class NodeSentinel(SentinelActor):
             if not known:
                 state.notify_changed()
             return state.timings.peer_poll_s
-        if state.server.running:  # `_observe_server` enforces the boot timeout.
+        if state.server.running:  # `ServerMonitor` enforces the boot timeout.
             left_s = state.server.started_at + state.config.boot_timeout_s - time.monotonic()
             timeout_s = max(min(state.timings.slow_boot_s, left_s), BOOT_POLL_S)
             return await self._wait_for_boot([state.node], timeout_s, BOOT_POLL_S)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from fogactors.roles.cluster.ctl import CtlFailed, Status, listed
+from fogactors.roles.cluster.ctl import CtlFailed, Status
 from fogactors.roles.cluster.plan import REPLICAS, Replicas
 from fogactors.roles.cluster.replica_plan import (
     CONFIRMED,
@@ -21,6 +21,7 @@ from fogactors.roles.cluster.replica_plan import (
 )
 from fogactors.roles.cluster.replicas import apply_repair, inspect_replicas
 from fogactors.roles.sentinel.state import ReplicaChanged, ReplicaChangeFailed, SentinelActor, SentinelState
+from fogactors.util.text import listed
 
 PROMPT_INSPECTIONS: Final = 4
 """The number of inspections of one defect that follow each other promptly. After that, the repairs have failed."""

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from fogactors.roles.cluster.plan import Replicas
-from fogactors.roles.sentinel import actor
+from fogactors.roles.sentinel import actor, monitor
 from fogactors.roles.sentinel.state import BootFailed, BrokerStarted, ClusterPlanned, ClusterSettled
 from fogactors.util.timings import Timings
 from tests.roles.cluster.test_boot import BAD_CONFIGURATION, DAMAGED_LOG
@@ -20,7 +20,8 @@ pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
 @pytest.fixture(autouse=True)
 def short_delays(monkeypatch):
-    for name in ("RETRY_S", "POLL_S", "BOOT_POLL_S"):
+    monkeypatch.setattr(monitor, "RETRY_S", 0.02)
+    for name in ("POLL_S", "BOOT_POLL_S"):
         monkeypatch.setattr(actor, name, 0.02)
 
 

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from fogactors.roles.cluster.queries import NodeQueries
-from fogactors.roles.sentinel import actor, setup
+from fogactors.roles.sentinel import actor, monitor, setup
 from fogactors.roles.sentinel.state import ClusterChanged, ClusterPlanned, ClusterSettled, SentinelState, SetupDone
 from fogactors.store.outage import StoreOutageEnded, StoreOutageStarted
 from fogactors.testing import EventRecorder
@@ -84,7 +84,7 @@ async def test_unresponsive_broker_is_marked_not_ready_but_is_left_running(tmp_p
             (tmp_path / "hangs").touch()
             await eventually(lambda: not here.sentinel.settled, "it is not taken to be up", timeout=20)
             assert here.sentinel.reason == Mentions(0.5)  # Probes report this reason.
-            assert sum("cluster_status" in call for call in here.calls) >= actor.MAX_UNRESPONSIVE
+            assert sum("cluster_status" in call for call in here.calls) >= monitor.MAX_UNRESPONSIVE
             assert sum("list_vhosts" in call for call in here.calls) == 1
             assert here.sentinel.server.running
             (tmp_path / "hangs").unlink()
@@ -154,13 +154,13 @@ async def test_polling_interval_grows_with_status_call_duration(tmp_path):
         here.says(A, A, A)
         slow = (tmp_path / "tool").read_text().replace("*cluster_status*)", "*cluster_status*) sleep 0.3")
         (tmp_path / "tool").write_text(slow)
-        who_looks = actor.NodeSentinel(here.sentinel)
-        assert who_looks._poll_interval(0.1) == 0.1
+        observer = monitor.ServerMonitor(here.sentinel, lambda _: None)
+        assert observer.poll_interval(0.1) == 0.1
         await here.sentinel.server.start()
         await eventually((tmp_path / "up").exists, "the server is up")
-        await who_looks._observe_server()
-        assert 0.6 <= who_looks._poll_interval(0.1) <= actor.MAX_PAUSE_S
-        assert who_looks._poll_interval(20.0) == 20.0
+        await observer.observe()
+        assert 0.6 <= observer.poll_interval(0.1) <= monitor.MAX_PAUSE_S
+        assert observer.poll_interval(20.0) == 20.0
 
 
 def status_calls(here: Stage) -> int:
