@@ -61,6 +61,7 @@ PYTHONS := 3.11 3.12 3.13 3.14
 VERSION ?= $(lastword $(PYTHONS))
 
 SCENARIOS := $(PY) -m pytest tests/swarm/test_scenarios.py
+CLUSTER_SCENARIOS := $(addprefix tests/roles/sentinel/test_,deleted_topology.py isolation.py repair.py)
 STORE_SCENARIOS := $(PY) -m pytest tests/swarm/test_store_scenarios.py
 PROCEDURE_SCENARIOS := $(PY) -m pytest tests/swarm/test_procedure_scenarios.py
 
@@ -227,6 +228,7 @@ failover: $(DEV) ## Inject faults into a local five-host Swarm and write docs/re
 	FOG_SWARM_TLS=on $(SCENARIOS) -k "not slow or tier_memory or durable_actor or edge_site" $(ARGS) || failed=1; \
 	$(STORE_SCENARIOS) $(ARGS) || failed=1; \
 	FOG_SWARM_TLS=on $(PROCEDURE_SCENARIOS) $(ARGS) || failed=1; \
+	$(PY) -m pytest $(CLUSTER_SCENARIOS) $(ARGS) || failed=1; \
 	$(PY) -m tests.swarm.failover docs/reference/failover.json; exit $$failed
 
 recording: $(TEST) ## Regenerate the README's recording of the demo, docs/images/demo.svg
