@@ -2,7 +2,7 @@
 # Load this file with `rule_files` in prometheus.yml. tests/prometheus/alerts.yml shows when each alert fires.
 
 groups:
-  # Every problem that `fogactors status` reports. The `code` label identifies it.
+  # These rules cover every problem that `fogactors status` reports. The `code` label identifies the problem.
   - name: fogactors-problems
     rules:
       - alert: FogactorsCriticalProblem
@@ -32,12 +32,12 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The problems are not being evaluated, so no alert can fire for them.
+          summary: fogactors is not checking for problems, so its problem alerts cannot fire.
           description: >-
             Either metrics-sink is down, or its checks fail, for example because a server rejects its login. Check its
             log, and run `fogactors status`.
 
-  # The remaining rules cover trends, and the views of single processes, which `fogactors status` does not have.
+  # The remaining rules cover trends and the state of individual processes, which `fogactors status` does not check.
   - name: fogactors-processes
     rules:
       - alert: FogactorsNoReports
@@ -134,7 +134,7 @@ groups:
             with `df -h` and `docker system df`, and free some space.
 
       - alert: FogactorsBrokerPartition
-        # The sink asks only one broker, which may be able to reach two brokers that cannot reach each other.
+        # The sink queries only one broker, which may be able to reach two brokers that cannot reach each other.
         expr: >-
           (
             max by (condition) (fogactors_cluster_conditions{condition=~"node_down|partition"}) > 0
