@@ -271,7 +271,7 @@ down: $(RUNTIME) ## Stop the stack and keep its volumes
 
 ##@ Operate the Swarm stack
 
-status: $(RUNTIME) ## Show the stack's problems, and its containers and their hosts
+status: $(RUNTIME) ## Show the stack's problems, services and hosts
 	@$(PY) -m swarm status $(ARGS)
 
 rabbitmq: $(RUNTIME) ## Show the health of the RabbitMQ cluster

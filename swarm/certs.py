@@ -127,9 +127,9 @@ def _issue(work: Path, folder: Path, days: int, *, renew_ca: bool) -> list[str]:
 def _link_to_previous_ca(work: Path, folder: Path) -> list[str]:
     """Copy the CA in `folder`, and sign the new CA's key with it. Return the names of the new files in `work`.
 
-    The servers present this link along with their certificate, so clients and edge sites that trust only the previous
-    CA keep working. Both CAs have the same name, which exempts the link from `pathlen:0`. See RFC 4210, section 4.4,
-    which calls it "new with old", and RFC 5280, section 4.2.1.9.
+    The servers present the resulting link certificate along with their own, so clients and edge sites that trust only
+    the previous CA keep working. Both CAs have the same name, which exempts the link from `pathlen:0`. See RFC 4210,
+    section 4.4, which calls it "new with old", and RFC 5280, section 4.2.1.9.
     """
     if (folder / PREVIOUS_CA).exists():
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Collect the problems that `make status` reports: those of `fogactors status`, and those that only Docker knows."""
+"""Collect the problems that `make status` reports: those of `fogactors status`, and those that only Docker detects."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ services:
     environment:
       <<: *environment
       # The health check and `make backup` connect within the container, so they do not verify the certificate.
-      # Otherwise, Swarm would kill Redis when it expires, and close the connections that still work.
+      # Otherwise, Swarm would kill Redis when the certificate expires, and close the connections that still work.
       REDIS_CLI_OPTIONS: --tls --insecure
     secrets: *broker-secrets
   fog-node-1: *role

@@ -46,7 +46,7 @@ CommandHandler = Callable[["ControlActor", Control], Awaitable[Any]]
 """A function that executes a command in a role and returns the `data` of the reply. It may raise `ActorError`."""
 
 REBIND_S: Final = 300.0
-"""The interval at which a role repeats its command queue's bindings, in seconds. Every process has such a queue."""
+"""The interval in seconds at which a role binds its command queue again. It is long because every process does so."""
 COMMAND_PREFETCH: Final = 16
 REPLY_TIMEOUT_S: Final = 2.0
 

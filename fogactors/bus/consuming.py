@@ -96,7 +96,7 @@ class ConsumerActor(Actor[Any]):
         self.consumers.append(consumer)
 
     async def keep_bound(self, queue: str, bindings: Iterable[tuple[str, str]], interval_s: float) -> None:
-        """Repeat the `(exchange, key)` bindings of an exclusive queue until cancelled, in case they were deleted."""
+        """Declare an exclusive queue's `(exchange, key)` bindings periodically, in case they are deleted."""
         topology = Topology(bindings=tuple(Binding(exchange, key, queue) for exchange, key in bindings))
         while True:
             await anyio.sleep(interval_s)

@@ -27,7 +27,8 @@ TIMEOUT_S: Final = 10.0
 SITE_LIMITS: Final = {"max-connections": 100, "max-channels": 1000}
 """The limits of a site's user. A site needs one connection, but the broker keeps lost connections for a while.
 
-RabbitMQ asks every node for its counts, so the limits stall a site's login until an unreachable node is declared down.
+To enforce the limits, RabbitMQ queries every node at each login. If a node is unreachable, a site's login therefore
+stalls until the cluster declares that node down.
 """
 REPLACE: Final = "the broker cannot change this (PRECONDITION_FAILED): empty and delete it, then apply the topology"
 UNBIND: Final = "this binding also routes messages to the queue: unbind it, or add it to the bindings"
@@ -149,7 +150,7 @@ class Management:
         await call("DELETE", f"/api/connections/username/{user}")
 
     async def upgrade_site_users(self) -> None:
-        """Let the sites that version 0.3 enrolled publish canaries. Permissions that were edited stay unchanged."""
+        """Allow sites that were enrolled with version 0.3 to publish canaries, unless their permissions were edited."""
         for row in await self.permissions():
             site = row["user"].removeprefix(SITE_LOGIN_PREFIX)
             found = row["user"], row["configure"], row["write"], row["read"]

@@ -19,7 +19,7 @@ from fogactors.wire.topology import REPLIES, Binding, Topology
 
 PREFETCH: Final = 1000
 SILENCE_S: Final = 10.0
-"""The time in seconds without any reply after which the queue's binding is repeated, in case it was deleted."""
+"""The time in seconds without any reply after which the queue is bound again, in case its binding was deleted."""
 
 
 class PendingRequest(Protocol):

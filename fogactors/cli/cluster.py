@@ -49,7 +49,7 @@ async def recover(
     """Rebuild the cluster from this node after a majority of the brokers have permanently lost their data.
 
     Run this command on the node that still has its data. It does nothing if a majority may still have data. If all
-    brokers are running, it recovers any queue, or the stream coordinator, that has lost most of its replicas."""
+    brokers are running, it instead recovers each queue or stream coordinator that has lost most of its replicas."""
     settings = load_settings()
     config = settings.cluster
     if config.node not in config.nodes:
@@ -108,7 +108,7 @@ async def _recover_replicas(ctl: Ctl, node: str, *, yes: bool) -> int:
     if not local:
         return EXIT_REJECTED
 
-    print(f"The replica on {node} will become the only one of: {', '.join(map(str, local))}.")
+    print(f"The replica on {node} will become the only replica of: {', '.join(map(str, local))}.")
     print("Anything that had not reached this replica will be lost, including confirmed messages.")
     if not yes and not typer.confirm("Recover?"):
         return EXIT_REJECTED

@@ -14,7 +14,7 @@ damage = typer.Typer()
 
 @damage.callback(invoke_without_command=True)
 def list_by_default(context: typer.Context, json: Json = False) -> None:
-    """List reports of damaged data.
+    """List reports of damaged data, and of deleted topology that has been restored.
 
     Exits 1 if there is damage that has not been acknowledged."""
     if context.invoked_subcommand is None:

@@ -31,14 +31,14 @@ TIMEOUT_S: Final = 3.0
 
 
 class Certificate(Struct, frozen=True):
-    """A certificate. `owner` describes where it is, such as `the broker at rabbitmq1:5671` or `the CA in ca.pem`."""
+    """A certificate. `owner` identifies it, for example as `the broker at rabbitmq1:5671` or `the CA in ca.pem`."""
 
     owner: str
     expires: datetime
 
 
 class TlsEndpoint(NamedTuple):
-    """A server's `host:port`, and the files with which clients connect to it. A file is empty if it is not set."""
+    """A server's `host:port`, and the files with which clients connect to it. An unset path is an empty string."""
 
     server: str
     address: str
@@ -124,7 +124,7 @@ def _certificates_of(endpoint: TlsEndpoint) -> list[Certificate]:
         expires = max(authority.expires for authority in authorities)
         found.append(Certificate(f"the CA in {endpoint.ca_file}", expires))
     for own in _read_file(endpoint.cert_file):
-        found.append(Certificate(f"the client in {endpoint.cert_file}", own.expires))
+        found.append(Certificate(f"the client certificate in {endpoint.cert_file}", own.expires))
     return found
 
 
@@ -144,7 +144,7 @@ def _fetch(endpoint: TlsEndpoint) -> bytes:
 
 
 def _read_file(path: str) -> list[X509]:
-    """Return the certificates in a PEM file. If it is unusable, return none, because connecting reports that."""
+    """Return the certificates in a PEM file. Ignore an unusable file, because the connection attempt reports it."""
     if not path:
         return []
     try:
@@ -155,7 +155,7 @@ def _read_file(path: str) -> list[X509]:
 
 
 def parse_certificate(der: bytes) -> X509:
-    """Parse a DER-encoded certificate, which `ssl` does only after verifying it.
+    """Parse a DER-encoded certificate. The `ssl` module can parse only certificates that it has verified.
 
     Raises:
         ValueError: The data is not a certificate.

@@ -344,7 +344,7 @@ def oldest_s_of(row: Mapping[str, Any]) -> float:
 
 
 def state_of_row(row: Mapping[str, Any], *, is_ours: bool = True) -> QueueState:
-    """Return the state of a queue from its row in the management API. `is_ours` is false for another application's."""
+    """Return the state of a queue from its management API row. `is_ours` is false if another application owns it."""
     policy: dict[str, Any] = row.get("effective_policy_definition") or {}  # The API returns [] if there is no policy.
     arguments: dict[str, Any] = row.get("arguments") or {}
     lengths = [limit for limit in (policy.get("max-length"), arguments.get("x-max-length")) if limit is not None]

@@ -80,7 +80,7 @@ class BrokerStatus(Struct, kw_only=True):
         kind: The server's name and version.
         error: The reason why the broker is unreachable, or an empty string.
         nodes: The cluster members. Empty if the members are unknown or the broker is `fogactors up`.
-        hosts: The result of a canary by `host:port`. Empty if every member is running, so that no test was needed.
+        hosts: The result of a canary for each `host:port`. Empty if every member is known to be running.
     """
 
     address: str = field(name="place")
@@ -151,8 +151,8 @@ class SystemStatus(Struct, kw_only=True):
     unavailable. `replication` is `None` unless the store uses Redis Sentinel. `schedule_errors` holds the errors of the
     first few failing schedules, by schedule ID. `nodes` is also `None` while the store rejects writes, because every
     node would appear lost. `sites` holds the last report of each edge site, by name. `consumer_timeout_s` is the
-    value of `[bus] consumer_timeout_s`. `certificates` is sorted by expiry. `unchecked` holds the reason for each part
-    of a reachable server that could not be read. `fully_read_at` is the time of the last snapshot that reused nothing.
+    value of `[bus] consumer_timeout_s`. `certificates` is sorted by expiry. `unchecked` maps each check that could
+    not run on a reachable server to the reason. `fully_read_at` is the time of the last snapshot that reused no data.
     """
 
     at: datetime
@@ -230,7 +230,7 @@ async def read_status(
         status.certificates = await read_certificates(settings, status.replication)
     else:
         status.certificates = before.certificates
-    # An expired certificate makes connections fail in the same way as wrong settings, but it is an outage.
+    # An expired certificate causes the same errors as wrong settings, but is reported as a problem instead of raised.
     if rejections and not status.expired_certificates:
         raise rejections[0]
     return status

@@ -94,9 +94,10 @@ async def _check_login(management: Management) -> None:
 
 
 async def _is_in_minority(management: Management) -> bool:
-    """Return whether a node reports that it is without a majority.
+    """Return whether a node reports that it cannot reach a majority.
 
-    For the first half minute of a partition, this request times out on every node, so trying another is pointless.
+    For the first 30 seconds or so of a partition, this request times out on every node. A timeout is therefore raised
+    instead of causing the caller to try the next node.
     """
     try:
         nodes = await management.nodes()
@@ -206,8 +207,8 @@ class DeletedTopology(Struct, frozen=True):
 async def read_deleted(clients: Clients) -> DeletedTopology:
     """Compare the broker with the settings and the enrolled sites. Raises `BusError`.
 
-    Services are not compared, because their workers restore their queues, and a service without workers may have been
-    removed. Neither are the settings of `fogactors up`, which restores its own topology.
+    The queues of services are skipped, because workers restore them, and a service without workers may have been
+    removed. With `fogactors up`, which restores its own topology, only the sites are compared.
     """
     sites: list[str] = []
     with anyio.move_on_after(SITES_TIMEOUT_S), suppress(StoreError):

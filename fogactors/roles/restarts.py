@@ -10,7 +10,7 @@ from fogactors.roles.background import job_of
 from fogactors.util.clock import monotonic
 
 FAILURES: Final = 3
-"""The number of consecutive failures at which an actor is reported. A pause of its supervisor counts as one."""
+"""The number of consecutive failures at which an actor is reported. A pause of its supervisor also counts."""
 STABLE_S: Final = 60.0
 """The time in seconds for which an actor must run without a failure to count as recovered."""
 MAX_TRACKED: Final = 1000

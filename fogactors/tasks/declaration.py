@@ -1,8 +1,8 @@
 """Declare the queues that a process uses, restore them if they are deleted, and report each restoration.
 
 The broker notifies a consumer when its queue is deleted, but not when a delay queue or a binding is. A process
-therefore checks its declarations periodically. AMQP cannot query a binding, so each check also repeats the bindings,
-which has no effect on those that exist.
+therefore checks its declarations periodically. AMQP cannot query a binding, so each check also declares the bindings
+again, which has no effect on those that exist.
 """
 
 from __future__ import annotations
@@ -27,16 +27,19 @@ from fogactors.util.timings import Timings
 from fogactors.wire.topology import Topology
 
 CHECKERS: Final = 4
-"""The mean number of a queue's consumers that check it in each interval. The others send nothing."""
+"""The mean number of a queue's consumers that check it in each interval. The others skip the check."""
 MAX_CONSUMERS: Final = 60
-"""The number of consumers above which each checks no less often, because it may become the only one."""
+"""The cap on the number of consumers that share the checks.
+
+It limits how rarely a consumer checks, because the other consumers may stop at any time.
+"""
 REPORT_S: Final = 2.0
 
 _log: Final = logging.getLogger("fogactors.topology")
 
 
 class TopologyRestored(Struct, frozen=True, kw_only=True):
-    """Deleted exchanges, queues, bindings or policies were created again. Their messages may be lost.
+    """Deleted exchanges, queues, bindings or policies were restored. Messages may have been lost.
 
     Attributes:
         at: The time in UTC.
@@ -78,12 +81,12 @@ class RestorationReporter:
 
 
 class Declaration:
-    """A topology that a process keeps on the broker. Use the same object after a reconnect.
+    """A topology that a process declares, and restores if it is deleted. Use the same object after a reconnect.
 
     Args:
         bus: The broker connection.
         topology: The exchanges, queues and bindings.
-        reporter: The destination for restorations. The first declaration is not a restoration.
+        reporter: The reporter for restorations. The first declaration is not a restoration.
         is_shared: Whether each consumer of the first queue has the same declaration, so that they can share the checks.
         may_expire: Whether the broker deletes the queues if their consumers stay disconnected.
     """
@@ -124,7 +127,7 @@ class Declaration:
         self._connection = connection
 
     async def check(self) -> None:
-        """Restore the deleted items, or leave this check to other consumers. The next check retries after an error."""
+        """Restore the deleted items, or leave this check to other consumers. After an error, the next check retries."""
         if not (self.should_exist and self._bus.is_open):
             return
         await self._reporter.report(())

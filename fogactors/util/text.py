@@ -1,4 +1,4 @@
-"""Functions that shorten lists, and escape untrusted text, before they are written to a terminal or log.
+"""Functions that prepare text for a terminal or log, by shortening lists and escaping untrusted text.
 
 Names, errors and values come from messages, heartbeats, headers and file names, which attackers may control. If printed
 unescaped, they could clear the terminal, set its title, reverse the text direction or forge a log line.

@@ -20,7 +20,7 @@ class Timings(Struct, frozen=True, kw_only=True):
     canary_interval_s: float = 10.0
     """Interval in seconds at which a client tests its broker host, if it has other hosts to choose from."""
     canary_timeout_s: float = 6.0
-    """Timeout for a canary's confirm. A client leaves its host after two timeouts, if another host is responsive."""
+    """Timeout for confirming a canary. A client leaves its host after two timeouts, if another host is responsive."""
 
     store_timeout_s: float = 1.0
     """Timeout for non-essential store calls, where the caller can continue without a reply."""

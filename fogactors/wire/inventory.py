@@ -79,13 +79,13 @@ def find_missing(wanted: Topology, actual: Inventory) -> Missing:
         topology = replace(topology, bindings=bindings)
     if actual.policies is None:
         return Missing(topology)
-    # A release policy remains if a repair was interrupted.
+    # A temporary policy from `release_policies` remains if a restoration was interrupted.
     present = {name for name, policy in actual.policies.items() if not _is_release(policy)}
     return Missing(topology, {name: policy for name, policy in policies(wanted) if name not in present})
 
 
 def plan_restore(wanted: Topology, actual: Inventory, earlier: Inventory) -> Missing:
-    """Return the items to restore without an operator.
+    """Return the items that are safe to restore automatically.
 
     Args:
         wanted: The topology that has been applied to the broker.
@@ -104,7 +104,8 @@ def plan_restore(wanted: Topology, actual: Inventory, earlier: Inventory) -> Mis
 def find_deleted(wanted: Topology, actual: Inventory) -> Missing:
     """Return the missing items that appear to have been deleted, rather than not yet applied or removed on purpose.
 
-    The caller's settings may be older or newer than the deployed ones, so a queue counts only if it has left a trace.
+    The caller's settings may be older or newer than the deployed ones, so a missing queue is reported only if there
+    is evidence that it existed.
     """
     required = {queue.name for queue in fog_topology(("light",)).queues}
     unknown = {queue.name for queue in wanted.queues if not _has_trace(queue, actual)} - required
@@ -173,7 +174,7 @@ def _has_trace(queue: Queue, actual: Inventory) -> bool:
 
 
 def _displaces(policy: Mapping[str, Any], actual: Inventory) -> bool:
-    """Return whether a policy could take a queue from an operator's policy. RabbitMQ applies only one to each queue."""
+    """Return whether a policy could override an operator's policy. RabbitMQ applies only one policy to a queue."""
     queues = _matches(policy, actual.queues)
     for name, other in (actual.policies or {}).items():
         is_operators = not name.startswith(_OURS) and other["apply-to"] not in ("exchanges", "classic_queues")

@@ -77,7 +77,7 @@ def test_last_working_host_is_first_and_others_are_shuffled():
         (["10.0.0.1", "10.0.0.1"], ["fog"]),
     ],
 )
-async def test_name_of_several_machines_becomes_several_hosts(monkeypatch, addresses: list[str], expected: list[str]):
+async def test_name_with_many_addresses_becomes_several_hosts(monkeypatch, addresses: list[str], expected: list[str]):
     async def resolve(name: str, port: int, **_: int) -> list[tuple]:
         return [row for address in addresses for row in socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)]
 

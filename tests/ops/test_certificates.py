@@ -78,7 +78,7 @@ async def test_certificates_of_every_host_and_file_are_read(tmp_path):
             f"Redis Sentinel at {sentinel}": 3,
             f"the store at {primary}": 4,
             f"the store at {replica}": 5,
-            f"the client in {client}": 7,
+            f"the client certificate in {client}": 7,
             f"the CA in {ca}": 20_000,
         }
 

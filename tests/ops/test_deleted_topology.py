@@ -109,7 +109,7 @@ async def start_worker(fog: Fog, broker: Broker) -> None:
 
 
 @pytest.mark.versions
-async def test_queue_that_a_worker_restores_is_reported_until_acknowledged(fog: Fog, broker: Broker):
+async def test_queue_restored_by_worker_is_reported_until_acknowledged(fog: Fog, broker: Broker):
     operator = broker.as_user("operator")
     await start_worker(fog, broker)
     assert await problems(fog, operator) == {}

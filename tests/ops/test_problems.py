@@ -408,5 +408,5 @@ def test_replicas_of_other_applications_are_not_checked(name, is_checked):
     assert bool(state.members) == is_checked
 
 
-def test_dead_letters_that_wait_for_a_running_reaper_are_reported():
+def test_dead_letters_waiting_for_running_reaper_are_reported():
     assert told(queues=Queues(queues=(replace(REAPED, ready=3),))) == [Mentions("dead_letters_pending", 3)]

@@ -79,7 +79,7 @@ def test_apply_creates_topology_and_is_idempotent(command, bare):
 
 
 @pytest.mark.parametrize("is_revoked", [False, True])
-def test_apply_lets_older_site_publish_canaries_unless_revoked(command, bare, is_revoked: bool):
+def test_apply_allows_canaries_for_older_sites_unless_revoked(command, bare, is_revoked: bool):
     site = f"north{uuid4().hex[:8]}"
     path = f"/permissions/{quote(bare.vhost, safe='')}/site.{site}"
     write = "^$" if is_revoked else rf"^site\.up\.{site}$"

@@ -47,7 +47,7 @@ def failing(times: int, after_s: float, error: type[Exception] = ValueError):
     return run
 
 
-async def test_actor_is_reported_from_its_third_failure_until_it_is_stable():
+async def test_actor_is_reported_from_third_failure_until_stable():
     async with supervised(failing(3, after_s=20)) as tracker:
         await anyio.sleep(50)
         assert tracker.restarting_actors() == ()

@@ -96,7 +96,7 @@ async def test_deleted_queue_is_restored_and_reported(queue, caplog):
 
 
 @pytest.mark.parametrize("exchange", [TASK_QUEUES, EVENTS, RPC])
-async def test_deleted_exchange_returns_with_its_bindings(exchange):
+async def test_deleted_exchange_is_restored_with_its_bindings(exchange):
     async with running_shop() as shop:
         before = shop.broker.topology()
         shop.broker.delete_exchange(exchange)
@@ -124,7 +124,7 @@ async def test_queue_that_a_client_declares_again_has_its_policy():
         assert await shop.run_with_retry() == 2
 
 
-async def test_start_and_outage_that_expires_a_queue_report_nothing():
+async def test_first_declaration_and_expired_queue_are_not_reported():
     async with running_shop() as shop:
         shop.broker.faults.down()
         await anyio.sleep(70)

@@ -82,13 +82,13 @@ def test_edited_policy_is_left_unchanged():
     ("pattern", "priority", "restored"),
     [("^ord", 0, []), ("^ord", 10, []), ("^ord", 11, ["policy fog.orders"]), ("^other", 0, ["policy fog.orders"])],
 )
-def test_policy_is_restored_unless_it_would_displace_an_operators(pattern, priority, restored):
+def test_policy_is_restored_unless_it_overrides_a_custom_policy(pattern, priority, restored):
     actual = with_policy(delete(COMPLETE, "fog.orders"), "mine", pattern, priority)
     assert plan_restore(WANTED, actual, COMPLETE).names == restored
     assert find_deleted(WANTED, actual).names == ["policy fog.orders"]
 
 
-def test_only_system_delay_queues_are_emptied_before_their_policy_returns():
+def test_policy_restoration_empties_only_system_delay_queues():
     wanted = WANTED + Topology(queues=(Queue("later", policy=delay_policy(5000, "orders")),))
     actual = replace(inventory(wanted + work_topology("shop")), policies={})
     released = release_policies(dict(policies(wanted)), actual)

@@ -30,8 +30,8 @@ CLOSE_S: Final = 0.5
 HostState = Literal["confirming", "silent", "blocked", "untestable", "unreachable"]
 """The result of a canary.
 
-A `blocked` host has a memory or disk alarm. A host is `untestable` if the canary queue is missing, or if the user may
-not publish to it.
+A `silent` host accepts connections but does not confirm the canary in time. A `blocked` host has a memory or disk
+alarm. A host is `untestable` if the canary queue is missing, or if the user may not publish to it.
 """
 
 _CANARY: Final = Message(b"", content_type="")

@@ -98,7 +98,7 @@ class ConnectionPair:
             await anyio.sleep(seconds)
 
     def suspect(self) -> None:
-        """End the current `pause`, which is long on a metered link, because a publish has timed out."""
+        """Send the next canary now, because a publish has timed out. The regular interval may be several minutes."""
         self._pause.cancel()
 
     def abort(self, reason: str) -> None:
@@ -157,7 +157,7 @@ class Connector:
         self._heartbeat_s = METERED_HEARTBEAT_S if timings.is_metered else heartbeat_s
         self._timings = timings
         self._prompt_s = timings.canary_timeout_s / 3
-        """The time in which a host must confirm a canary to be preferred to another host."""
+        """The time in seconds within which a host must confirm a canary to count as responsive."""
         self._purposes = ("publish",) if is_single else ("publish", "consume")
         self._rng = new_rng()
         self._lock = anyio.Lock()
@@ -209,7 +209,7 @@ class Connector:
         return pair
 
     def _has_alternatives(self, pair: ConnectionPair) -> bool:
-        """Return whether there are other nodes to choose from. `fogactors up` is one node with any number of hosts."""
+        """Return whether there are other nodes to choose from. All hosts of `fogactors up` are the same node."""
         return len(self._resolved.hosts) > 1 and pair.publishing.is_rabbitmq
 
     async def _open_best(self, order: list[int], deadline: float) -> ConnectionPair:
@@ -273,8 +273,9 @@ class Connector:
     async def _find_better_host(self, pair: ConnectionPair) -> int | None:
         """Return a host that confirms promptly, unless the current host also confirms a canary on a new connection.
 
-        Leaving a host causes redeliveries, so the comparison favors the current host. It has more time, and is tested
-        last in case an election has just finished. Its new connection is not delayed by the application's messages.
+        Leaving a host causes redeliveries, so the comparison favors the current host. That host has a longer timeout,
+        and is tested last in case an election has just finished. The test uses a new connection, so that the
+        application's messages cannot delay it.
         """
         hosts = self._resolved
         extend = pair.publishing.round_trip.extend

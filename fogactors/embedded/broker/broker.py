@@ -197,7 +197,7 @@ class MemoryBroker:
         return None if self._log is None else self._log.journal
 
     def apply_policies(self, topology: Topology) -> None:
-        """Give these queues their policies whenever they are created. As in RabbitMQ, a policy outlives its queue."""
+        """Set the policies to apply whenever these queues are created. As in RabbitMQ, a policy outlives its queue."""
         self._policies = {queue.name: queue.policy for queue in topology.queues}
 
     def declare(self, topology: Topology, *, auto_delete: bool = False) -> None:

@@ -21,18 +21,18 @@ _SENTINEL_PROBLEMS: Final[dict[BrokerProblem, tuple[Code, str, str]]] = {
     ),
     "blocked": (
         "cluster_blocked",
-        "The sentinel does not continue by itself, because that could lose messages.",
+        "The sentinel is waiting for your decision, because an automatic action could lose messages.",
         "follow the instructions above, on {node}",
     ),
     "majority_lost": (
         "replica_majority_lost",
-        "These queues are unavailable. Without the stream coordinator, dead letters cannot be recorded reliably.",
+        "The affected queues are unavailable. Without the stream coordinator, dead letters may not be recorded.",
         "fogactors cluster recover    (on a node that has a replica)",
     ),
     "data_archived": (
         "broker_data_archived",
         "The node copies the messages from the other nodes. If its data was damaged, its disk may be failing.",
-        "check the disk of {node}, and then delete that directory",
+        "check the disk of {node}, and then delete the directory named above",
     ),
 }
 """The code, the impact and the fix of each problem that a sentinel can report."""
@@ -84,7 +84,7 @@ def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
         yield Problem(
             "broker_isolated",
             hosts,
-            "Clients move to the majority if their URL lists its hosts. Other clients cannot submit or receive tasks.",
+            "Clients move to another broker if their URL lists one. Other clients cannot submit or receive tasks.",
             inspect,
         )
         if len(down) <= len(silent):  # The majority sees an isolated node as down.
@@ -138,7 +138,7 @@ def check_replicas(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             "replica_missing",
             f"{listed([queue.name for queue in lacking])}: a replica is missing, for example on {node}",
-            "The loss of one more node can make these queues unavailable. node-sentinel restores replicas by itself.",
+            "The loss of one more node can make these queues unavailable. Sentinels restore replicas automatically.",
             f"rabbitmq-queues grow {node} all    (for a stream, use rabbitmq-streams add_replica)",
         )
 
@@ -148,6 +148,6 @@ def _has_majority(queue: QueueState, running: set[str]) -> bool:
 
 
 def _lacks_replica(queue: QueueState, nodes: set[str], running: set[str]) -> bool:
-    """Return whether a queue has too few replicas, although a running node could take one."""
+    """Return whether a queue has too few replicas, although a running node could host another."""
     has_too_few = len(nodes.intersection(queue.members)) < queue.wanted_members
     return has_too_few and not running.issubset(queue.members)

@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, get_args
 from msgspec import Struct
 
 CriticalCode = Literal[
-    # Both servers
+    # Certificates and incomplete checks
     "certificate_expired",
     # Broker
     "broker_unavailable",
@@ -56,7 +56,7 @@ CriticalCode = Literal[
 """Work has stopped or is about to stop, or data was lost."""
 
 WarningCode = Literal[
-    # Both servers
+    # Certificates and incomplete checks
     "certificate_expiring",
     "status_incomplete",
     # Broker

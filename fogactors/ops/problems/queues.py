@@ -38,7 +38,7 @@ def check_topology(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             "topology_missing",
             f"missing from the broker: {listed(deleted.items)}",
-            "Work that needs these items fails or waits, and their messages may be lost.",
+            "Work that needs these items fails or waits, and messages may have been lost.",
             "fogactors topology apply",
         )
     if deleted.sites:
@@ -54,7 +54,7 @@ def check_topology(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             "topology_restored",
             f"deleted from the broker, and restored: {listed(restored)}",
-            "Their messages may be lost. Work continues.",
+            "Work continues, but messages may have been lost.",
             "fogactors damage    (then resubmit any lost work, and run `fogactors damage acknowledge`)",
         )
 

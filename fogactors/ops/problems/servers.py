@@ -50,6 +50,6 @@ def check_completeness(snapshot: SystemStatus) -> Iterator[Problem]:
         yield Problem(
             "status_incomplete",
             f"cannot check {', '.join(snapshot.unchecked)}: {first_reason}",
-            "Problems in these parts are not reported.",
-            "check [bus] management_url, and give this user the current permissions of operator or metrics-sink",
+            "Any problems that these checks would detect are not reported.",
+            "check [bus] management_url, and that this user has the permissions of the operator or metrics-sink role",
         )

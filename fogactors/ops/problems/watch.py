@@ -24,11 +24,11 @@ _LOG: Final = logging.getLogger("fogactors.metrics")
 
 
 async def watch_problems(settings: Settings, counts: ProblemCounts) -> None:
-    """Keep `counts` up to date until cancelled. While the problems cannot be evaluated at all, it is empty.
+    """Keep `counts` up to date until cancelled. It is empty while the checks fail entirely.
 
     Args:
-        settings: The settings with which another process would connect to the broker and the store.
-        counts: The object from which the metrics server reads.
+        settings: The settings for connecting to the broker and the store as an external client.
+        counts: The counts that the metrics server exports.
     """
     interval_s = settings.metrics.problems_interval_s
     snapshot = None

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 PARAMETER: Final = "fogactors-topology"
-"""The global parameter that holds the fingerprints, as a JSON string of words."""
+"""The global parameter that holds the fingerprints, as a space-separated list in a JSON string."""
 
 
 def fingerprints(definitions: Mapping[str, Any]) -> frozenset[str]:

@@ -1,6 +1,6 @@
-"""Find out from a server's error output why it failed to boot.
+"""Determine from a server's error output why it failed to boot.
 
-Only recognized evidence counts as damage. Any other failure is reported, and the node keeps its data.
+Only known error messages count as damage. Any other failure is reported, and the node keeps its data.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ class ReplicaSet(Struct, frozen=True, kw_only=True):
 
 
 class Replicas(Struct, frozen=True, kw_only=True):
-    """The replica sets of a cluster. `serving` are those of its `nodes` that run and are not in maintenance mode."""
+    """The replica sets of a cluster. `serving` are the `nodes` that are running and not in maintenance mode."""
 
     nodes: frozenset[str]
     serving: frozenset[str]
@@ -196,7 +196,7 @@ class ForgetThenJoin(_PeerAction, frozen=True):
 class Rebuild(_PeerAction, frozen=True):
     """Ask `peer` to remove the local node from the cluster, because the node cannot boot with its damaged data.
 
-    `WipeThenJoin` follows. In this order, the data stays in place until a majority has agreed to continue without it.
+    `WipeThenJoin` follows. This order keeps the data in place until a majority has agreed to continue without it.
     """
 
 
@@ -383,10 +383,10 @@ def _forget_blocker(view: View) -> str | None:
 
 
 def _rebuild_blocker(view: View) -> str | None:
-    """Check that the data is damaged, and that the other nodes are healthy and can do without it.
+    """Check that the data is damaged, and that the other nodes are healthy and do not need it.
 
-    All other nodes must be running members, so only one node is rebuilt at a time. The result is the first condition
-    that does not hold yet.
+    All other nodes must be running members, so only one node is rebuilt at a time. Return the first condition that
+    does not hold yet, or `None` if all of them hold.
     """
     if view.failure is None or view.failure.cause != "damage" or view.failure.count < REBUILD_AFTER:
         return "another attempt has confirmed the damage"
@@ -458,7 +458,7 @@ def _wipe(view: View) -> WipeThenJoin:
 def boot_problem(view: View) -> str | None:
     """Describe the last boot failure for an operator, or return `None` if there was none.
 
-    The sentinel keeps starting the node meanwhile, because the cause may be removed at any time.
+    The sentinel keeps retrying the boot in the meantime, because the cause may be fixed at any time.
     """
     if view.failure is None:
         return None

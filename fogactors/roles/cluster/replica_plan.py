@@ -1,10 +1,10 @@
-"""Decide how to restore missing replicas, as a pure function of the observed ones.
+"""Decide how to restore missing replicas, as a pure function of the observed replicas.
 
 RabbitMQ replicates quorum queues, streams, and the stream coordinator, which every stream depends on. A replica can be
 absent from its set's members, or it can be a member that is not running. The repairs are tried from the least to the
 most invasive: a missing replica is added, a stopped one is restarted, and one that does not restart is replaced.
 
-Nodes that are down or in maintenance mode are left alone, because their replicas return with them.
+Nodes that are down or in maintenance mode are skipped, because their replicas return with them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from msgspec import Struct
 from fogactors.roles.cluster.plan import REPLICAS, Replicas, ReplicaSet, majority
 
 CONFIRMED: Final = 2
-"""The number of consecutive inspections that must find a defect. Many defects are only steps of a membership change."""
+"""The number of consecutive inspections that must find a defect. Membership changes cause transient defects."""
 
 
 class Defect(NamedTuple):
@@ -28,7 +28,7 @@ class Defect(NamedTuple):
 
 
 class Repair(Struct, frozen=True):
-    """A change to one replica. A replica that is removed is added again after the next inspections."""
+    """A change to one replica. A replica that is removed is added again once later inspections find it missing."""
 
     action: Literal["add", "restart", "remove"]
     replica_set: ReplicaSet

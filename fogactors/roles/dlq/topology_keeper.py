@@ -19,7 +19,7 @@ from fogactors.util.timings import Timings
 
 
 class TopologyKeeper(Actor[Any]):
-    """The actor that keeps the configured topology. It exits if the broker denies it access."""
+    """The actor that restores the configured topology. It exits if the broker denies it access."""
 
     def __init__(self, bus: Bus, declaration: Declaration, timings: Timings) -> None:
         self._bus = bus
@@ -29,7 +29,8 @@ class TopologyKeeper(Actor[Any]):
     async def run(self) -> None:
         async with move_on_when(self.ctx.wait_stop):
             await self._wait_until_applied()
-            await self._declaration.check()  # This actor also restarts if the reaper keeps failing without its queues.
+            # Check immediately, because this actor is also restarted if the reaper keeps failing without its queues.
+            await self._declaration.check()
             await self._declaration.keep(self._timings)
         raise StopRequested
 

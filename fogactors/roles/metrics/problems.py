@@ -10,7 +10,7 @@ from fogactors.util.clock import monotonic
 class ProblemCounts:
     """The number of problems, by code and severity.
 
-    The counts expire, so that an evaluation that hangs cannot keep reporting a healthy system.
+    The counts expire, so that the system does not appear healthy if an evaluation hangs.
     """
 
     def __init__(self) -> None:

@@ -21,8 +21,10 @@ MAX_NAME: Final = 200
 OTHER: Final = ("other", "other")
 """The service and the name under which all remaining tasks are counted."""
 FIRST_REPORTS: Final = 3
-"""The number of reports for which a process counts as new. If the sink first sees a process later, the sink has
-restarted, and the earlier counts are not an increase."""
+"""The number of reports for which a process counts as new.
+
+If the first report that the sink receives is a later one, the sink has restarted, so it ignores the counts up to then.
+"""
 FORGET_S: Final = 3600.0
 """The time in seconds after which the sink forgets the last counts of a silent process."""
 MAX_BASELINES: Final = 2000
@@ -57,7 +59,7 @@ class TaskTable:
 
 
 class _Baseline(NamedTuple):
-    """The part of a process's totals that has been added, and the time of its last report in seconds."""
+    """The totals of a process that the sums already include, and the time of its last report in seconds."""
 
     rows: dict[TaskKey, TaskTotals]
     at: float

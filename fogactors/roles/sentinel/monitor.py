@@ -139,7 +139,7 @@ class ServerMonitor:
         return error.kind == "timeout"
 
     async def _diagnose_exit(self) -> None:
-        """Record why the server exited, if it did so by itself while booting."""
+        """Record why the server exited, if it exited unexpectedly while booting."""
         state = self._state
         if state.has_started or state.server.was_stopped:
             return

@@ -24,7 +24,7 @@ from fogactors.roles.sentinel.state import ReplicaChanged, ReplicaChangeFailed, 
 from fogactors.util.text import listed
 
 PROMPT_INSPECTIONS: Final = 4
-"""The number of inspections of one defect that follow each other promptly. After that, the repairs have failed."""
+"""The number of times that a defect is inspected at the short interval. After that, the long interval applies."""
 
 
 class ReplicaKeeper(SentinelActor):

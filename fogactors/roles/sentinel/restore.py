@@ -25,7 +25,10 @@ if TYPE_CHECKING:
     from fogactors.bus.management import Management
 
 CONFIRM_S: Final = 2.0
-"""The time in seconds for which an item must stay missing. A command may be creating it, or this node may lag."""
+"""The time in seconds for which an item must stay missing before it is restored.
+
+A command may be creating the item, or this node may lag behind the others.
+"""
 
 _log: Final = logging.getLogger("fogactors.topology")
 
@@ -46,7 +49,7 @@ class TopologyRestorer:
         self._earlier = Inventory()
         self._removed_sites: set[str] = set()
         self._deleted: set[str] = set()
-        """The items that were missing and have not been reported. A command that times out may still succeed."""
+        """The items that were missing and have not been reported. An import that times out may still succeed."""
 
     async def check(self) -> None:
         """Restore and report the missing items. Do nothing if the management API is unavailable."""

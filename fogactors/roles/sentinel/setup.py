@@ -5,7 +5,7 @@ so that clients can log in. All other steps wait up to `LATE_S` for missing node
 compete with a booting node for CPU time, and RabbitMQ does not place replicas on nodes that are down. Queues are
 declared again whenever the last missing node returns.
 
-Once the cluster has this sentinel's topology, the lease holder also restores any part of it that is deleted.
+Once its configured topology has been applied, the lease holder also restores any part of it that is deleted.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from fogactors.wire.messages import BrokerProblem, ClusterChange, ClusterConditi
 from fogactors.wire.topology import Topology
 
 MAX_DESCRIPTION_LENGTH: Final = 1000
-"""The longest text that a heartbeat can contain."""
+"""The maximum length of a text field in a heartbeat."""
 
 
 class _NodeEvent(Struct, frozen=True, kw_only=True):
@@ -109,7 +109,7 @@ class ReplicaChanged(_NodeEvent, frozen=True, kw_only=True):
 
 
 class ReplicaChangeFailed(_NodeEvent, frozen=True, kw_only=True):
-    """A replica could not be repaired. The sentinel tries again later."""
+    """A replica could not be repaired. The sentinel retries later."""
 
     action: str
     queue: str

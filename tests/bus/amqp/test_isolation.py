@@ -1,4 +1,4 @@
-"""A client leaves a host that confirms nothing, but only for a better one. Each host is a proxy for the same broker."""
+"""A client leaves a silent host only if another host confirms messages. Each host is a proxy for the same broker."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.system, pytest.mark.services, pytest.mark.asyncio]
 
 FAST = Timings(canary_interval_s=0.05, canary_timeout_s=1.5)
 SEARCH_S = 2 * FAST.canary_timeout_s
-"""The time in which a client decides to leave."""
+"""The time that a client needs to detect an isolated host."""
 CONFIRM = re.compile(rb"\x01..\0\0\0\x0d\0\x3c\0\x50.{9}\xce", re.DOTALL)
 
 

@@ -52,7 +52,7 @@ def test_error_omits_the_supervision_tree():
     assert diagnose(DAMAGED_LOG, 1, MIN_SPARE_BYTES).error == "ra_log_wal,wal_checksum_validation_failure"
 
 
-def test_damage_without_room_for_a_rebuild_counts_as_a_full_disk():
+def test_damage_without_space_to_rebuild_counts_as_full_disk():
     assert diagnose(DAMAGED_LOG, 1, MIN_SPARE_BYTES - 1).cause == "disk"
 
 

@@ -431,7 +431,7 @@ def test_failed_node_is_reported_and_restarted_unless_a_rebuild_is_safe(change, 
     assert boot_problem(seen) == Mentions(A, reported)
 
 
-def test_rebuild_requires_both_peers_to_hold_the_queue_in_any_cluster_state():
+def test_rebuild_always_requires_both_peers_to_hold_the_queue():
     subsets = ("", "a", "b", "c", "ab", "ac", "bc", "abc")
     rebuilt: set[tuple[Peer, Peer, str, str]] = set()
     for b, c, members, online in itertools.product(peers_of(B), peers_of(C), subsets, subsets):

@@ -42,7 +42,7 @@ def test_stopped_replica_is_restarted_before_it_is_replaced():
     assert repairs(*[replicas] * 3) == [[], ["restart quorum on c"], ["remove quorum on c"]]
 
 
-def test_set_whose_state_keeps_changing_is_left_alone():
+def test_set_whose_state_keeps_changing_is_not_repaired():
     assert repairs(cluster(replica_set("a", "a")), cluster(replica_set("ab", "ab"))) == [[], []]
 
 

@@ -58,7 +58,7 @@ async def submit_delayed(workload: Workload, number: int) -> None:
     await handle.result(TIMEOUT_S)
 
 
-async def test_deleted_topology_returns_and_no_confirmed_task_is_lost(brokers: Brokers):
+async def test_deleted_topology_is_restored_without_losing_confirmed_tasks(brokers: Brokers):
     node = brokers.nodes[0]
     async with under_load(brokers, "topology deleted", must=dict.fromkeys(DELETIONS, TARGET_S)) as workload:
         for number, (figure, path) in enumerate(DELETIONS.items(), 1):
