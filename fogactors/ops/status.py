@@ -280,8 +280,6 @@ async def _read_queues(clients: Clients, bus: Bus, status: SystemStatus) -> None
     if not clients.settings.uses_up:
         with suppress(BusError):
             status.queues = await with_current_reaper(status.queues, bus)
-    if status.queues.note:
-        status.unchecked["all queues"] = status.queues.note
 
 
 async def _read_topology(clients: Clients, status: SystemStatus) -> None:
@@ -294,8 +292,12 @@ async def _read_cluster(settings: Settings, bus: Bus, status: SystemStatus) -> N
     broker = status.broker
     rows: list[dict[str, Any]] = []
     with _checking(status, "alarms and cluster members"):
-        async with open_management(settings) as management:
-            rows = await management.nodes()
+        try:
+            async with open_management(settings) as management:
+                rows = await management.nodes()
+        except BusUnavailable:
+            if settings.bus.management_url:  # Otherwise, the broker may simply not have the plugin.
+                raise
     version = ".".join(map(str, bus.version))
     version = next((row["rabbitmq_version"] for row in rows if "rabbitmq_version" in row), version)
     broker.kind = f"RabbitMQ {version}"

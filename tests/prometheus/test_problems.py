@@ -206,7 +206,7 @@ async def test_permissions_of_version_0_3_are_reported_as_incomplete(broker, tmp
         await system.start_sink()
         await system.wait_for("status_incomplete", "warning")
         unchecked = (await system.status())["unchecked"]
-    assert {"all queues", "alarms and cluster members", "data loss", "nodes", "dead letters"} <= unchecked.keys()
+    assert {"alarms and cluster members", "data loss", "nodes", "dead letters"} <= unchecked.keys()
 
 
 @pytest.mark.asyncio
