@@ -114,7 +114,8 @@ async def _recover_replicas(ctl: Ctl, node: str, *, yes: bool) -> int:
         return EXIT_REJECTED
     for replica_set in local:
         await shrink_to_local(ctl, replica_set)
-    print("recovered; the other nodes will receive new replicas automatically")
+        print(f"recovered {replica_set}")
+    print("the other nodes will receive new replicas automatically")
     return 0 if local == lost else EXIT_REJECTED
 
 

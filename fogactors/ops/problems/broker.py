@@ -74,6 +74,7 @@ def check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
 def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
     down = [node.name for node in broker.nodes if not node.running]
     left = len(broker.nodes) - len(down)
+    is_most_down = bool(down) and left <= len(down)
     silent = [host for host, state in broker.hosts.items() if state == "silent"]
     hosts = f"{' and '.join(silent)} {is_or_are(len(silent))} accepting connections but not confirming messages"
     inspect = "rabbitmq-diagnostics cluster_status    (can the brokers reach each other?)"
@@ -89,17 +90,17 @@ def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
         )
         if len(down) <= len(silent):  # The majority sees an isolated node as down.
             return
-    elif silent and not (down and left <= len(down)):
+    elif silent and not is_most_down:
         yield Problem("quorum_lost", hosts, "Most queues are unavailable.", inspect)
         return
 
     if down:
-        if left > len(down):
-            code = "member_down"
-            impact = "The cluster works, but with less redundancy."
-        else:
+        if is_most_down:
             code = "quorum_lost"
             impact = "Most queues are unavailable."
+        else:
+            code = "member_down"
+            impact = "The cluster works, but with less redundancy."
         yield Problem(
             code,
             f"{' and '.join(down)} {is_or_are(len(down))} down; "
