@@ -20,7 +20,7 @@ from typing import Literal, Protocol, runtime_checkable
 from msgspec import Struct
 
 from fogactors.errors import AccessRefused, MessageTooLarge
-from fogactors.wire.topology import Topology
+from fogactors.wire.topology import Exchange, Queue, Topology
 
 CONNECT_TIMEOUT_S = 10.0
 PUBLISH_TIMEOUT_S = 10.0
@@ -349,8 +349,8 @@ class Bus(Protocol):
         """
         ...
 
-    async def check(self, topology: Topology) -> list[str]:
-        """Return a description of each missing exchange and queue. Bindings cannot be checked over AMQP."""
+    async def check(self, topology: Topology) -> list[Exchange | Queue]:
+        """Return the exchanges and queues that the broker lacks. Bindings cannot be checked over AMQP."""
         ...
 
     async def open_exclusive(

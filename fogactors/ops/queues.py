@@ -41,6 +41,7 @@ from fogactors.wire.topology import (
     CANCELLATIONS,
     DLQ,
     DLQ_STREAM,
+    REPLICAS,
     RPC_PREFIX,
     delayed_s,
     due_queue,
@@ -63,8 +64,6 @@ AGED: Final = 20
 
 The longest queues are chosen. Each estimate takes one or two management API requests.
 """
-REPLICAS: Final = 3
-"""The number of replicas of a quorum queue or stream, unless its arguments specify another."""
 SAMPLES: Final = ((600, 5), (3600, 60))
 """RabbitMQ's default sample retention, as pairs of maximum age and sampling interval in seconds."""
 
@@ -306,7 +305,8 @@ async def _read_rabbitmq(settings: Settings) -> Queues:
             raise BusUnavailable(f"{management} returned no queue statistics")
         consumers = await management.consumers()
         members = {row["name"]: row.get("members") for row in await management.members()}
-        rows = [{**row, "members": members.get(row["name"])} for row in rows]
+        for row in rows:
+            row["members"] = members.get(row["name"])
         topology = topology_of(settings)
         states = [state_of_row(row, is_ours=topology.has_queue(row["name"])) for row in rows]
         queues = _with_consumers(states, consumers)

@@ -227,10 +227,8 @@ async def _read_inventory(clients: Clients, candidates: Topology) -> Inventory:
             async with open_management(clients.settings) as management:
                 return await management.inventory()
     bus = await clients.open_bus()
-    missing = await bus.check(candidates)
-    exchanges = [exchange.name for exchange in candidates.exchanges]
-    queues = [queue.name for queue in candidates.queues]
+    present = candidates.without(await bus.check(candidates))
     return Inventory(
-        exchanges=frozenset(name for name in exchanges if f"exchange {name} is missing" not in missing),
-        queues=frozenset(name for name in queues if f"queue {name} is missing" not in missing),
+        exchanges=frozenset(exchange.name for exchange in present.exchanges),
+        queues=frozenset(queue.name for queue in present.queues),
     )

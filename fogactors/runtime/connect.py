@@ -272,7 +272,7 @@ class _TopologyIncomplete(TopologyMismatch):
 async def _check_topology(bus: Bus, required: Topology) -> None:
     missing = await bus.check(required)
     if missing:
-        text = str(missing[0])
+        text = f"{missing[0]} is missing"
         if len(missing) > 1:
             text += f" (and {len(missing) - 1} more; `fogactors topology diff` lists them)"
         raise _TopologyIncomplete(f"{text}; run `fogactors topology apply`")

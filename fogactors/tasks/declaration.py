@@ -62,11 +62,15 @@ class RestorationReporter:
         self._unsaved: set[str] = set()
 
     async def report(self, items: Iterable[str]) -> None:
-        """Report the restored items, if there are any, and save the reports that a store outage has delayed."""
+        """Log the restored items, if there are any, and then call `save`."""
         restored = tuple(sorted(items))
         if restored:
             self._emit(TopologyRestored(at=utc_now(), items=restored))
             self._unsaved.update(restored)
+        await self.save()
+
+    async def save(self) -> None:
+        """Add a damage report for the items that have none yet, for example because the store was unavailable."""
         if self._store is None or not self._unsaved:
             return
         unsaved = set(self._unsaved)
@@ -130,7 +134,7 @@ class Declaration:
         """Restore the deleted items, or leave this check to other consumers. After an error, the next check retries."""
         if not (self.should_exist and self._bus.is_open):
             return
-        await self._reporter.report(())
+        await self._reporter.save()
         if self._rng.random() * min(self._consumers, MAX_CONSUMERS) > CHECKERS:
             return
         with suppress(BusError):
@@ -152,4 +156,4 @@ class Declaration:
         try:
             await self._bus.declare(Topology(bindings=self.topology.bindings))
         finally:  # A binding fails if its exchange is missing, but the queues have been restored.
-            await self._reporter.report(line.removesuffix(" is missing") for line in missing)
+            await self._reporter.report(map(str, missing))

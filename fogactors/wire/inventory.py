@@ -15,9 +15,11 @@ from msgspec.structs import replace
 from fogactors.wire.definitions import policies, policy_name
 from fogactors.wire.sites import site_topology
 from fogactors.wire.topology import (
+    CANARY_QUEUE,
     SITE_INGRESS_PREFIX,
     SITE_REPLIES_PREFIX,
     Binding,
+    Exchange,
     Queue,
     Topology,
     delayed_s,
@@ -64,12 +66,12 @@ class Missing(Struct, frozen=True):
 
 def permanent(topology: Topology) -> Topology:
     """Return the exchanges, queues and bindings that must always exist. Queues that expire when unused are omitted."""
-    return replace(_without(topology, _expiring(topology)), families=())
+    return replace(topology.without(_expiring(topology)), families=())
 
 
 def find_missing(wanted: Topology, actual: Inventory) -> Missing:
     """Return the items of `wanted` that the broker lacks. A queue that may have expired is not missing."""
-    required = _without(wanted, _expiring(wanted) - actual.queues)
+    required = wanted.without([queue for queue in _expiring(wanted) if queue.name not in actual.queues])
     topology = Topology(
         exchanges=tuple(exchange for exchange in required.exchanges if exchange.name not in actual.exchanges),
         queues=tuple(queue for queue in required.queues if queue.name not in actual.queues),
@@ -107,9 +109,7 @@ def find_deleted(wanted: Topology, actual: Inventory) -> Missing:
     The caller's settings may be older or newer than the deployed ones, so a missing queue is reported only if there
     is evidence that it existed.
     """
-    required = {queue.name for queue in fog_topology(("light",)).queues}
-    unknown = {queue.name for queue in wanted.queues if not _has_trace(queue, actual)} - required
-    missing = find_missing(_without(wanted, unknown), actual)
+    missing = find_missing(wanted.without(_undeployed(wanted, actual)), actual)
     in_use = {name: policy for name, policy in missing.policies.items() if _matches(policy, actual.queues)}
     return replace(missing, policies=in_use)
 
@@ -152,15 +152,18 @@ def _is_release(policy: Mapping[str, Any]) -> bool:
     return "dead-letter-exchange" in definition and _RELEASE.items() <= definition.items()
 
 
-def _without(topology: Topology, names: set[str]) -> Topology:
-    """Return a topology without the named queues and their bindings."""
-    queues = tuple(queue for queue in topology.queues if queue.name not in names)
-    bindings = tuple(binding for binding in topology.bindings if binding.queue not in names)
-    return replace(topology, queues=queues, bindings=bindings)
+def _expiring(topology: Topology) -> list[Queue]:
+    return [queue for queue in topology.queues if queue.policy.expires_ms]
 
 
-def _expiring(topology: Topology) -> set[str]:
-    return {queue.name for queue in topology.queues if queue.policy.expires_ms}
+def _undeployed(wanted: Topology, actual: Inventory) -> list[Exchange | Queue]:
+    """Return the queues of which the broker has no trace, and the exchanges that lead only to such queues."""
+    required = {queue.name for queue in fog_topology(("light",)).queues} - {CANARY_QUEUE}
+    queues = [queue for queue in wanted.queues if queue.name not in required and not _has_trace(queue, actual)]
+    bound = {binding.exchange for binding in wanted.bindings}
+    needed = {binding.exchange for binding in wanted.without(queues).bindings}
+    exchanges = [exchange for exchange in wanted.exchanges if exchange.name in bound - needed]
+    return [*exchanges, *queues]
 
 
 def _has_trace(queue: Queue, actual: Inventory) -> bool:
@@ -169,7 +172,8 @@ def _has_trace(queue: Queue, actual: Inventory) -> bool:
     if actual.queues & {name, f"due.{name}"}:
         return True
     if actual.policies is None:
-        return not name.startswith("tasks.")  # Tiers have defaults, whereas other queues are configured explicitly.
+        # Tiers have defaults, and version 0.3 had no canary. All other queues are configured explicitly.
+        return not name.startswith(("tasks.", CANARY_QUEUE))
     return policy_name(queue.name) in actual.policies
 
 

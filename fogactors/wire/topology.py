@@ -18,7 +18,7 @@ memory.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, Literal
 
 from msgspec import Struct
@@ -57,6 +57,8 @@ exchange, any user who may bind a queue could receive a copy of every message.
 EVENTS: Final = "events.topic"
 RPC: Final = "calls.topic"
 """The exchange for remote calls, which are routed by service name."""
+REPLICAS: Final = 3
+"""The number of replicas of a quorum queue or stream, unless its arguments specify a different number."""
 CANARY: Final = "canary.fanout"
 CANARY_QUEUE: Final = "broker.canary"
 """The exchange and the queue with which clients detect an isolated node. See `fogactors.bus.amqp.canary`."""
@@ -132,6 +134,9 @@ class Exchange(Struct, frozen=True):
     name: str
     type: ExchangeType | Literal["headers"]
 
+    def __str__(self) -> str:
+        return f"exchange {self.name}"
+
 
 class Policy(Struct, frozen=True):
     """The limits of a queue. They are applied as a single RabbitMQ policy named `fog.<queue>`.
@@ -177,6 +182,9 @@ class Queue(Struct, frozen=True):
     type: QueueType = "quorum"
     policy: Policy = Policy()
 
+    def __str__(self) -> str:
+        return f"queue {self.name}"
+
 
 class QueueFamily(Struct, frozen=True):
     """A group of queues that share a name prefix and a policy. Applications create these queues at run time.
@@ -220,6 +228,18 @@ class Topology(Struct, frozen=True):
             queues=tuple(dict.fromkeys(self.queues + other.queues)),
             bindings=tuple(dict.fromkeys(self.bindings + other.bindings)),
             families=tuple(dict.fromkeys(self.families + other.families)),
+        )
+
+    def without(self, items: Collection[Exchange | Queue]) -> Topology:
+        """Return a copy that lacks these exchanges and queues, and their bindings."""
+        exchanges = {item.name for item in items if isinstance(item, Exchange)}
+        queues = {item.name for item in items if isinstance(item, Queue)}
+        bindings = [binding for binding in self.bindings if binding.exchange not in exchanges]
+        return Topology(
+            exchanges=tuple(exchange for exchange in self.exchanges if exchange.name not in exchanges),
+            queues=tuple(queue for queue in self.queues if queue.name not in queues),
+            bindings=tuple(binding for binding in bindings if binding.queue not in queues),
+            families=self.families,
         )
 
     def has_queue(self, name: str) -> bool:

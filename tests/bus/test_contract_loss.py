@@ -313,9 +313,7 @@ async def test_exclusive_queue_is_bound_and_deleted_with_its_connection(open_wor
 async def test_declare_is_idempotent_and_check_lists_missing_objects(open_world: OpenWorld, n: Names):
     async with open_world() as world:
         bus = await world.client()
-        lines = await bus.check(work(n))
-        assert any(n("x") in line for line in lines)
-        assert any(n("q") in line for line in lines)
+        assert await bus.check(work(n)) == [*work(n).exchanges, *work(n).queues]
         with pytest.raises(QueueMissing):
             await bus.inspect(n("q"))
         await bus.declare(work(n))

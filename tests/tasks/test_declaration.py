@@ -13,13 +13,14 @@ import pytest
 
 from fogactors import Context, Retry, Service
 from fogactors.bus.commands import REBIND_S, CommandClient
-from fogactors.core import Events
+from fogactors.core import ActorSystem, ChildSpec, Events, SupervisorSpec
 from fogactors.embedded.broker import MemoryBroker
 from fogactors.embedded.broker.client import MemoryBus
 from fogactors.embedded.broker.registry import embedded_broker
 from fogactors.embedded.store.registry import embedded_store
 from fogactors.errors import CallTimeout
 from fogactors.features.messaging import EventBus, RPCClient
+from fogactors.roles.dlq.topology_keeper import TopologyKeeper
 from fogactors.runtime.config.settings import Settings
 from fogactors.runtime.config.tables import BusSettings, StoreSettings
 from fogactors.runtime.connect import create_submitter
@@ -28,6 +29,8 @@ from fogactors.service.worker import serve
 from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.tasks.logs.events import Log
 from fogactors.tasks.task import TaskDef
+from fogactors.util.timings import DEFAULT_TIMINGS
+from fogactors.wire.inventory import permanent
 from fogactors.wire.topology import CONTROL, EVENTS, REPLIES, RPC, TASK_QUEUES, Binding, Queue, Topology, fog_topology
 from fogactors.wire.work import work_topology
 from tests.support.errors import Mentions
@@ -185,6 +188,23 @@ async def test_command_queue_is_bound_again():
         await anyio.sleep(REBIND_S + 1)
         commands = CommandClient(await shop.program.clients.open_bus())
         assert "dlq-reaper" in [reply.role for reply in await commands.ask("ping", wait_s=1)]
+
+
+async def test_reaper_restores_applied_queues_while_another_is_not_applied():
+    async with MemoryBroker().running() as broker, ActorSystem() as system:
+        broker.declare(fog_topology())
+        bus = MemoryBus(broker)
+        await bus.open()
+        wanted = permanent(fog_topology()) + Topology(queues=(Queue("new"),))
+        declaration = Declaration(bus, Topology(), RestorationReporter(None, print), is_shared=False)
+        keeper = ChildSpec(id="topology", factory=lambda: TopologyKeeper(bus, wanted, declaration, DEFAULT_TIMINGS))
+        await system.start(SupervisorSpec(id="reaper", children=(keeper,)))
+        await anyio.sleep(1)
+
+        broker.delete_queue("retry.4")
+        await anyio.sleep(TARGET_S)
+        assert "retry.4" in broker.queues
+        assert "new" not in broker.queues
 
 
 async def test_many_consumers_share_the_checks(monkeypatch):

@@ -108,6 +108,13 @@ def test_queues_that_were_never_deployed_are_not_reported():
     assert find_deleted(fog_topology(), replace(actual, bindings=None, policies=None)).names == []
 
 
+def test_canary_is_not_reported_before_the_upgrade_is_applied():
+    actual = delete(COMPLETE, "canary.fanout", "broker.canary", "fog.broker.canary")
+    assert find_deleted(WANTED, actual).names == []
+    assert find_deleted(WANTED, replace(actual, bindings=None, policies=None)).names == []
+    assert find_deleted(WANTED, delete(COMPLETE, "broker.canary")).names == ["queue broker.canary"]
+
+
 @pytest.mark.parametrize(
     "names", [("orders",), ("results.pending", "fog.results.pending"), ("due.tasks.normal.heavy",)]
 )

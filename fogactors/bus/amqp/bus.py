@@ -42,7 +42,7 @@ from fogactors.util.clock import loop_time
 from fogactors.util.entropy import random_hex
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire.definitions import policy_definition, queue_arguments
-from fogactors.wire.topology import Topology
+from fogactors.wire.topology import Exchange, Queue, Topology
 
 DECLARE_TIMEOUT_S: Final = 60.0
 """The timeout for declaring one queue, exchange or binding. A majority of the nodes must store each declaration."""
@@ -309,20 +309,17 @@ class AmqpBus:
         async with self._channel("declare the topology") as channel:
             await channel.call_all(_declarations(topology, policies_as_arguments), DECLARE_TIMEOUT_S)
 
-    async def check(self, topology: Topology) -> list[str]:
-        declare = {"exchange": commands.Exchange.Declare, "queue": commands.Queue.Declare}
-        unchecked = deque(("exchange", exchange.name) for exchange in topology.exchanges)
-        unchecked.extend(("queue", queue.name) for queue in topology.queues)
-        missing: list[str] = []
+    async def check(self, topology: Topology) -> list[Exchange | Queue]:
+        unchecked = deque((*topology.exchanges, *topology.queues))
+        missing: list[Exchange | Queue] = []
         while unchecked:  # A missing item closes the channel, so the remaining items need another round trip.
             try:
                 async with self._channel("check the topology") as channel:
-                    for reply in [channel.pipeline(declare[kind](0, name, passive=True)) for kind, name in unchecked]:
+                    for reply in [channel.pipeline(_passive_declaration(item)) for item in unchecked]:
                         await channel.wait_reply(reply)
                         unchecked.popleft()
             except QueueMissing:
-                kind, name = unchecked.popleft()
-                missing.append(f"{kind} {name} is missing")
+                missing.append(unchecked.popleft())
         return missing
 
     async def open_exclusive(
@@ -337,6 +334,12 @@ class AmqpBus:
             self._exclusive_queues.add(queue)
             await channel.call_all(commands.Queue.Bind(0, queue, exchange, key) for exchange, key in bindings)
             return queue
+
+
+def _passive_declaration(item: Exchange | Queue) -> commands.Exchange.Declare | commands.Queue.Declare:
+    if isinstance(item, Exchange):
+        return commands.Exchange.Declare(0, item.name, passive=True)
+    return commands.Queue.Declare(0, item.name, passive=True)
 
 
 def _declarations(topology: Topology, policies_as_arguments: bool) -> Generator[Frame]:

@@ -252,11 +252,11 @@ class MemoryBroker:
                 save(binding)
             router.bind(binding)
 
-    def missing(self, topology: Topology) -> list[str]:
-        """Return a description of each exchange and queue in the topology that is missing from the broker."""
-        lines = [f"exchange {exchange.name}" for exchange in topology.exchanges if exchange.name not in self._exchanges]
-        lines += [f"queue {queue.name}" for queue in topology.queues if queue.name not in self._queues]
-        return [f"{line} is missing" for line in lines]
+    def missing(self, topology: Topology) -> list[Exchange | Queue]:
+        """Return the exchanges and queues of a topology that the broker lacks."""
+        exchanges = [exchange for exchange in topology.exchanges if exchange.name not in self._exchanges]
+        queues = [queue for queue in topology.queues if queue.name not in self._queues]
+        return [*exchanges, *queues]
 
     def topology(self) -> Topology:
         """Return the durable exchanges, queues and bindings, which remain after clients disconnect."""

@@ -24,7 +24,7 @@ from fogactors.embedded.broker.broker import MemoryBroker
 from fogactors.embedded.broker.channel import MemoryConnection
 from fogactors.errors import BusError, BusUnavailable, QueueMissing
 from fogactors.util.clock import loop_time
-from fogactors.wire.topology import Binding, Policy, Topology
+from fogactors.wire.topology import Binding, Exchange, Policy, Queue, Topology
 
 _YIELD_EVERY: Final = 16
 """The number of messages to publish before yielding to the event loop.
@@ -170,7 +170,7 @@ class MemoryBus:
         self._require_connection()
         self._broker.declare(topology)
 
-    async def check(self, topology: Topology) -> list[str]:
+    async def check(self, topology: Topology) -> list[Exchange | Queue]:
         self._require_connection()
         return self._broker.missing(topology)
 

@@ -213,7 +213,7 @@ class Session:
         exchanges = tuple(Exchange(name, "topic") for name in names)
         missing = await self.bus.check(Topology(exchanges=exchanges))
         if missing:
-            raise TopologyMismatch(f"{self.name}: {missing[0]}; run `fogactors topology apply`")
+            raise TopologyMismatch(f"{self.name}: {missing[0]} is missing; run `fogactors topology apply`")
 
     def declaration(self, topology: Topology, store: Store | None = None, *, may_expire: bool = False) -> Declaration:
         """Return the declaration of a consumer's queues. It reports restorations to the store, if there is one.
@@ -249,7 +249,8 @@ class Session:
         queues = tuple(Queue(name) for name in routes.queues)
         missing = await self.bus.check(Topology(queues=queues))
         if missing:
-            raise TopologyMismatch(f"{routes.name}: {'; '.join(missing)}; {fix}", code="no_queue")
+            text = "; ".join(f"{queue} is missing" for queue in missing)
+            raise TopologyMismatch(f"{routes.name}: {text}; {fix}", code="no_queue")
 
     async def start(self, child: ChildSpec, *, timeout: float = 10.0) -> Ref[Any]:
         """Start an actor that uses the connection. The actor is restarted after each reconnect.

@@ -26,6 +26,8 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
+from fogactors.wire.topology import REPLICAS
+
 Reachability = Literal["unresolved", "silent", "down", "refused", "up"]
 """The result of probing a peer.
 
@@ -36,8 +38,6 @@ Reachability = Literal["unresolved", "silent", "down", "refused", "up"]
 - `up`: Its node reports a cluster status.
 """
 
-REPLICAS: Final = 3
-"""The number of replicas that each queue should have, if the cluster has that many nodes."""
 REBUILD_AFTER: Final = 2
 """The number of consecutive boots that must fail because of damaged data before the node is rebuilt."""
 

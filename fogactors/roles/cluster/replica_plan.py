@@ -14,7 +14,8 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from fogactors.roles.cluster.plan import REPLICAS, Replicas, ReplicaSet, majority
+from fogactors.roles.cluster.plan import Replicas, ReplicaSet, majority
+from fogactors.wire.topology import REPLICAS
 
 CONFIRMED: Final = 2
 """The number of consecutive inspections that must find a defect. Membership changes cause transient defects."""

@@ -78,7 +78,7 @@ from fogactors.tasks.payloads.reaper import PayloadReaper
 from fogactors.wire.codec import amend, decode, encode
 from fogactors.wire.inventory import permanent
 from fogactors.wire.messages import DeadLetter, DeadLetterUpdate, TaskMessage, TaskResult
-from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING
+from fogactors.wire.topology import DLQ, DLQ_STREAM, DLX, RESULTS, RESULTS_PENDING, Topology
 
 PREFETCH: Final = 32
 RESULTS_PREFETCH: Final = 100
@@ -529,8 +529,8 @@ def tree(context: RoleContext) -> SupervisorSpec:
         return PayloadReaper(payloads, context.dlq.retention_s, context.timings)
 
     reporter = RestorationReporter(context.store, log_event)
-    declaration = Declaration(bus, permanent(context.topology), reporter, is_shared=False)
-    keeper = partial(TopologyKeeper, bus, declaration, context.timings)
+    declaration = Declaration(bus, Topology(), reporter, is_shared=False)
+    keeper = partial(TopologyKeeper, bus, permanent(context.topology), declaration, context.timings)
     children = [ChildSpec(id="topology", factory=keeper, restart="transient")]
     history = None
     if context.history is not None:

@@ -11,38 +11,65 @@ from typing import Any
 import anyio
 
 from fogactors.bus.base import Bus
-from fogactors.core import Actor, Stop, StopRequested
+from fogactors.core import Actor, ActorExited, Stop, StopRequested
 from fogactors.core.scopes import move_on_when
-from fogactors.errors import AccessRefused, BusError
+from fogactors.errors import AccessRefused, BusError, QueueMissing
 from fogactors.tasks.declaration import Declaration
 from fogactors.util.timings import Timings
+from fogactors.wire.topology import Topology
 
 
 class TopologyKeeper(Actor[Any]):
-    """The actor that restores the configured topology. It exits if the broker denies it access."""
+    """The actor that restores the configured topology. It exits if the broker denies it access.
 
-    def __init__(self, bus: Bus, declaration: Declaration, timings: Timings) -> None:
+    Args:
+        bus: The broker connection.
+        wanted: The configured topology.
+        declaration: The part of it that has been seen on the broker. It outlives the actor, and starts out empty.
+        timings: The intervals.
+    """
+
+    def __init__(self, bus: Bus, wanted: Topology, declaration: Declaration, timings: Timings) -> None:
         self._bus = bus
+        self._wanted = wanted
         self._declaration = declaration
         self._timings = timings
+        self._queue_missed = anyio.Event()
 
     async def run(self) -> None:
-        async with move_on_when(self.ctx.wait_stop):
-            await self._wait_until_applied()
-            # Check immediately, because this actor is also restarted if the reaper keeps failing without its queues.
-            await self._declaration.check()
-            await self._declaration.keep(self._timings)
+        unsubscribe = self.ctx.system.events.subscribe(self._on_event, lambda kind: kind is ActorExited)
+        try:
+            async with move_on_when(self.ctx.wait_stop):
+                await self._keep()
+        finally:
+            unsubscribe()
         raise StopRequested
 
-    async def _wait_until_applied(self) -> None:
-        """Wait for `fogactors topology apply`. A new queue would have no policy if this actor created it."""
+    async def _keep(self) -> None:
         declaration = self._declaration
-        while not declaration.should_exist:
-            with suppress(BusError):
-                try:
-                    if not await self._bus.check(declaration.topology):
-                        await declaration.declare()
-                        return
-                except AccessRefused:
-                    raise Stop from None
-            await anyio.sleep(self._timings.idle_s(self._timings.topology_poll_s))
+        while True:
+            self._queue_missed = anyio.Event()
+            await declaration.check()
+            if declaration.topology != self._wanted or not declaration.should_exist:
+                await self._add_applied_items()
+            with anyio.move_on_after(self._timings.idle_s(self._timings.topology_poll_s)):
+                await self._queue_missed.wait()
+
+    def _on_event(self, event: object) -> None:
+        """Check immediately if an actor lacks its queue, before the delay between its restarts has grown."""
+        if isinstance(event, ActorExited) and isinstance(event.exit.error, QueueMissing):
+            self._queue_missed.set()
+
+    async def _add_applied_items(self) -> None:
+        """Start keeping the items that now exist. A new queue would have no policy if this actor created it."""
+        declaration = self._declaration
+        seen = {*declaration.topology.exchanges, *declaration.topology.queues}
+        with suppress(BusError):
+            try:
+                unapplied = set(await self._bus.check(self._wanted)) - seen
+                applied = self._wanted.without(unapplied)
+                if applied != declaration.topology or not declaration.should_exist:
+                    declaration.topology = applied
+                    await declaration.declare()
+            except AccessRefused:
+                raise Stop from None

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from fogactors.roles.cluster.ctl import CtlFailed, Status
-from fogactors.roles.cluster.plan import REPLICAS, Replicas
+from fogactors.roles.cluster.plan import Replicas
 from fogactors.roles.cluster.replica_plan import (
     CONFIRMED,
     Defect,
@@ -22,6 +22,7 @@ from fogactors.roles.cluster.replica_plan import (
 from fogactors.roles.cluster.replicas import apply_repair, inspect_replicas
 from fogactors.roles.sentinel.state import ReplicaChanged, ReplicaChangeFailed, SentinelActor, SentinelState
 from fogactors.util.text import listed
+from fogactors.wire.topology import REPLICAS
 
 PROMPT_INSPECTIONS: Final = 4
 """The number of times that a defect is inspected at the short interval. After that, the long interval applies."""
@@ -95,6 +96,8 @@ class ReplicaKeeper(SentinelActor):
         if not lost:
             self._state.report("majority_lost", None)
             return
-        survivors = listed(node for replica_set in lost for node in replica_set.online) or "no node"
-        names = listed(map(str, lost))
-        self._state.report("majority_lost", f"most replicas of {names} are lost; a replica remains on {survivors}")
+        description = f"most replicas of {listed(map(str, lost))} are lost"
+        survivors = [node for replica_set in lost for node in replica_set.online]
+        if survivors:
+            description += f"; a replica remains on {listed(survivors)}"
+        self._state.report("majority_lost", description)

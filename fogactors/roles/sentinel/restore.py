@@ -43,7 +43,6 @@ class TopologyRestorer:
         emit: Callable[[object], None],
     ) -> None:
         self._state = state
-        self._vhost: str = state.definitions(False)["vhosts"][0]["name"]
         self._load = load
         self._reporter = RestorationReporter(state.store, emit)
         self._earlier = Inventory()
@@ -60,7 +59,7 @@ class TopologyRestorer:
         if url is None:
             return
         try:
-            async with Management.open(url, self._vhost) as api:
+            async with Management.open(url, state.vhost) as api:
                 await self._check(api)
         except (BusError, ConfigError, CtlFailed) as error:
             if self._deleted:
@@ -98,6 +97,6 @@ class TopologyRestorer:
 
     async def _restore(self, api: Management, missing: Missing) -> None:
         if missing.topology != Topology():
-            document = definitions(missing.topology, self._vhost)
+            document = definitions(missing.topology, self._state.vhost)
             await self._load({kind: document[kind] for kind in ("exchanges", "queues", "bindings")})
         await api.restore_policies(missing.policies)
