@@ -56,10 +56,10 @@ class ReplicaKeeper(SentinelActor):
 
     async def _has_new_gap(self, status: Status) -> bool:
         """Return whether the management API lists a queue that lacks a replica, and is not being repaired yet."""
-        known = {defect.replica_set.name for defect in self._defects}
+        known = {(defect.replica_set.name, defect.replica_set.members) for defect in self._defects}
         queues = await self._state.queries.members(self._state.node, self._state.vhost)
         return any(
-            len(members) < REPLICAS and status.running - members and name not in known
+            len(members) < REPLICAS and status.running - members and (name, members) not in known
             for name, members in queues.items()
         )
 
