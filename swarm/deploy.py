@@ -69,10 +69,11 @@ def prepare(docker: Docker, name: str, stack: Stack, values: Mapping[str, str], 
     """Create any missing secrets, and return the deployment.
 
     Raises:
-        ConfigError: A password or certificate is missing, a certificate has expired, the cookie differs from that of
-            the running brokers, which would split the cluster, or a single Redis would replace a replicated one.
+        ConfigError: A user, password or certificate is missing, a certificate has expired, the cookie differs from that
+            of the running brokers, which would split the cluster, or a single Redis would replace a replicated one.
         DockerFailed: A Docker command failed.
     """
+    stack.require_users()
     wanted = of_values(name, values) + of_hashes(name, values) + of_payloads(name, values)
     if set(stack.secrets) & CERTIFICATES.keys():
         wanted += of_certs(name, certs, values)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import tomllib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,6 +34,7 @@ MEMBERS: Final = ("redis1", "redis2", "redis3")
 """The services of the replicated Redis."""
 SENTINEL_URL: Final = f"redis+sentinel://{','.join(f'{name}:26379' for name in MEMBERS)}/fog/0"
 _ON: Final = {"on": True, "true": True, "yes": True, "1": True, "off": False, "false": False, "no": False, "0": False}
+_USER_PASSWORD: Final = re.compile(r"FOGACTORS_USERS__(\w+)__PASSWORD")
 _SLOT: Final = ".Task.Slot"
 _UNITS: Final = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 
@@ -108,6 +110,28 @@ class Stack:
                 if "file" in config:
                     found[f"FOG_CONFIG_{key.upper()}"] = self._hash(self._path(config))
         return found
+
+    def require_users(self) -> None:
+        """Raise `ConfigError` unless `actors.toml` has each user for which a service has a password.
+
+        Otherwise, the brokers and Redis would not start, for example if the file is from an earlier release.
+        """
+        config = _table(self.documents[0], "configs").get("actors_toml", {})
+        if "file" not in config:
+            return
+        path = self._path(config)
+        try:
+            users = _table(tomllib.loads(path.read_text()), "users")
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"{path}: {error}") from None
+        for service in self.services.values():
+            for variable in _table(service, "environment"):
+                match = _USER_PASSWORD.match(variable)
+                if match and match[1].lower() not in users:
+                    raise ConfigError(
+                        f"{path}: [users] lacks {match[1].lower()}, which the stack needs; "
+                        f"copy that entry from this release's actors.toml"
+                    )
 
     def only(self, services: Collection[str], folder: Path) -> list[Path]:
         """Write copies of the stack files that contain only `services` to `folder`, and return their paths.

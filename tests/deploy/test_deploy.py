@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -64,6 +65,17 @@ def test_deploy_creates_secrets_without_exposing_passwords(fog, client, env):
     assert hashes == read_stack(Path(STACK), {}).config_hashes()
     shown = [out, err, *(word for call in client.calls() for word in call.words), *call.environment.values()]
     assert not any(value in text for value in env.values() for text in shown)
+
+
+def test_settings_that_lack_a_user_are_rejected_before_any_change(fog, client, env):
+    shutil.copytree(ROOT / "swarm", "swarm")
+    lines = (ROOT / "actors.toml").read_text().splitlines(keepends=True)
+    Path("actors.toml").write_text("".join(line for line in lines if not line.startswith("submitter2")))
+    empty_swarm(client)
+    code, _, err = fog("deploy", "--file", "swarm/stack.yml")
+    assert code != 0
+    assert err == Mentions("actors.toml", "[users]", "submitter2")
+    assert client.calls("secret create") == client.calls("stack deploy") == []
 
 
 def test_first_deployment_waits_for_the_broker_cluster(fog, client, env):
