@@ -88,11 +88,20 @@ class ReplicaSet(Struct, frozen=True, kw_only=True):
 
 
 class Replicas(Struct, frozen=True, kw_only=True):
-    """The replica sets of a cluster. `serving` are the `nodes` that are running and not in maintenance mode."""
+    """The replica sets of a cluster.
+
+    Attributes:
+        nodes: The cluster's members.
+        serving: The members that are running and not in maintenance mode.
+        sets: The replicas of each quorum queue, each stream and the stream coordinator.
+        lagging: The quorum queues that have a stopped replica, and whose running replicas do not all have the whole
+            log yet. The stopped replica may be one of only two copies of a confirmed message.
+    """
 
     nodes: frozenset[str]
     serving: frozenset[str]
     sets: tuple[ReplicaSet, ...]
+    lagging: frozenset[str] = frozenset()
 
 
 class BootFailure(Struct, frozen=True):
@@ -403,6 +412,8 @@ def _rebuild_blocker(view: View) -> str | None:
         holders = replica_set.members - {view.node}
         if not holders <= replica_set.online or len(holders) < majority(REPLICAS):
             return f"two other nodes have a running replica of {replica_set}"
+    if view.replicas.lagging:
+        return f"the other replicas of {min(view.replicas.lagging)} have caught up"
     return None
 
 

@@ -44,9 +44,9 @@ def count_defects(replicas: Replicas, vhost: str, before: Mapping[Defect, int]) 
     return {defect: before.get(defect, 0) + 1 for defect in _defects(replicas, vhost)}
 
 
-def plan_repairs(defects: Mapping[Defect, int]) -> list[Repair]:
-    """Return the repairs for the result of `count_defects`."""
-    repairs = [_repair(defect, count) for defect, count in defects.items() if count >= CONFIRMED]
+def plan_repairs(defects: Mapping[Defect, int], lagging: frozenset[str] = frozenset()) -> list[Repair]:
+    """Return the repairs for the result of `count_defects`. No replica of a `lagging` queue is removed."""
+    repairs = [_repair(defect, count, lagging) for defect, count in defects.items() if count >= CONFIRMED]
     return [repair for repair in repairs if repair is not None]
 
 
@@ -77,15 +77,15 @@ def _defects(replicas: Replicas, vhost: str) -> Iterator[Defect]:
             yield Defect(replica_set, node)
 
 
-def _repair(defect: Defect, count: int) -> Repair | None:
+def _repair(defect: Defect, count: int, lagging: frozenset[str]) -> Repair | None:
     replica_set = defect.replica_set
     if defect.node not in replica_set.members:
         # The coordinator adds its own replicas, and no set can add one without a majority.
         if replica_set.type == "coordinator" or not replica_set.has_majority:
             return None
         return Repair("add", *defect)
-    # A removal takes effect only once the remaining replicas have the whole log, so it cannot lose a message.
     others = replica_set.members - {defect.node}
-    if count > CONFIRMED and others <= replica_set.online and len(others) >= majority(REPLICAS):
+    is_dispensable = others <= replica_set.online and len(others) >= majority(REPLICAS)
+    if count > CONFIRMED and is_dispensable and replica_set.name not in lagging:
         return Repair("remove", *defect)
     return Repair("restart", *defect)

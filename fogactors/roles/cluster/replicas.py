@@ -23,14 +23,30 @@ Describe = fun(Queue) ->
     Info#{vhost => VHost, name => Name, online => Online}
 end,
 Types = [rabbit_quorum_queue, rabbit_stream_queue],
-Queues = [Describe(Queue) || Queue <- rabbit_amqqueue:list(), lists:member(amqqueue:get_type(Queue), Types)],
+Replicated = [Queue || Queue <- rabbit_amqqueue:list(), lists:member(amqqueue:get_type(Queue), Types)],
+Queues = lists:map(Describe, Replicated),
+
+Index = fun({_, Host} = Server, Key, Unknown) ->
+    try maps:get(Key, erpc:call(Host, ra, key_metrics, [Server], 5000)) catch _:_ -> Unknown end
+end,
+Degraded = [{Name, [{element(1, amqqueue:get_pid(Queue)), Host} || Host <- Online]}
+            || {Queue, #{name := Name, members := All, online := Online}} <- lists:zip(Replicated, Queues),
+               amqqueue:get_type(Queue) =:= rabbit_quorum_queue, length(Online) < length(All)],
+Ends = [{Name, Servers, lists:max([0 | [Index(Server, last_index, infinity) || Server <- Servers]])}
+        || {Name, Servers} <- Degraded],
+_ = Ends =:= [] orelse timer:sleep(1000),
+Lagging = [Name || {Name, Servers, End} <- Ends, Server <- Servers, Index(Server, commit_index, -1) < End],
+
 Hosts = [Node || Node <- rabbit_nodes:list_running(),
                  is_pid(erpc:call(Node, erlang, whereis, [rabbit_stream_coordinator], 10000))],
 Members = [Member || Host <- Hosts,
                      {ok, Servers, _} <- [ra:members({local, {rabbit_stream_coordinator, Host}})],
                      {_, Member} <- Servers],
 Coordinator = [#{type => coordinator, members => Members, online => Hosts} || Hosts =/= []],
-#{nodes => rabbit_nodes:list_members(), serving => rabbit_nodes:list_serving(), sets => Coordinator ++ Queues}."""
+
+#{nodes => rabbit_nodes:list_members(), serving => rabbit_nodes:list_serving(),
+  sets => Coordinator ++ Queues, lagging => Lagging}."""
+"""A replica lags if, after a second, it has not committed the last entry that any running replica had."""
 _RESTART_QUEUE: Final = """
 {ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(_1, queue, _2)),
 {Name, _} = amqqueue:get_pid(Queue),

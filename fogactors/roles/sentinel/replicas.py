@@ -74,7 +74,7 @@ class ReplicaKeeper(SentinelActor):
         else:
             self._inspect_at = self.ctx.now() + state.timings.replica_inspect_s
 
-        for repair in plan_repairs(self._defects):
+        for repair in plan_repairs(self._defects, replicas.lagging):
             if self.ctx.stop_requested or state.master is None:
                 return
             await self._apply(repair)

@@ -421,6 +421,7 @@ def test_damaged_node_with_healthy_peers_is_rebuilt():
         ({"replicas": queue_on("abc", "bc", serving="b")}, "serving"),
         ({"replicas": queue_on("ab", "b")}, "work.shop"),
         ({"replicas": queue_on("abc", "b")}, "work.shop"),
+        ({"replicas": msgspec.structs.replace(queue_on("abc", "bc"), lagging=frozenset(("dlq",)))}, "caught up"),
         ({"nodes": (A,), "peers": ()}, "three nodes"),
     ],
 )

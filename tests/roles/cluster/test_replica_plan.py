@@ -6,6 +6,7 @@ import itertools
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from fogactors.roles.cluster.plan import Replicas, ReplicaSet
 from fogactors.roles.cluster.replica_plan import Defect, count_defects, plan_repairs, without_majority
@@ -27,7 +28,8 @@ def repairs(*inspections: Replicas) -> list[list[str]]:
     planned: list[list[str]] = []
     for replicas in inspections:
         defects = count_defects(replicas, "/fog", defects)
-        planned.append([f"{repair.action} {repair.replica_set} on {repair.node}" for repair in plan_repairs(defects)])
+        wanted = plan_repairs(defects, replicas.lagging)
+        planned.append([f"{repair.action} {repair.replica_set} on {repair.node}" for repair in wanted])
     return planned
 
 
@@ -40,6 +42,11 @@ def test_missing_replica_is_added_after_a_second_inspection(kind):
 def test_stopped_replica_is_restarted_before_it_is_replaced():
     replicas = cluster(replica_set("abc", "ab"))
     assert repairs(*[replicas] * 3) == [[], ["restart quorum on c"], ["remove quorum on c"]]
+
+
+def test_stopped_replica_is_kept_while_another_one_lags():
+    replicas = replace(cluster(replica_set("abc", "ab")), lagging=frozenset(("quorum",)))
+    assert repairs(*[replicas] * 3) == [[], ["restart quorum on c"], ["restart quorum on c"]]
 
 
 def test_set_whose_state_keeps_changing_is_not_repaired():

@@ -420,7 +420,9 @@ class Cluster:
         # The metadata store lists the queue, even if no replica is running.
         if any(n.volume.queue for n in self.nodes):
             sets = (ReplicaSet(type="quorum", name="q", members=SETS[queue.replicas if queue else 0], online=online),)
-        return Replicas(nodes=view.up[0].members, serving=view.up[0].running, sets=sets)
+        holding = {j in self.holders() for j in self.replicas(peer)}
+        lagging = frozenset(("q",) if len(holding) > 1 else ())
+        return Replicas(nodes=view.up[0].members, serving=view.up[0].running, sets=sets, lagging=lagging)
 
     # -- sentinel actions
 
