@@ -212,7 +212,7 @@ async def read_deleted(clients: Clients) -> DeletedTopology:
     """
     sites: list[str] = []
     with anyio.move_on_after(SITES_TIMEOUT_S), suppress(StoreError):
-        sites = list(await clients.store.sites.read())
+        sites = await clients.store.sites.names()
     wanted = Topology()
     if not clients.settings.uses_up:
         wanted = topology_of(clients.settings)

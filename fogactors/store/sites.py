@@ -54,6 +54,11 @@ class SiteStore(Operations):
         fields = await _READ.run(self.transport, "read the sites", nodes=SITES, durable=False)
         return decode_sites(fields)
 
+    async def names(self) -> list[str]:
+        """Return the names of the enrolled sites. Unlike `read`, this needs no access to their signing keys."""
+        names = await self.transport.command("list the sites", "HKEYS", SITES, durable=False)
+        return sorted(name.decode(errors="replace") for name in names)
+
     async def write(self, site: Enrollment, *, if_absent: bool = False) -> None:
         """Add or replace an enrollment, and notify the gateways."""
         command = "HSETNX" if if_absent else "HSET"

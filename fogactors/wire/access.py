@@ -172,6 +172,7 @@ _RECORD: Final = (
 _READ_CANCELLED: Final = "~fog:cancelled +type +zscan"
 _CANCEL: Final = "~fog:cancelled +type +zcard +zrange +del +zadd +zrem"
 _READ_SITES: Final = "~fog:sites +hgetall"
+_LIST_SITES: Final = "~fog:sites +hkeys"
 _HOLD: Final = ("~fog:result:* +type", "~fog:hold:* +exists +smembers +lpop +pexpire +rpush +srem +unlink")
 _EXECUTE: Final = (
     *_RECORD,
@@ -192,7 +193,7 @@ _ADMINISTER: Final = (
     # These selectors allow every command that the other roles use, plus inspection and backup commands. No role may
     # run FLUSHALL, CONFIG or ACL.
     "~* +del +exists +keys +memory|usage +persist +pexpire +pttl +scan +ttl +type +unlink +get +incr +mget +set",
-    "~* +hdel +hexists +hget +hgetall +hincrby +hlen +hmget +hset +hsetnx +hscan",
+    "~* +hdel +hexists +hget +hgetall +hincrby +hkeys +hlen +hmget +hset +hsetnx +hscan",
     "~* +lindex +llen +lpop +lpush +lrange +ltrim +rpush +sadd +scard +sismember +smembers +srem",
     "~* +xadd +xlen +xrange +xtrim",
     "~* +zadd +zcard +zcount +zpopmin +zrange +zrank +zrem +zremrangebyrank +zremrangebyscore +zscan +zscore",
@@ -247,6 +248,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             *_BUDGET,  # Measuring the usage also removes expired entries from it.
             _SCRIPTS,
             _READ_NODES,
+            _LIST_SITES,
             "~fog:paused +smembers",
             "~fog:damage:* +hgetall +smembers",
             "~fog:loss:* +get +type +zcard +zcount +zrange +zscore",
@@ -338,6 +340,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:budget:ledger +zrange",  # `fogactors flow list` finds the largest flows in the ledger.
             _READ_NODES,
             _READ_SITES,
+            _LIST_SITES,
             "~rabbitmq:cluster:master ~fog:cluster:* +get",
             "&fog:cluster:events +subscribe",
         ),

@@ -71,6 +71,7 @@ UNORDERED: dict[bytes, Callable[[Any], Any]] = {
     b"KEYS": set,
     b"SMEMBERS": set,
     b"SCAN": lambda reply: set(reply[1]),
+    b"HKEYS": set,
     b"HGETALL": lambda reply: dict(zip(reply[::2], reply[1::2], strict=True)),
     _EXPIRE_MEMBERS.sha.encode(): lambda reply: reply and set(reply),  # It returns part of an SMEMBERS reply.
     _READ_NODES.sha.encode(): set,  # It returns an HGETALL reply.

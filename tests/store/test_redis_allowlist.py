@@ -151,7 +151,11 @@ ALLOWED = {
     "fog:history:limits": {RECORDERS: "hmget", "dlq-reaper": "hset"},
     "fog:paused": {EXECUTORS: "smembers", "operator": "sadd smembers srem"},
     "fog:placements:a": {"task-worker task-submitter operator site-gateway": "sadd smembers"},
-    "fog:sites": {f"{READERS} site-gateway": "hgetall", "site-gateway": "hsetnx publish subscribe"},
+    "fog:sites": {
+        f"{READERS} site-gateway": "hgetall",
+        "site-gateway": "hsetnx publish subscribe",
+        "operator metrics-sink": "hkeys",
+    },
     "fog:sites:subscriptions": {"event-subscriber": "sadd smembers", "site-gateway": "smembers"},
     "fog:beat:a:b": {PROCESSES: "del get mget set", "task-submitter": "mget"},
     "fog:beats": {PROCESSES: "sadd smembers srem", "task-submitter": "smembers"},

@@ -244,6 +244,11 @@ def hgetall(db: Database, key: bytes) -> list[bytes]:
 
 
 @_command("reads")
+def hkeys(db: Database, key: bytes) -> list[bytes]:
+    return list(db.collection("hash", key).fields)
+
+
+@_command("reads")
 def hscan(db: Database, key: bytes, cursor: bytes, *words: bytes) -> list[Any]:
     # A hash can hold millions of actors, so this command returns batches. The cursor is a position that moves toward
     # the start of the hash. If fields are deleted during a scan, other fields may be repeated but are never skipped.
