@@ -111,6 +111,11 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         async for _ in DeadLetterIndex(store).scan():
             pass
 
+    async def sweep() -> None:
+        # A role that can only read the index would succeed if no dead letter were old enough.
+        await store.transport.command("delete", "HDEL", "fog:dlq:letters", "unknown")
+        await DeadLetterIndex(store).sweep(AT.replace(year=2027))
+
     async def flow() -> None:
         await FlowStore(store).add(flows.HEAD, flows.joined(), 60)
         while numbers := await flows.take(store):
@@ -182,7 +187,7 @@ def operations(store: Store) -> dict[str, Callable[[], Awaitable[object]]]:
         "get": lambda: DeadLetterIndex(store).get("a"),
         "scan": scan,
         "swap_schedule": lambda: ScheduleStore(store).swap("shop/report", "", None),
-        "sweep": lambda: DeadLetterIndex(store).sweep(AT.replace(year=2027)),
+        "sweep": sweep,
         "acquire": lambda: store.acquire(CLUSTER_MASTER, NODE, 600),
         "acquire_stopping": lambda: store.acquire(CLUSTER_STOPPING, NODE, 1),
         "renew": lambda: store.renew(lease),
