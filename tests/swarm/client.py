@@ -186,8 +186,8 @@ class LoadRun:
         return "\n".join(parts)
 
     def _check_alive(self) -> None:
-        done = (self.folder / "report.json").exists()
         state = self._engine.docker("inspect", "--format", "{{.State.Running}}", self._id).strip()
-        if state != "true" and not done:
+        # Look for the report only now, because the load may have written it and exited during the query.
+        if state != "true" and not (self.folder / "report.json").exists():
             log = run(("sh", "-c", f"{DOCKER} --host {self._engine.socket} logs --tail 30 {self._id} 2>&1"))
             raise SwarmFailed(f"the load ended before its time:\n{log}")
