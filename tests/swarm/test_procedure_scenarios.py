@@ -16,7 +16,7 @@ from tests.swarm.client import run_client, running_site, site_token
 from tests.swarm.images import LOAD_MODULES, build
 from tests.swarm.scenario import RABBITMQ, TLS, Scenario, kill, scenario
 from tests.swarm.shell import SwarmFailed, wait_for
-from tests.swarm.stack import BROKERS, Stack
+from tests.swarm.stack import BROKERS, NAME, Stack
 from tests.swarm.testbed import Testbed
 
 pytestmark = [pytest.mark.swarm, pytest.mark.slow, pytest.mark.skipif(not TLS, reason="requires FOG_SWARM_TLS=on")]
@@ -106,24 +106,34 @@ def test_ca_is_replaced_without_failing_a_submission(stack: Stack) -> None:
 
 def test_stack_outlasts_expired_certificate_and_recovers_after_renewal(stack: Stack) -> None:
     with procedure(stack, "certificate expired") as it:
-        expiry = time.time() + 30
+        expiry = time.time() + 60  # `make up` rejects a certificate that has already expired.
         set_expiry(stack.certs / "server.crt", stack.certs / "ca.crt", expiry)
         stack.deploy()
-        restart_brokers(stack)  # This is faster than letting them stop in turn.
+        kill(stack, *BROKERS)  # This is faster than letting them stop in turn.
+        # Swarm would roll back to the valid certificate if a container were killed during the update.
+        wait_for("the update", lambda: is_updated(stack, *BROKERS, "redis", "console"), timeout=WAIT_S, every=3)
         time.sleep(max(0.0, expiry - time.time()))
         restart_brokers(stack)  # In the worst case, no connection to a broker survives.
         stack.wait_settled(WAIT_S)
-        containers = stack.task_ids()
+        before = stack.task_ids()
         time.sleep(UNHEALTHY_S)  # The duration of the fault.
-        assert "expired" in "".join(stack.reported_problems().values())
-        assert stack.task_ids() == containers
+        problems = stack.reported_problems()
+        after = stack.task_ids()
 
         renewed = time.time()
         make_certs(stack)
         stack.deploy(wait_s=WAIT_S)
         stack.wait_whole(WAIT_S)
         it.figures["whole after the renewal, s"] = round(time.time() - renewed, 1)
+    assert "certificate_expired" in problems
+    assert after == before
     stack.wait_no_problems(120)
+
+
+def is_updated(stack: Stack, *services: str) -> bool:
+    form = "{{with .UpdateStatus}}{{.State}}{{end}}"
+    states = stack.manager.docker("service", "inspect", "--format", form, *(f"{NAME}_{name}" for name in services))
+    return states.split() == ["completed"] * len(services)
 
 
 def restart_brokers(stack: Stack) -> None:
