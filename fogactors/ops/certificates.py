@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import socket
 import ssl
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
@@ -115,20 +117,46 @@ def _certificates_of(endpoint: TlsEndpoint) -> list[Certificate]:
     """Return the certificates that a connection to one server needs. This function blocks."""
     found: list[Certificate] = []
     authorities = _read_file(endpoint.ca_file)
+    chain: list[X509] = []
     with suppress(OSError, ValueError):  # Other checks report a server that is unreachable.
-        served = parse_certificate(_fetch(endpoint))
-        found.append(Certificate(f"{endpoint.server} at {endpoint.address}", served.expires))
-        authorities = [authority for authority in authorities if authority.subject == served.issuer] or authorities
+        served, *intermediates = map(parse_certificate, _fetch(endpoint))
+        server = f"{endpoint.server} at {endpoint.address}"
+        found.append(Certificate(server, served.expires))
+        chain = _issuers(served, authorities, intermediates)
+        for issuer in chain:
+            if issuer not in authorities:
+                found.append(Certificate(f"an intermediate CA of {server}", issuer.expires))
     if authorities:
         # A bundle may also contain CAs that have been replaced, or that issued none of these certificates.
-        expires = max(authority.expires for authority in authorities)
+        latest = max(authority.expires for authority in authorities)
+        expires = min((issuer.expires for issuer in chain if issuer in authorities), default=latest)
         found.append(Certificate(f"the CA in {endpoint.ca_file}", expires))
     for own in _read_file(endpoint.cert_file):
         found.append(Certificate(f"the client certificate in {endpoint.cert_file}", own.expires))
     return found
 
 
-def _fetch(endpoint: TlsEndpoint) -> bytes:
+def _issuers(served: X509, authorities: list[X509], intermediates: list[X509]) -> list[X509]:
+    """Return the chain of issuers from a server's certificate to the CA file, or an empty list if there is none.
+
+    As in OpenSSL, the CA file takes precedence, so an obsolete certificate that the server still sends is ignored.
+    """
+    chain: list[X509] = []
+    current = served
+    while True:
+        trusted = [authority for authority in authorities if authority.subject == current.issuer]
+        candidates = trusted or [sent for sent in intermediates if sent.subject == current.issuer]
+        current = max(candidates, key=lambda candidate: candidate.expires, default=current)
+        if not candidates or current in chain:
+            break
+        chain.append(current)
+        if trusted:
+            intermediates = []
+    return chain if set(chain) & set(authorities) else []
+
+
+def _fetch(endpoint: TlsEndpoint) -> list[bytes]:
+    """Return the DER-encoded certificates that a server sends, starting with its own."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -140,7 +168,11 @@ def _fetch(endpoint: TlsEndpoint) -> bytes:
         socket.create_connection((host, int(port)), TIMEOUT_S) as plain,
         context.wrap_socket(plain, server_hostname=host) as connection,
     ):
-        return connection.getpeercert(binary_form=True) or b""
+        if sys.version_info >= (3, 13):
+            return connection.get_unverified_chain()
+        # Earlier versions have the method only on a private attribute, which pip relies on too.
+        sent: list[Any] = attrgetter("_sslobj")(connection).get_unverified_chain() or []
+        return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in sent]
 
 
 def _read_file(path: str) -> list[X509]:

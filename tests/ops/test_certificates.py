@@ -43,10 +43,12 @@ def test_invalid_certificate_raises_value_error(data):
 
 
 @asynccontextmanager
-async def tls_server(ca, days: int):
-    """Serve TLS with a new certificate, and provide the address."""
+async def tls_server(ca, days: int, chain=()):
+    """Serve TLS with a new certificate, followed by those in `chain`, and provide the address."""
+    certificate, key = make_certificate(ca, f"server-{days}", days)
+    certificate.write_text("".join(path.read_text() for path in (certificate, *chain)))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*make_certificate(ca, f"server-{days}", days))
+    context.load_cert_chain(certificate, key)
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", ssl=context) as server:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
@@ -92,6 +94,33 @@ async def test_only_the_issuing_ca_of_a_bundle_is_read(tmp_path):
     async with tls_server(authorities[1], days=40) as address:
         found = await days_left(Settings(store=StoreSettings(url=f"rediss://{address}?ssl_ca_certs={bundle}")))
     assert found[f"the CA in {bundle}"] == 50
+
+
+@pytest.mark.system
+@pytest.mark.asyncio
+async def test_intermediate_ca_that_the_server_sends_is_read(tmp_path):
+    root = make_authority(tmp_path, "root", days=900)
+    intermediate = make_authority(tmp_path, "intermediate", days=5, issuer=root)
+    unused = make_authority(tmp_path, "unused", days=1)
+    async with tls_server(intermediate, days=40, chain=(intermediate, unused)) as address:
+        found = await days_left(Settings(store=StoreSettings(url=f"rediss://{address}?ssl_ca_certs={root}")))
+    assert found == {
+        f"an intermediate CA of the store at {address}": 5,
+        f"the store at {address}": 40,
+        f"the CA in {root}": 900,
+    }
+
+
+@pytest.mark.system
+@pytest.mark.asyncio
+async def test_root_ca_that_expires_before_its_intermediate_is_read(tmp_path):
+    root = make_authority(tmp_path, "root", days=5)
+    intermediate = make_authority(tmp_path, "intermediate", days=900, issuer=root)
+    bundle = tmp_path / "bundle.pem"
+    bundle.write_text(intermediate.read_text() + root.read_text())
+    async with tls_server(intermediate, days=40) as address:
+        found = await days_left(Settings(store=StoreSettings(url=f"rediss://{address}?ssl_ca_certs={bundle}")))
+    assert found[f"the CA in {bundle}"] == 5
 
 
 @pytest.mark.services

@@ -43,12 +43,17 @@ def _openssl(*words: str | Path) -> None:
         raise ServiceFailed(f"openssl {words[0]}: {done.stderr}")
 
 
-def make_authority(folder: Path, name: str, days: int = 2) -> Path:
-    """Create a certificate authority and return its certificate's path. The key is in the same directory."""
+def make_authority(folder: Path, name: str, days: int = 2, issuer: Path | None = None) -> Path:
+    """Create a certificate authority and return its certificate's path. The key is in the same directory.
+
+    If `issuer` is given, the result is an intermediate CA that is signed by that authority.
+    """
     ca = folder / f"{name}.pem"
     curve = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", str(days))
     usage = ("-addext", "keyUsage=critical,keyCertSign")  # Python 3.13 rejects a CA without this extension.
-    _openssl("req", "-x509", *curve, *usage, "-keyout", ca.with_suffix(".key"), "-out", ca, "-subj", f"/CN={name}")
+    signer = ("-CA", issuer, "-CAkey", issuer.with_suffix(".key")) if issuer else ()
+    files = ("-keyout", ca.with_suffix(".key"), "-out", ca)
+    _openssl("req", "-x509", *curve, *usage, *signer, *files, "-subj", f"/CN={name}")
     return ca
 
 
