@@ -64,12 +64,17 @@ UP: Final = "fogactors up"
 
 
 class BrokerNode(Struct, frozen=True, kw_only=True):
-    """A member of the RabbitMQ cluster. `alarms` lists its active resource alarms: `memory` or `disk`."""
+    """A member of the RabbitMQ cluster.
+
+    `alarms` lists its active resource alarms: `memory` or `disk`. `is_drained` is true in maintenance mode, in which a
+    running node accepts no clients and stops its replicas of quorum queues.
+    """
 
     name: str
     running: bool
     alarms: tuple[str, ...] = ()
     data_dir: str = ""
+    is_drained: bool = False
 
 
 class BrokerStatus(Struct, kw_only=True):
@@ -314,7 +319,11 @@ def node_of_row(row: Mapping[str, Any]) -> BrokerNode:
     """Convert a node's row in the management API to a `BrokerNode`."""
     alarms = [alarm for alarm, key in (("memory", "mem_alarm"), ("disk", "disk_free_alarm")) if row.get(key)]
     return BrokerNode(
-        name=row["name"], running=row.get("running", False), alarms=tuple(alarms), data_dir=row.get("db_dir", "")
+        name=row["name"],
+        running=row.get("running", False),
+        alarms=tuple(alarms),
+        data_dir=row.get("db_dir", ""),
+        is_drained=row.get("being_drained", False),
     )
 
 

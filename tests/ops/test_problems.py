@@ -127,6 +127,22 @@ def test_status_reports_stopped_cluster_member():
 
 
 @pytest.mark.parametrize(
+    ("second", "codes"),
+    [
+        ({"running": True}, ["member_down"]),
+        ({"running": True, "being_drained": True}, ["quorum_lost"]),
+        ({"running": False}, ["member_down", "quorum_lost"]),
+    ],
+)
+def test_member_in_maintenance_mode_is_reported(second, codes):
+    rows = [{"running": True, "being_drained": True}, second, {"running": True, "being_drained": False}]
+    nodes = tuple(node_of_row({"name": f"r{number}", **row}) for number, row in enumerate(rows))
+    problems = problems_of(replace(WELL, broker=BrokerStatus(address="", nodes=nodes)))
+    assert sorted(problem.code for problem in problems) == codes
+    assert any("-n r0 revive" in problem.fix for problem in problems)
+
+
+@pytest.mark.parametrize(
     ("states", "running", "codes"),
     [
         (("silent", "confirming", "confirming"), (), ["broker_isolated"]),

@@ -69,6 +69,7 @@ def check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
             "df -h    (is the disk full?)",
         )
     yield from _check_cluster(snapshot.broker)
+    yield from _check_maintenance(snapshot.broker)
 
 
 def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
@@ -108,6 +109,22 @@ def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
             impact,
             f"rabbitmq-diagnostics -n {down[0]} status    (is its machine up?)",
         )
+
+
+def _check_maintenance(broker: BrokerStatus) -> Iterator[Problem]:
+    drained = [node.name for node in broker.nodes if node.running and node.is_drained]
+    if not drained:
+        return
+    serving = sum(node.running for node in broker.nodes) - len(drained)
+    summary = (
+        f"{' and '.join(drained)} {is_or_are(len(drained))} in maintenance mode; "
+        f"{serving} of {len(broker.nodes)} broker nodes {is_or_are(serving)} serving"
+    )
+    fix = f"rabbitmq-upgrade -n {drained[0]} revive    (when the maintenance is finished)"
+    if 2 * serving <= len(broker.nodes):
+        yield Problem("quorum_lost", summary, "Most queues are unavailable.", fix)
+    else:
+        yield Problem("member_down", summary, "The cluster works, but with less redundancy.", fix)
 
 
 def check_sentinels(snapshot: SystemStatus) -> Iterator[Problem]:
