@@ -267,7 +267,7 @@ def plan(view: View) -> Action:
 
 
 def _when_up(view: View) -> Action:
-    if reason := _foreign_cluster(view):
+    if reason := _foreign_cluster(view) or _lost_membership(view):
         return Block(reason)
     if _wipe_blocker(view) is None:
         return _wipe(view)
@@ -521,6 +521,23 @@ def _foreign_cluster(view: View) -> str | None:
     if not view.members or not foreign:
         return _split(view.up)
     return _two_clusters(view.members, foreign[0].members)
+
+
+def _lost_membership(view: View) -> str | None:
+    """Return an error if the node runs as a single-node cluster, although a majority lists it as a member.
+
+    RabbitMQ boots with an empty metadata store if it cannot read that store's configuration. The node is not rebuilt
+    automatically, because a recovered node looks the same if the abandoned nodes return, and it has the newer data.
+    """
+    others = [peer.name for peer in view.up if {view.node, peer.name} <= peer.members]
+    if view.members != frozenset((view.node,)) or len(others) < majority(len(view.nodes)):
+        return None
+    host = view.node.rpartition("@")[2]
+    return (
+        f"the node runs as a single-node cluster, but {_names(others)} list it as a member; if you recovered the "
+        "cluster from this node, stop those nodes and remove their data; otherwise its metadata is damaged, so stop "
+        f"it and remove its volume: `docker volume rm <stack>_{host}-data`"
+    )
 
 
 def _split(peers: Iterable[Peer]) -> str | None:

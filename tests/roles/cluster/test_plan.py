@@ -107,6 +107,17 @@ TABLE: dict[str, tuple[View, type, str]] = {
         Start,
         (),
     ),
+    # a node booted with an empty metadata store
+    "metadata lost, the others list it as a member": (
+        view(C, "kept", up(A, "abc"), up(B, "abc"), server="up", members=names("c"), running=names("c")),
+        Block,
+        "`docker volume rm <stack>_c-data`",
+    ),
+    "first boot, a node has joined since the local status was read": (
+        view(A, "kept", up(B, "ab"), blank(C), server="up", members=names("a"), running=names("a")),
+        Ready,
+        (),
+    ),
     # a node moved to another host and then returned to its old volume
     "stale, the others run with a later one": (
         view(C, "kept", up(A, "abc", "ab"), up(B, "abc", "ab"), incarnation=1, store=StoreView(incarnation=2)),
