@@ -20,6 +20,8 @@ _DAMAGE: Final = re.compile(
     r"failed_to_start_child,ra_log_"  # Raft cannot read its write-ahead log, its segments or its tables.
     r"|not_a_dets_file|crc_check_failure|feature_flags_file_read_error|corrupt_cluster_status_files"
 )
+# An empty file causes a generic error, so only the stack trace shows which file it is.
+_EMPTY_FLAGS: Final = re.compile(r"\{case_clause,\{ok,\[\]\}\}\s+rabbit_feature_flags:try_to_read_enabled_")
 _ERROR: Final = re.compile(r"(?:Error|Exception) during startup:\s*(.*?)(?:\n\n|\{child,|\Z)", re.DOTALL)
 _WRAPPERS: Final = re.compile(r"\{+(?:error|shutdown|failed_to_start_child),|ra_\w+_sup,")
 
@@ -40,9 +42,14 @@ def diagnose(output: str, code: int | None, spare_bytes: int) -> BootFailure:
         term = ""
         error = f"the server exited with code {code}"
 
+    is_damaged = bool(_DAMAGE.search(term))
+    if _EMPTY_FLAGS.search(output):
+        is_damaged = True
+        error = "the feature flags file is empty"
+
     if _DISK_FULL.search(output):
         return BootFailure("disk", error)
-    if not _DAMAGE.search(term) or _SYSTEM_ERROR.search(term):
+    if not is_damaged or _SYSTEM_ERROR.search(term):
         return BootFailure("other", error)
     if spare_bytes < MIN_SPARE_BYTES:
         return BootFailure("disk", error)

@@ -29,6 +29,7 @@ Kernel pid terminated (application_controller)
 DAMAGED_LOG = failed_log("wal_checksum_validation_failure")
 BAD_CONFIGURATION = "BOOT FAILED\n===========\nError during startup: {error,failed_to_prepare_configuration}\n\nKernel"
 DAMAGED_FLAGS = 'Exception during startup:\n\nthrow:{feature_flags_file_read_error,"/d",{33,erl_parse}}\n\n    rabbit'
+NO_TERM = "Exception during startup:\n\nerror:{case_clause,{ok,[]}}\n\n    "
 
 
 @pytest.mark.parametrize(
@@ -37,6 +38,8 @@ DAMAGED_FLAGS = 'Exception during startup:\n\nthrow:{feature_flags_file_read_err
         (DAMAGED_LOG, "damage"),
         (failed_log('{unknown_wal_file_format,<<"XXXX">>,88}'), "damage"),
         (DAMAGED_FLAGS, "damage"),
+        (f"{NO_TERM}rabbit_feature_flags:try_to_read_enabled_feature_flags_list/0, line 1218", "damage"),
+        (f"{NO_TERM}rabbit_plugins:read_enabled/1, line 1", "other"),
         (failed_log("{badmatch,{error,enospc}}"), "disk"),
         (failed_log("{badmatch,{error,eacces}}"), "other"),
         (BAD_CONFIGURATION, "other"),
