@@ -94,3 +94,16 @@ async def test_server_with_closed_port_is_restarted_after_the_boot_timeout(tmp_p
             async with running(here) as recorder:
                 await recorder.wait_for(BootFailed, error=Mentions("boot_timeout_s"), timeout=30)
                 await recorder.wait_for(BrokerStarted, start=2, timeout=30)
+
+
+async def test_node_that_boots_without_its_metadata_is_blocked(tmp_path):
+    async with stage(tmp_path, A, B, C) as here:
+        with_data_and_healthy_peers(here)
+        here.says(A, A, A)
+
+        async def is_reported() -> bool:
+            return await reported(here) == {"blocked": Mentions(A, "single-node cluster", "docker volume rm")}
+
+        async with running(here) as recorder:
+            await eventually(is_reported, "the heartbeat has the problem")
+            assert not recorder.of(ClusterSettled)
