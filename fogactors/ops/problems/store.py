@@ -258,6 +258,6 @@ def check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
             "Cancellations and idempotency keys may be lost, so cancelled tasks may run and submissions may be "
             "duplicated. Actors have lost their latest turns and messages. Restored flows repeat steps, erased flows "
             "fail with FlowLost, and schedules skip their earlier due times. "
-            f"This warning expires at {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
+            f"It is reported until {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
             "repeat recent cancellations and pauses, check `fogactors schedule list`, and search the logs for FlowLost",
         )
