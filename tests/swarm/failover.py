@@ -41,7 +41,22 @@ The long waits affect tasks that a broker was delivering when it failed. The oth
 [requeue these tasks](cluster.md#network-partitions) only after they have detected the failure. If a worker had already
 run such a task and Redis is also down, the task runs twice.
 
+These partial failures were measured at 20 tasks per second, on three brokers without Swarm:
+
+| Event | Pause in task processing | Repair |
+|---|---|---|
+| A broker is cut off from its peers, but not from its clients | About 20 s, during which publishes raise `BusUnavailable` | Clients and workers move within 20 s, and edge sites in about 42 s |
+| A queue, an exchange, a binding or a policy is deleted | Up to 13 s, during which publishes may raise `Unroutable` | Within 20 s |
+| A broker's write-ahead log is damaged | Less than 1 s | The broker is rebuilt in about 200 s |
+| A broker has a full disk or a bad configuration | Less than 1 s | Reported in about 20 s; you fix the cause |
+| A replica of a queue or a stream is deleted | Less than 1 s | In 30 to 65 s |
+| A queue's replica stops on a running broker | Up to about 150 s for the workers on that broker | In about 175 s |
+| A queue or the stream coordinator loses most of its replicas | The queue is unavailable until it is recovered | Reported in 140 to 180 s; you run `fogactors cluster recover` |
+
 ## Missed targets
+
+An edge site took 42 s to leave an isolated broker (target: 30 s), because of its user's
+[connection limits](cluster.md#network-partitions). Without these limits, it took 15 s.
 
 At 500 tasks per second, four of the 21 runs with injected failures missed a recovery target. Task processing continued
 in all four runs.
@@ -62,8 +77,9 @@ four hosts. The tables omit earlier runs on a machine that was about half as fas
 of the CPU time. On that machine, a killed broker recovered in 43 to 79 s (target: 45 s), a broker that lost its volume
 recovered in 131 to 167 s (target: 90 or 120 s), and three rolling updates were stopped or timed out.
 
-The runs at 30 tasks per second follow the guides for certificates, passwords and hosts. They shared the machine with
-other tests, so their durations are longer than on an idle machine, and have no targets.
+The runs at 20 tasks per second use three brokers in separate network namespaces, and one worker. The runs at 30 tasks
+per second follow the guides for routine procedures. Both kinds use the development version after 0.3.0. They shared a
+slow machine with other tests, so their durations are longer than on an idle machine.
 
 In one older run of the host failure scenario, every task ran, but the client read none of the results within three
 minutes. The cause is unknown, and twenty later runs did not reproduce the problem. If it recurs, the test prints the
@@ -203,8 +219,9 @@ _SECTIONS = {
     "all services changed": ("Simultaneous update", "A single `docker stack deploy` updates every service at once."),
     "new passwords": (
         "Password rotation",
-        "`make update` [replaces the passwords](../howto/rotate-password.md) of five users. The runs with TLS also "
-        "replace those of the Redis administrator and of `submitter`, while the application logs in as `submitter2`.",
+        "`make update` [replaces the passwords](../howto/rotate-password.md) of five users. Runs at 30 tasks per "
+        "second also replace those of the Redis administrator and of `submitter`, while the application logs in as "
+        "`submitter2`.",
     ),
     "certificate renewed": (
         "Certificate renewed",
