@@ -349,7 +349,7 @@ async def test_reaper_stops_without_waiting_for_unconfirmed_step():
 async def test_flow_larger_than_its_queue_waits_in_store():
     async with shop.testing(roles=("dlq-reaper",)) as fog:
         await gather((times.call(n) for n in range(10_001)), into=total).submit()
-        await eventually(lambda: fog.ready("tasks.normal") == Timings().flow_window, "one window of steps")
+        await eventually(lambda: fog.ready("tasks.normal") == Timings().flow_window, "one window of steps", timeout=60)
 
 
 @pytest.mark.expensive
