@@ -169,8 +169,9 @@ async def test_task_delayed_while_a_policy_was_missing_runs_when_due(fog: Fog, b
         raise NotImplementedError
 
     async with shop, connected(broker.services) as bus:
-        due_at = time.time() + 4.5
-        handle = await now.options(delay_s=4.5).submit()
+        delay_s = 7.5  # The task enters `retry.4` even if the submission takes a few seconds.
+        due_at = time.time() + delay_s
+        handle = await now.options(delay_s=delay_s).submit()
 
         async def is_stalled() -> bool:
             return (await bus.inspect(policy.removeprefix("fog.").replace("*", "shop"))).ready == 1

@@ -60,11 +60,11 @@ async def test_sink_exposes_task_metrics(fog):
 
 
 SHOP = """
-from fogactors import Retry, Service
+from fogactors import RetryPolicy, Service
 
 shop = Service("shop")
 
-@shop.task(retry=Retry(attempts=2, first_s=1))
+@shop.task(retry=RetryPolicy(attempts=2, first_s=1))
 async def charge() -> None:
     raise ValueError("declined")
 """
