@@ -81,7 +81,7 @@ class TaskSums:
 
         The report must be valid, and newer than the previous one.
         """
-        if not process.tasks or tuple(process.bounds_s) != BOUNDS_S:
+        if tuple(process.bounds_s) != BOUNDS_S:
             return
         reported = {(row.service, row.name): row for row in process.tasks}
         added: dict[TaskKey, TaskTotals] = {}

@@ -94,6 +94,14 @@ def test_tasks_that_ran_during_an_outage_are_counted():
     assert finished(sink) == {CHARGE: 6}
 
 
+def test_first_task_of_a_long_idle_process_is_counted(sink):
+    worker = Worker()
+    worker.report(sink, times=10)
+    worker.run("charge")
+    worker.report(sink, times=2)
+    assert list(finished(sink).values()) == [1]
+
+
 def test_names_that_never_started_create_no_series(sink):
     worker = Worker()
     worker.totals.count(TaskRejected(**TASK, name="unknown", reason="rejected", error=""))
