@@ -22,6 +22,7 @@ from fogactors.roles.cluster.ctl import Status
 from fogactors.roles.cluster.queries import NodeQueries
 from fogactors.roles.sentinel.restore import TopologyRestorer
 from fogactors.tasks.declaration import TopologyRestored
+from fogactors.tasks.retry import MIN_STEP_S
 from fogactors.wire.access import AccessRole, User, user_definitions
 from fogactors.wire.sites import SITE_TAG, site_topology
 from fogactors.wire.topology import CONTROL
@@ -178,7 +179,7 @@ async def test_task_delayed_while_a_policy_was_missing_runs_when_due(fog: Fog, b
 
         await eventually(is_stalled, "the task is in the queue that has no policy")
         assert (await fog.run("topology", "apply")).code == 0
-        assert await handle.result(60) >= due_at
+        assert await handle.result(60) >= due_at - MIN_STEP_S  # Any task may start this much early.
 
 
 # -- the sentinel

@@ -94,7 +94,7 @@ async def test_restarted_node_saves_incarnation_only_if_cluster_lacks_it(tmp_pat
             await recorder.wait_for(ClusterSettled)
             calls = len(here.calls)
             await eventually(lambda: any("cluster_status" in call for call in here.calls[calls:]), "the next poll")
-        assert sum("set_global_parameter" in call for call in here.calls) == writes
+        assert sum("set_global_parameter fog.incarnation" in call for call in here.calls) == writes
 
 
 async def test_node_is_assigned_an_incarnation_after_joining_the_cluster(tmp_path):
