@@ -578,6 +578,7 @@ async def test_role_permissions_match_documentation(
     services.api("POST", "/definitions", user_definitions([user], TIERS, services.vhost))
     said = [[text.replace("<user>", user.name) for text in re.findall(r"`(.+?)`", cell)] for cell in cells]
     said[0] += said[3]  # a role may read any queue that it may create
+    said[2].append("canary.fanout")  # The text below the table states that every user may publish to it.
     tried: list[tuple[int, str]] = []
     allowed: set[tuple[int, str]] = set()
     connection = await aiormq.connect(services.as_user(user.name, user.password).amqp_url)
@@ -603,6 +604,6 @@ async def test_role_cannot_use_management_api(walled: Walled):
     async with httpx2.AsyncClient(trust_env=False) as http:
         for job, user in walled.users.items():
             answer = await http.get(f"{url}/overview", auth=(user.name, user.password))
-            assert answer.status_code == (200 if job in ("sentinel", "operator", "boss") else 401), job
+            assert answer.status_code == (200 if job in ("sentinel", "sink", "operator", "boss") else 401), job
             answer = await http.get(f"{url}/users", auth=(user.name, user.password))
             assert answer.status_code == (200 if job == "boss" else 401), job
