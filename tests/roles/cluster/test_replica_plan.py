@@ -49,7 +49,7 @@ def test_stopped_replica_is_kept_while_another_one_lags():
     assert repairs(*[replicas] * 3) == [[], ["restart quorum on c"], ["restart quorum on c"]]
 
 
-def test_set_whose_state_keeps_changing_is_not_repaired():
+def test_no_repair_is_planned_during_a_membership_change():
     assert repairs(cluster(replica_set("a", "a")), cluster(replica_set("ab", "ab"))) == [[], []]
 
 
