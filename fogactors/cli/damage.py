@@ -1,4 +1,4 @@
-"""The `fogactors damage` command, which lists and acknowledges reports of damaged data."""
+"""The `fogactors damage` command, which lists and acknowledges reports of damaged or lost data."""
 
 from __future__ import annotations
 
@@ -7,14 +7,16 @@ import typer
 from fogactors.cli.common import Json, in_loop, print_result, remote_store
 from fogactors.ops.formats import count_of
 from fogactors.ops.problems.store import damaged_classes_text
-from fogactors.store.damage import DamageReport
+from fogactors.store import Store
+from fogactors.store.damage import Damage, DamageReport
+from fogactors.store.loss import DataLoss
 
 damage = typer.Typer()
 
 
 @damage.callback(invoke_without_command=True)
 def list_by_default(context: typer.Context, json: Json = False) -> None:
-    """List reports of damaged data, and of deleted topology that has been restored.
+    """List reports of damaged or lost data, and of deleted topology that has been restored.
 
     Exits 1 if there is damage that has not been acknowledged."""
     if context.invoked_subcommand is None:
@@ -24,12 +26,27 @@ def list_by_default(context: typer.Context, json: Json = False) -> None:
 @in_loop
 async def _list(json: bool) -> int:
     async with remote_store("damage") as store:
-        losses = await store.damage.read()
-    lines = [_describe(report) for report in losses.reports]
-    if losses.classes:
-        lines.append(damaged_classes_text(losses.classes))
-    print_result(json, losses, *lines or ["no damage found"])
-    return 1 if losses else 0
+        found = await store.damage.read()
+        loss = await _read_loss(store)
+    lines = [_describe(report) for report in found.reports]
+    if found.classes:
+        lines.append(damaged_classes_text(found.classes))
+    if loss is not None:
+        lines.append(loss.summary)
+    print_result(json, _document(found, loss), *lines or ["no damage found"])
+    return 1 if lines else 0
+
+
+async def _read_loss(store: Store) -> DataLoss | None:
+    """Return the store's data loss, if it still needs attention."""
+    loss = await store.loss.most_recent()
+    if loss is not None and loss.needs_attention(store.clock.now()):
+        return loss
+    return None
+
+
+def _document(found: Damage, loss: DataLoss | None) -> dict[str, object]:
+    return {"reports": found.reports, "classes": found.classes, "data_loss": loss}
 
 
 def _describe(report: DamageReport) -> str:
@@ -46,9 +63,15 @@ async def acknowledge(json: Json = False) -> None:
 
     Actors that may have lost their states then start from their defaults."""
     async with remote_store("damage") as store:
-        losses = await store.damage.read()
+        found = await store.damage.read()
+        loss = await _read_loss(store)
         await store.damage.acknowledge()
-    text = f"acknowledged {count_of(len(losses.reports), 'report')}"
-    if losses.classes:
+        if loss is not None:
+            await store.loss.acknowledge(loss)
+    count = len(found.reports)
+    if loss is not None:
+        count += 1
+    text = f"acknowledged {count_of(count, 'report')}"
+    if found.classes:
         text += "; actors without a state now start from their defaults"
-    print_result(json, losses, text)
+    print_result(json, _document(found, loss), text)

@@ -350,9 +350,7 @@ async def _read_store(clients: Clients, status: SystemStatus, before: SystemStat
     with _checking(status, "payloads"):
         status.store.payloads = await PayloadIndex(store).report()
     with _checking(status, "data loss"):
-        await store.loss.check()
-        losses = await store.loss.recorded()  # Unlike `check`, this raises an error if it is not permitted.
-        status.store.data_loss = losses[-1] if losses else None
+        status.store.data_loss = await store.loss.most_recent()
     with _checking(status, "damage"):
         status.store.damage = await store.damage.read()
     with _checking(status, "schedules"):

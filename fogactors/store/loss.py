@@ -21,6 +21,7 @@ because a handle can be created with an ID that is mistyped or belongs to anothe
 | `fog:loss:events` | sorted set | `<since> <until> <detected>` for each loss, scored by the mark that recorded it |
 | `fog:loss:survivors` | set | The flows that were found in the store although their marks are in a lost period |
 | `fog:loss:restored` | string | The Unix time of a restore, written by the tool or operator that performed it |
+| `fog:loss:acknowledged` | string | The detection time of the last loss that an operator has acknowledged |
 
 Marks are in microseconds. They never decrease, so they are ahead of the clock after the clock has been set back.
 """
@@ -33,6 +34,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from fogactors.errors import StoreRejected
 from fogactors.store.scripts import LuaScript
@@ -46,11 +48,12 @@ MAX_EVENTS: Final = 100
 KEEP_MS: Final = 400 * 24 * 3600 * 1000
 """The time to live of the keys after the last mark, in milliseconds. It exceeds the maximum delay of a task."""
 WARN_FOR: Final = timedelta(days=1)
-"""The period during which a loss is reported as a problem. It matches the default lifetime of an idempotency key."""
+"""How long a loss is reported, unless it is acknowledged. This matches the default lifetime of an idempotency key."""
 
 GAPS: Final = "fog:loss:gaps"
 EVENTS: Final = "fog:loss:events"
 SURVIVORS: Final = "fog:loss:survivors"
+ACKNOWLEDGED: Final = "fog:loss:acknowledged"
 _MARKED: Final = re.compile(r".+_([0-9a-f]{13})\.flow")
 _DENIED: Final = re.compile("NOPERM|permission|ACL failure|user executing the script")
 _UNIX_EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -63,11 +66,17 @@ class DataLoss(Struct, frozen=True):
         detected: When the loss was detected, on the store's clock.
         since: The time that the store was rolled back to, or `None` if it was erased. The data may be slightly newer.
         until: The end of the lost period, which can be long before `detected`. Like `since`, it comes from a mark.
+        is_acknowledged: Whether an operator has acknowledged the loss. Only `LossDetector.most_recent` sets this.
     """
 
     detected: datetime
     since: datetime | None
     until: datetime
+    is_acknowledged: bool = False
+
+    def needs_attention(self, now: datetime) -> bool:
+        """Return whether the loss is still a problem, because it is recent and has not been acknowledged."""
+        return not self.is_acknowledged and now < self.detected + WARN_FOR
 
     @property
     def summary(self) -> str:
@@ -129,6 +138,21 @@ class LossDetector(Operations):
         """Return every recorded loss, in the order of detection."""
         events = await self.transport.command("read the data losses", "ZRANGE", EVENTS, 0, -1, durable=False)
         return [loss for loss in map(_decode_loss, events) if loss is not None]
+
+    async def most_recent(self) -> DataLoss | None:
+        """Check for a new loss, and return the most recent one. Unlike `check`, raise an error if access is denied."""
+        await self.check()
+        losses = await self.recorded()
+        if not losses:
+            return None
+        loss = losses[-1]
+        acknowledged = await self.transport.command("read the data losses", "GET", ACKNOWLEDGED, durable=False)
+        return replace(loss, is_acknowledged=acknowledged == loss.detected.isoformat().encode())
+
+    async def acknowledge(self, loss: DataLoss) -> None:
+        """Stop reporting a loss as a problem. Its record remains, because it identifies the lost flows."""
+        detected = loss.detected.isoformat()
+        await self.transport.command("acknowledge the data loss", "SET", ACKNOWLEDGED, detected, "PX", KEEP_MS)
 
     async def mark(self) -> int | None:
         """Write a mark and return it. From now on, this client detects the loss of any earlier write."""

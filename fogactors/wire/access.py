@@ -337,6 +337,7 @@ GRANTS: Final[Mapping[AccessRole, Grant]] = {
             "~fog:paused +smembers +sadd +srem",
             "~fog:history:log +xrange",
             "~fog:damage:* +hgetall +smembers +del",
+            "~fog:loss:acknowledged +set",
             "~fog:budget:ledger +zrange",  # `fogactors flow list` finds the largest flows in the ledger.
             _READ_NODES,
             _READ_SITES,

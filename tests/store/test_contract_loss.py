@@ -38,6 +38,27 @@ async def test_erased_store_is_one_loss_for_all_clients(harness, store, other):
     assert await other.loss.check() == await store.loss.check() == loss
 
 
+async def test_acknowledgment_covers_only_the_loss_that_the_operator_saw(harness, store, other):
+    await store.loss.mark()
+    await harness.wipe()
+    first = await store.loss.most_recent()
+    assert not first.is_acknowledged
+    await other.loss.acknowledge(first)
+    assert (await store.loss.most_recent()).is_acknowledged
+
+    restore = harness.backup()
+    await store.loss.mark()
+    restore()
+    assert not (await store.loss.most_recent()).is_acknowledged
+
+
+async def test_corrupt_acknowledgment_does_not_hide_a_loss(harness, store):
+    await store.loss.mark()
+    await harness.wipe()
+    harness.execute("ZADD", "fog:loss:acknowledged", 1, "x")
+    assert not (await store.loss.most_recent()).is_acknowledged
+
+
 async def test_restore_is_detected_even_if_another_client_writes_first(harness, store, other):
     await store.loss.mark()
     await other.loss.mark()

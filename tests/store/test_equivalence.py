@@ -322,6 +322,7 @@ FEATURES = [
         call("damage.acknowledge"),
         call("loss.mark"),
         call("loss.recorded"),
+        call("loss.most_recent"),
         call("loss.erased", marked_flow, has_step=one(False, True)),
         call("loss.keep_survivor", marked_flow),
         call("loss.adopt_flows"),

@@ -58,6 +58,7 @@ ALLOWED = {
     },
     "fog:loss:marks": {RECORDERS: LOSS},
     "fog:loss:survivors": {RECORDERS: LOSS, "dlq-reaper": "sadd"},
+    "fog:loss:acknowledged": {RECORDERS: LOSS, "operator": f"{LOSS} set"},
     "fog:budget:usage": {TRANSFERRERS: "hdel hget hincrby hmget hset", "dlq-reaper": "pexpire pttl"},
     "fog:budget:buckets": {TRANSFERRERS: "zadd zrange zrem", "dlq-reaper": "pexpire pttl"},
     "fog:budget:ledger": {RECORDERS: "zadd zrem zscore", "dlq-reaper": "pexpire pttl", PURGERS: "zrange"},
@@ -175,7 +176,7 @@ ALLOWED = {
     "other": {},
 }
 READ_FOR_PROBLEMS = {
-    "fog:loss:marks fog:loss:survivors": "get type zcard zcount zrange zscore",
+    "fog:loss:marks fog:loss:survivors fog:loss:acknowledged": "get type zcard zcount zrange zscore",
     "fog:budget:usage": "hdel hget hincrby hmget hset",
     "fog:budget:buckets": "zadd zrange zrem",
     "fog:budget:probe": "set",

@@ -251,13 +251,14 @@ def damaged_classes_text(classes: Sequence[str]) -> str:
 
 def check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
     loss = snapshot.store.data_loss
-    if loss is not None and snapshot.at < loss.detected + WARN_FOR:
+    if loss is not None and loss.needs_attention(snapshot.at):
         yield Problem(
             "store_data_lost",
             loss.summary,
             "Cancellations and idempotency keys may be lost, so cancelled tasks may run and submissions may be "
             "duplicated. Actors have lost their latest turns and messages. Restored flows repeat steps, erased flows "
             "fail with FlowLost, and schedules skip their earlier due times. "
-            f"It is reported until {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
-            "repeat recent cancellations and pauses, check `fogactors schedule list`, and search the logs for FlowLost",
+            f"Unless it is acknowledged, it is reported until {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
+            "repeat recent cancellations and pauses, check `fogactors schedule list`, search the logs for FlowLost, "
+            "and then run `fogactors damage acknowledge`",
         )

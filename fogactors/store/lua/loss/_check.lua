@@ -1,11 +1,14 @@
 -- The common part of the scripts that detect data loss. It checks that the store still has a client's `last` confirmed
 -- mark, which is 0 for a new client. See `fogactors.store.loss`.
 
---- @import fogactors.store.loss: EVENTS, GAPS, KEEP_MS, MAX_EVENTS, MAX_MARKS, SURVIVORS
+--- @import fogactors.store.loss: ACKNOWLEDGED, EVENTS, GAPS, KEEP_MS, MAX_EVENTS, MAX_MARKS, SURVIVORS
 --- @args client, last:number
 
 local MARKS, RESTORED = 'fog:loss:marks', 'fog:loss:restored'
-local kinds = {[MARKS] = 'zset', [GAPS] = 'zset', [EVENTS] = 'zset', [SURVIVORS] = 'set', [RESTORED] = 'string'}
+local kinds = {
+  [MARKS] = 'zset', [GAPS] = 'zset', [EVENTS] = 'zset', [SURVIVORS] = 'set',
+  [RESTORED] = 'string', [ACKNOWLEDGED] = 'string',
+}
 for key, kind in pairs(kinds) do
   local found = redis.call('TYPE', key).ok
   if found ~= kind and found ~= 'none' then redis.call('DEL', key) end
