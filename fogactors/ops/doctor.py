@@ -18,7 +18,7 @@ from fogactors.errors import AccessRefused, BusError, BusUnavailable
 from fogactors.ops.formats import count_of
 from fogactors.ops.problems import Problem, problems_of
 from fogactors.ops.status import SystemStatus, read_status
-from fogactors.ops.topology import open_management
+from fogactors.ops.topology import DeletedTopology, open_management
 from fogactors.runtime.config.container import OWN_MB, low_memory_warning, memory_limit_mb
 from fogactors.runtime.config.settings import Settings, users_of
 from fogactors.runtime.config.topology import topology_of
@@ -223,9 +223,10 @@ def _group_by_fix(setup: Installation, kind: Literal["operator", "other"]) -> di
     `topology apply` never removes policies that were created outside fogactors. Removing them takes another command.
     """
     clear = "clear_operator_policy" if kind == "operator" else "clear_policy"
+    deleted = setup.snapshot.deleted_topology or DeletedTopology()  # These are reported as `topology_missing`.
     groups: dict[str, list[Difference]] = {}
     for difference in setup.differences:
-        if _kind(difference) != kind:
+        if _kind(difference) != kind or difference.what in deleted.items:
             continue
         todo = difference.todo or "fogactors topology apply"
         if difference.policy:

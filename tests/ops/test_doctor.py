@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from fogactors.bus.management import Difference
 from fogactors.ops.doctor import Installation, findings_of
+from fogactors.ops.topology import DeletedTopology
 from fogactors.runtime.config.settings import load
 from tests.ops.test_problems import WELL
 from tests.support.errors import Mentions
@@ -82,6 +83,12 @@ def test_operator_policy_is_distinguished_from_other_differences():
         Mentions("operator_policy", 1),
         Mentions("topology_mismatch", 1),
     ]
+
+
+def test_deleted_item_is_reported_once():
+    snapshot = replace(GOOD, deleted_topology=DeletedTopology(items=("queue b",)))
+    [line] = told(snapshot=snapshot, differences=(Difference("queue b", "quorum", "none"),))
+    assert line == Mentions("topology_missing", "queue b")
 
 
 def test_insufficient_permissions_are_reported_with_fix():

@@ -55,8 +55,8 @@ CURED_BY_A_COMMAND = (
             "fogactors topology apply",
         ),
         Fault(
-            lambda site: site.api("DELETE", "exchanges/%2Ffog/retry.4"),
-            ("topology_mismatch", "retry.4", "fanout"),
+            lambda site: site.api("DELETE", "policies/%2Ffog/fog.retry.4"),  # The reaper would restore an exchange.
+            ("topology_missing", "fog.retry.4"),
             "fogactors topology apply",
         ),
         Fault(
