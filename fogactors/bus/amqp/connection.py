@@ -90,7 +90,7 @@ class CloseReason(Struct, frozen=True):
             case 0:
                 return BusUnavailable(f"{purpose}: the connection was lost: {self.text}")
             case 404:
-                return QueueMissing(f"{text}; run `fogactors topology apply`")
+                return QueueMissing(f"{text}; if this persists, run `fogactors topology apply`")
             case 403 | 405:  # access refused, resource locked
                 return AccessRefused(text)
             case 406:
