@@ -151,6 +151,11 @@ _SECTIONS = {
         "Damaged broker",
         "A broker is killed, and 16 bytes of its write-ahead log are overwritten. Its sentinel rebuilds it.",
     ),
+    "metadata lost in a power failure": (
+        "Broker that has lost its metadata",
+        "All brokers are killed, and one restarts alone with an empty metadata store. It is reported instead of "
+        "forming a second cluster, and rejoins after its volume is removed.",
+    ),
     "bad configuration": (
         "Broker with a bad configuration",
         "A broker restarts with an unknown setting. It is reported, keeps its data, and rejoins after the fix.",

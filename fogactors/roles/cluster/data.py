@@ -1,9 +1,10 @@
 """Manage a node's data directory, including the marker files and incarnation number that must survive a crash.
 
-There are three marker files:
+There are four marker files:
 
 - `joining`: The node is about to become a member. The marker contains the name of the node that it is joining.
 - `growing`: The node is a member, but does not have replicas of the queues yet.
+- `clustered`: The node has been in a cluster with other members. If it is alone now, it has lost its metadata.
 - `recover`: An operator has chosen to recover the cluster from this data. The marker lists the abandoned nodes.
 
 The incarnation number is stored with the data, and distinguishes newer data from older data.
@@ -20,7 +21,7 @@ from typing import Final, Literal
 
 from fogactors.errors import FogError
 
-Mark = Literal["joining", "growing", "recover"]
+Mark = Literal["joining", "growing", "clustered", "recover"]
 
 ARCHIVE: Final = "fog-aside"
 """The archive directory for unusable node data. It keeps only the most recently archived data."""

@@ -139,6 +139,7 @@ class View(Struct, frozen=True, kw_only=True):
         node: The local node.
         nodes: All configured nodes, including the local one.
         data: The state of the local data. `joining` means that the data was left by an interrupted join.
+        was_clustered: Whether the node has been in a cluster with other members since it last formed or recovered one.
         failed: Whether the server exited unexpectedly or did not start in time with this data.
         failure: The reason why the last boot failed, or `None` if the node has run since then.
         members, running: The local node's view of its cluster, if it is up. A node that has just bootstrapped a cluster
@@ -155,6 +156,7 @@ class View(Struct, frozen=True, kw_only=True):
     nodes: tuple[str, ...]
     data: Literal["blank", "joining", "kept"]
     server: Literal["stopped", "starting", "up"] = "stopped"
+    was_clustered: bool = False
     failed: bool = False
     failure: BootFailure | None = None
     members: frozenset[str] = frozenset()
@@ -524,19 +526,25 @@ def _foreign_cluster(view: View) -> str | None:
 
 
 def _lost_membership(view: View) -> str | None:
-    """Return an error if the node runs as a single-node cluster, although a majority lists it as a member.
+    """Return an error if the node runs as a single-node cluster, although it belongs to a larger one.
 
-    RabbitMQ boots with an empty metadata store if it cannot read that store's configuration. The node is not rebuilt
-    automatically, because a recovered node looks the same if the abandoned nodes return, and it has the newer data.
+    RabbitMQ boots with an empty metadata store if it cannot read that store's configuration. Configuring such a node
+    would create a second cluster. It is not rebuilt automatically, because a recovered node looks the same to its peers
+    if the abandoned nodes return, and it has the newer data.
     """
-    others = [peer.name for peer in view.up if {view.node, peer.name} <= peer.members]
-    if view.members != frozenset((view.node,)) or len(others) < majority(len(view.nodes)):
+    if view.members != frozenset((view.node,)) or len(view.nodes) == 1:
         return None
     host = view.node.rpartition("@")[2]
+    remove = f"stop it and remove its volume: `docker volume rm <stack>_{host}-data`"
+    if view.was_clustered:
+        return f"the node lost its metadata, and runs as a single-node cluster; once its peers are running, {remove}"
+    others = [peer.name for peer in view.up if {view.node, peer.name} <= peer.members]
+    if len(others) < majority(len(view.nodes)):
+        return None
     return (
         f"the node runs as a single-node cluster, but {_names(others)} list it as a member; if you recovered the "
-        "cluster from this node, stop those nodes and remove their data; otherwise its metadata is damaged, so stop "
-        f"it and remove its volume: `docker volume rm <stack>_{host}-data`"
+        "cluster from this node, stop those nodes and remove their data; otherwise its metadata is damaged, "
+        f"so {remove}"
     )
 
 

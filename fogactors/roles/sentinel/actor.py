@@ -125,6 +125,7 @@ class NodeSentinel(SentinelActor):
                 # a failed join, and the server would be killed on every start.
                 data.clear_joining()
                 data.unmark("growing")
+                data.unmark("clustered")
                 data.unmark("joining")  # Remove this marker last, because `clear_joining` does nothing without it.
                 data.set_incarnation(number)
                 await self._announce(None)
@@ -262,6 +263,7 @@ class NodeSentinel(SentinelActor):
             nodes=state.config.nodes,
             data=data,
             server=server,
+            was_clustered=state.data.marked("clustered"),
             failed=failed,
             failure=state.boot_failure,
             members=members,
@@ -403,6 +405,7 @@ class NodeSentinel(SentinelActor):
         with suppress(StoreError, TimeoutError), anyio.fail_after(STORE_S):
             lease = await state.store.acquire(CLUSTER_RECOVERING, state.node, RECOVER_S)
         await recover(state.ctl, state.server, khepri=state.data.has_khepri())
+        state.data.unmark("clustered")
         state.data.unmark("recover")
         state.has_started = False
         if lease is not None:
@@ -424,6 +427,8 @@ class NodeSentinel(SentinelActor):
             members = tuple(sorted(own.members))
             self.ctx.emit(ClusterSettled(at=state.now(), broker=state.node, members=members, missing=missing))
             state.notify_changed()
+        if len(own.members) > 1 and not state.data.marked("clustered"):
+            state.data.mark("clustered")
         number = state.data.incarnation()
         later = await self._incarnations.save_to_redis()
         if later:

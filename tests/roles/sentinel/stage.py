@@ -120,7 +120,12 @@ async def stage(
             await stream.send(b"\x00\x00\x11\x11" + lines.encode())
 
     listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
-    async with anyio.create_task_group() as tasks, MemoryBroker().running() as broker, AsyncExitStack() as stack:
+    async with (
+        listener,
+        anyio.create_task_group() as tasks,
+        MemoryBroker().running() as broker,
+        AsyncExitStack() as stack,
+    ):
         tasks.start_soon(listener.serve, answer)
         broker.declare(fog_topology())
         url = register_broker(broker)
@@ -146,7 +151,6 @@ async def stage(
                 await here.sentinel.server.kill()
                 await context.store.close()
             tasks.cancel_scope.cancel()
-    await listener.aclose()
 
 
 @asynccontextmanager

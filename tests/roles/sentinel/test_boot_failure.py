@@ -8,7 +8,7 @@ import pytest
 
 from fogactors.roles.cluster.plan import Replicas
 from fogactors.roles.sentinel import actor, monitor
-from fogactors.roles.sentinel.state import BootFailed, BrokerStarted, ClusterPlanned, ClusterSettled
+from fogactors.roles.sentinel.state import BootFailed, BrokerStarted, ClusterBlocked, ClusterPlanned, ClusterSettled
 from fogactors.util.timings import Timings
 from tests.roles.cluster.test_boot import BAD_CONFIGURATION, DAMAGED_LOG
 from tests.roles.sentinel.stage import A, B, C, Stage, running, stage
@@ -107,3 +107,18 @@ async def test_node_that_boots_without_its_metadata_is_blocked(tmp_path):
         async with running(here) as recorder:
             await eventually(is_reported, "the heartbeat has the problem")
             assert not recorder.of(ClusterSettled)
+
+
+async def test_former_member_does_not_settle_alone_while_its_peers_are_down(tmp_path):
+    async with stage(tmp_path, A, B, C) as here:
+        with_data_and_healthy_peers(here)
+        for node in (A, B, C):
+            here.says(node, f"{A} {B} {C}", f"{A} {B} {C}")
+        async with running(here) as recorder:
+            await recorder.wait_for(ClusterSettled, timeout=30)
+            here.registered = set()
+            here.says(A, A, A)
+            await here.sentinel.server.kill()
+
+            await recorder.wait_for(ClusterBlocked, reason=Mentions("lost its metadata"), timeout=30)
+            assert all(len(event.members) == 3 for event in recorder.of(ClusterSettled))

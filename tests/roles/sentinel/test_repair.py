@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 from fogactors.roles.cluster.ctl import CtlFailed
-from fogactors.roles.cluster.data import ARCHIVE
+from fogactors.roles.cluster.data import ARCHIVE, DataDir
 from fogactors.roles.cluster.replicas import inspect_replicas
 from tests.roles.sentinel import load_app
 from tests.roles.sentinel.broker_node import Node
@@ -197,6 +197,31 @@ async def test_damaged_node_is_not_rebuilt_until_its_peers_are_healthy(brokers):
         await eventually(lambda: "Join" in brokers.plans(marks), "the node rejoins", REPAIR_S)
         await wait_replicated(brokers)
         load.measure("whole after the other was started, s")
+
+
+@pytest.mark.slow
+async def test_node_without_its_metadata_does_not_form_a_second_cluster(brokers):
+    node, *peers = brokers.nodes
+    if not DataDir(node.data, node.name).has_khepri():
+        pytest.skip("Mnesia keeps the cluster's members in a separate file")
+    async with under_load(brokers, "metadata lost in a power failure") as load:
+        for member in brokers.nodes:
+            member.kill9()
+        settlements = len(node.events("ClusterSettled"))
+        [config] = node.data.glob(f"{node.name}/coordination/*/RABBIT*/config")
+        config.write_bytes(b"")
+        node.start()
+        assert await wait_problem(load, "cluster_blocked") == Mentions(node.name, "lost its metadata")
+        load.measure("reported, s")
+        assert len(node.events("ClusterSettled")) == settlements
+
+        load.strike()
+        node.kill9()
+        node.wipe()
+        for member in (*peers, node):
+            member.start()
+        await wait_replicated(brokers)
+        load.measure("whole after the fix, s")
 
 
 @contextmanager
