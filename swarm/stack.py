@@ -112,9 +112,10 @@ class Stack:
         return found
 
     def require_users(self) -> None:
-        """Raise `ConfigError` unless `actors.toml` has each user for which a service has a password.
+        """Raise `ConfigError` unless `actors.toml` defines every user for which a service has a password.
 
-        Otherwise, the brokers and Redis would not start, for example if the file is from an earlier release.
+        The brokers and Redis do not start if a user is missing, for example because the file is from an earlier
+        release.
         """
         config = _table(self.documents[0], "configs").get("actors_toml", {})
         if "file" not in config:

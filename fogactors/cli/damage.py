@@ -38,7 +38,7 @@ async def _list(json: bool) -> int:
 
 
 async def _read_loss(store: Store) -> DataLoss | None:
-    """Return the store's data loss, if it still needs attention."""
+    """Return the store's most recent data loss, if it still needs attention."""
     loss = await store.loss.most_recent()
     if loss is not None and loss.needs_attention(store.clock.now()):
         return loss

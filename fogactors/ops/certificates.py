@@ -170,7 +170,7 @@ def _fetch(endpoint: TlsEndpoint) -> list[bytes]:
     ):
         if sys.version_info >= (3, 13):
             return connection.get_unverified_chain()
-        # Earlier versions have the method only on a private attribute, which pip relies on too.
+        # Earlier Python versions expose this method only on a private attribute, which pip also relies on.
         sent: list[Any] = attrgetter("_sslobj")(connection).get_unverified_chain() or []
         return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in sent]
 

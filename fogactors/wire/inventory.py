@@ -157,7 +157,7 @@ def _expiring(topology: Topology) -> list[Queue]:
 
 
 def _undeployed(wanted: Topology, actual: Inventory) -> list[Exchange | Queue]:
-    """Return the queues of which the broker has no trace, and the exchanges that lead only to such queues."""
+    """Return the queues that appear never to have been deployed, and the exchanges that route only to them."""
     required = {queue.name for queue in fog_topology(("light",)).queues} - {CANARY_QUEUE}
     queues = [queue for queue in wanted.queues if queue.name not in required and not _has_trace(queue, actual)]
     bound = {binding.exchange for binding in wanted.bindings}

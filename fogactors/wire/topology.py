@@ -231,7 +231,7 @@ class Topology(Struct, frozen=True):
         )
 
     def without(self, items: Collection[Exchange | Queue]) -> Topology:
-        """Return a copy that lacks these exchanges and queues, and their bindings."""
+        """Return a copy without the given exchanges and queues, and without their bindings."""
         exchanges = {item.name for item in items if isinstance(item, Exchange)}
         queues = {item.name for item in items if isinstance(item, Queue)}
         bindings = [binding for binding in self.bindings if binding.exchange not in exchanges]

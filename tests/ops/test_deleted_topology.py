@@ -179,7 +179,7 @@ async def test_task_delayed_while_a_policy_was_missing_runs_when_due(fog: Fog, b
 
         await eventually(is_stalled, "the task is in the queue that has no policy")
         assert (await fog.run("topology", "apply")).code == 0
-        assert await handle.result(60) >= due_at - MIN_STEP_S  # Any task may start this much early.
+        assert await handle.result(60) >= due_at - MIN_STEP_S  # A task may start up to `MIN_STEP_S` early.
 
 
 # -- the sentinel

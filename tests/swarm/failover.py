@@ -51,7 +51,7 @@ These partial failures were measured at 20 tasks per second, on three brokers wi
 | A broker has a full disk or a bad configuration | Less than 1 s | Reported in about 20 s; you fix the cause |
 | A replica of a queue or a stream is deleted | Less than 1 s | In 30 to 65 s |
 | A queue's replica stops on a running broker | Up to about 150 s for the workers on that broker | In about 175 s |
-| A queue or the stream coordinator loses most of its replicas | The queue is unavailable until it is recovered | Reported in 140 to 180 s; you run `fogactors cluster recover` |
+| A queue or the stream coordinator loses most of its replicas | The queue, or each stream, is unavailable until it is recovered | Reported in 140 to 180 s; you run `fogactors cluster recover` |
 
 ## Missed targets
 
@@ -153,8 +153,8 @@ _SECTIONS = {
     ),
     "metadata lost in a power failure": (
         "Broker that has lost its metadata",
-        "All brokers are killed, and one restarts alone with an empty metadata store. It is reported instead of "
-        "forming a second cluster, and rejoins after its volume is removed.",
+        "All brokers are killed, and one restarts alone with an empty metadata store. It is reported, does not form a "
+        "second cluster, and rejoins after its volume is removed.",
     ),
     "bad configuration": (
         "Broker with a bad configuration",

@@ -258,7 +258,7 @@ def check_data_loss(snapshot: SystemStatus) -> Iterator[Problem]:
             "Cancellations and idempotency keys may be lost, so cancelled tasks may run and submissions may be "
             "duplicated. Actors have lost their latest turns and messages. Restored flows repeat steps, erased flows "
             "fail with FlowLost, and schedules skip their earlier due times. "
-            f"Unless it is acknowledged, it is reported until {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
+            f"Unless you acknowledge the loss, it is reported until {loss.detected + WARN_FOR:%Y-%m-%d %H:%M} UTC.",
             "repeat recent cancellations and pauses, check `fogactors schedule list`, search the logs for FlowLost, "
             "and then run `fogactors damage acknowledge`",
         )

@@ -529,8 +529,8 @@ def _lost_membership(view: View) -> str | None:
     """Return an error if the node runs as a single-node cluster, although it belongs to a larger one.
 
     RabbitMQ boots with an empty metadata store if it cannot read that store's configuration. Configuring such a node
-    would create a second cluster. It is not rebuilt automatically, because a recovered node looks the same to its peers
-    if the abandoned nodes return, and it has the newer data.
+    would create a second cluster. The node is not rebuilt automatically, because a recovered node is in the same state
+    if the abandoned nodes return, and a recovered node has the newer data.
     """
     if view.members != frozenset((view.node,)) or len(view.nodes) == 1:
         return None
@@ -543,8 +543,8 @@ def _lost_membership(view: View) -> str | None:
         return None
     return (
         f"the node runs as a single-node cluster, but {_names(others)} list it as a member; if you recovered the "
-        "cluster from this node, stop those nodes and remove their data; otherwise its metadata is damaged, "
-        f"so {remove}"
+        "cluster from this node, stop those nodes and remove their data; otherwise this node's metadata is "
+        f"damaged, so {remove}"
     )
 
 

@@ -46,7 +46,10 @@ Coordinator = [#{type => coordinator, members => Members, online => Hosts} || Ho
 
 #{nodes => rabbit_nodes:list_members(), serving => rabbit_nodes:list_serving(),
   sets => Coordinator ++ Queues, lagging => Lagging}."""
-"""A replica lags if, after a second, it has not committed the last entry that any running replica had."""
+"""The Erlang expression that lists the replica sets and the lagging queues.
+
+A replica lags if, after one second, it has not committed the last entry that any running replica had before that wait.
+"""
 _RESTART_QUEUE: Final = """
 {ok, Queue} = rabbit_amqqueue:lookup(rabbit_misc:r(_1, queue, _2)),
 {Name, _} = amqqueue:get_pid(Queue),

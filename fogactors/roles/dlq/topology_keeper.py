@@ -25,8 +25,9 @@ class TopologyKeeper(Actor[Any]):
     Args:
         bus: The broker connection.
         wanted: The configured topology.
-        declaration: The part of it that has been seen on the broker. It outlives the actor, and starts out empty.
-        timings: The intervals.
+        declaration: The part of `wanted` that has been seen on the broker. It is initially empty, and outlives the
+            actor.
+        timings: The timing settings, which include the interval between checks.
     """
 
     def __init__(self, bus: Bus, wanted: Topology, declaration: Declaration, timings: Timings) -> None:
@@ -56,12 +57,16 @@ class TopologyKeeper(Actor[Any]):
                 await self._queue_missed.wait()
 
     def _on_event(self, event: object) -> None:
-        """Check immediately if an actor lacks its queue, before the delay between its restarts has grown."""
+        """Trigger a check when an actor exits because its queue is missing, before its restart backoff grows."""
         if isinstance(event, ActorExited) and isinstance(event.exit.error, QueueMissing):
             self._queue_missed.set()
 
     async def _add_applied_items(self) -> None:
-        """Start keeping the items that now exist. A new queue would have no policy if this actor created it."""
+        """Add the items that now exist on the broker to the declaration.
+
+        The other items are left to `fogactors topology apply`, because a new queue would have no policy if this actor
+        created it.
+        """
         declaration = self._declaration
         seen = {*declaration.topology.exchanges, *declaration.topology.queues}
         with suppress(BusError):
