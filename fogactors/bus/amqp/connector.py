@@ -222,7 +222,7 @@ class Connector:
                 return pair
             silent.append(pair)
             state = await pair.test(min(self._prompt_s, (deadline - loop_time()) / 2))
-            if state in ("silent", "unreachable"):
+            if state in ("silent", "unreachable") or not pair.is_open:  # It may close right after the confirm.
                 raise BusUnavailable(f"{self._resolved.address(index)}: did not confirm a test message")
             return silent.pop()
 
