@@ -349,6 +349,13 @@ class Bus(Protocol):
         """
         ...
 
+    async def can_declare(self) -> bool:
+        """Return false if the bus is closed, or if the broker appears to have no majority.
+
+        Call this before a declaration that can be skipped, because RabbitMQ closes the connection if one times out.
+        """
+        ...
+
     async def check(self, topology: Topology) -> list[Exchange | Queue]:
         """Return the exchanges and queues that the broker lacks. Bindings cannot be checked over AMQP."""
         ...

@@ -100,8 +100,9 @@ class ConsumerActor(Actor[Any]):
         topology = Topology(bindings=tuple(Binding(exchange, key, queue) for exchange, key in bindings))
         while True:
             await anyio.sleep(interval_s)
-            with suppress(BusError):
-                await self.bus.declare(topology)
+            if await self.bus.can_declare():
+                with suppress(BusError):
+                    await self.bus.declare(topology)
 
     def put(self, message: object) -> None:
         """Put a message into the mailbox. If the actor is stopping, drop the message; the broker will redeliver it."""

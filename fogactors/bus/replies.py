@@ -96,8 +96,9 @@ class ReplyQueue(Generic[R]):
 
     async def _rebind(self) -> None:
         self._rebind_at = math.inf
-        with suppress(BusError):
-            await self._bus.declare(Topology(bindings=(Binding(REPLIES, self.key, self.name),)))
+        if await self._bus.can_declare():
+            with suppress(BusError):
+                await self._bus.declare(Topology(bindings=(Binding(REPLIES, self.key, self.name),)))
 
     async def close(self) -> None:
         """Stop consuming and notify the pending requests."""

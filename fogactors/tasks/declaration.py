@@ -137,6 +137,8 @@ class Declaration:
         await self._reporter.save()
         if self._rng.random() * min(self._consumers, MAX_CONSUMERS) > CHECKERS:
             return
+        if not await self._bus.can_declare():
+            return
         with suppress(BusError):
             await self._restore()
             if self._is_shared:

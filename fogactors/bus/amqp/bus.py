@@ -309,6 +309,9 @@ class AmqpBus:
         async with self._channel("declare the topology") as channel:
             await channel.call_all(_declarations(topology, policies_as_arguments), DECLARE_TIMEOUT_S)
 
+    async def can_declare(self) -> bool:
+        return self._pair is not None and not await self._connector.is_silent(self._pair)
+
     async def check(self, topology: Topology) -> list[Exchange | Queue]:
         unchecked = deque((*topology.exchanges, *topology.queues))
         missing: list[Exchange | Queue] = []

@@ -212,6 +212,10 @@ class Connector:
         """Return whether there are other nodes to choose from. All hosts of `fogactors up` are the same node."""
         return len(self._resolved.hosts) > 1 and pair.publishing.is_rabbitmq
 
+    async def is_silent(self, pair: ConnectionPair) -> bool:
+        """Test the host now. Return false without a test if it is the only host."""
+        return self._has_alternatives(pair) and await pair.test(self._timings.canary_timeout_s) == "silent"
+
     async def _open_best(self, order: list[int], deadline: float) -> ConnectionPair:
         """Connect to the first host that is not silent. If all are, use the first one that accepted the login."""
         silent: list[ConnectionPair] = []

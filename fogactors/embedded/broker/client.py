@@ -170,6 +170,9 @@ class MemoryBus:
         self._require_connection()
         self._broker.declare(topology)
 
+    async def can_declare(self) -> bool:
+        return self.is_open
+
     async def check(self, topology: Topology) -> list[Exchange | Queue]:
         self._require_connection()
         return self._broker.missing(topology)

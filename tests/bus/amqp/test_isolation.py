@@ -19,6 +19,7 @@ from fogactors.bus.amqp.frames import HEARTBEAT
 from fogactors.bus.hosts import parse_hosts
 from fogactors.bus.management import Management
 from fogactors.errors import BusUnavailable
+from fogactors.tasks.declaration import Declaration, RestorationReporter
 from fogactors.util.timings import DEFAULT_TIMINGS, Timings
 from fogactors.wire import Topology, fog_topology
 from fogactors.wire.sites import site_login
@@ -149,6 +150,23 @@ async def test_client_connects_and_stays_if_no_host_confirms(rabbit: RabbitMQ, n
         logins = cluster.logins
         await eventually(lambda: cluster.logins >= logins + 3, "the client has searched repeatedly")
         assert bus.is_open
+
+
+async def test_periodic_check_declares_nothing_while_no_host_confirms(rabbit: RabbitMQ, n: Names):
+    async with cluster_of(rabbit, n) as cluster:
+        bus = await cluster.connect()
+        declaration = Declaration(bus, work(n), RestorationReporter(None, lambda event: None), is_shared=False)
+        await declaration.declare()
+        await cluster.admin.delete(work(n).queues[0].name)
+        for host in cluster.hosts:
+            host.link.is_isolated = True
+        await declaration.check()
+        assert await cluster.admin.check(work(n))
+
+        for host in cluster.hosts:
+            host.link.is_isolated = False
+        await declaration.check()
+        assert not await cluster.admin.check(work(n))
 
 
 async def test_alarm_causes_no_logins(rabbit: RabbitMQ, n: Names):

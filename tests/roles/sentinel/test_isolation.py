@@ -9,6 +9,9 @@ from contextlib import ExitStack
 import anyio
 import pytest
 
+from fogactors.bus.amqp import AmqpBus
+from fogactors.tasks.declaration import Declaration, RestorationReporter
+from fogactors.wire import fog_topology
 from fogactors.wire.sites import site_login
 from tests.roles.sentinel import isolation_app
 from tests.roles.sentinel.broker_node import Node
@@ -123,3 +126,17 @@ async def test_clients_workers_and_sites_leave_isolated_broker(brokers: Brokers)
     assert alone.place.address in early["broker_isolated"]
     assert alone.name in late["broker_isolated"]
     assert not {"quorum_lost", "member_down"} & (early.keys() | late.keys())
+
+
+async def test_client_stays_connected_while_no_node_has_a_majority(brokers: Brokers):
+    """RabbitMQ closes the connection when a binding times out, even if that binding exists."""
+    bus = AmqpBus(brokers.url("admin"))
+    await bus.open()
+    try:
+        declaration = Declaration(bus, fog_topology(), RestorationReporter(None, lambda event: None))
+        await declaration.declare()
+        with brokers.lan.cut(brokers.nodes[0].host), brokers.lan.cut(brokers.nodes[1].host):
+            await declaration.check()
+            assert bus.is_open
+    finally:
+        await bus.close()
