@@ -64,12 +64,13 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
 
     Raises:
         BusUnavailable: No broker responds, or the cluster is still waiting for an unresponsive node.
-        AccessRefused: The broker rejected the login.
+        AccessRefused: Every broker that responds has rejected the login.
     """
     urls = management_urls(settings)
     vhost = parse_hosts(settings.bus.url).vhost
     async with AsyncExitStack() as stack:
         failures: list[BusUnavailable] = []
+        rejection: AccessRefused | None = None
         chosen = None
         for url in urls:
             management = await stack.enter_async_context(Management.open(url, vhost))
@@ -78,11 +79,14 @@ async def open_management(settings: Settings) -> AsyncGenerator[Management]:
             except BusUnavailable as error:
                 failures.append(error)
                 continue
+            except AccessRefused as error:  # A node that has lost its data has no users.
+                rejection = error
+                continue
             chosen = management
             if len(urls) == 1 or not await _is_in_minority(management):
                 break
         if chosen is None:
-            raise failures[-1]
+            raise rejection or failures[-1]
         yield chosen
 
 

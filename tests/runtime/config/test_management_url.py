@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 
+from fogactors.errors import AccessRefused
 from fogactors.ops import topology
 from fogactors.ops.topology import management_urls
 from fogactors.runtime.config.settings import load
 from tests.support.errors import Mentions
+
+DOWN = "http://127.0.0.1:1"
 
 
 @pytest.mark.parametrize(
@@ -30,19 +35,41 @@ def test_explicit_management_url_overrides_default():
     assert management_urls(settings)[0] == "http://b:1"
 
 
-@pytest.mark.asyncio
-async def test_management_api_fails_over_to_next_broker(monkeypatch):
+@asynccontextmanager
+async def api(status: str) -> AsyncIterator[str]:
+    """Run a server that responds to each request with an HTTP status, and yield its URL."""
+
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}")
+        writer.write(f"HTTP/1.1 {status}\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{{}}".encode())
         await writer.drain()
         writer.close()
 
     async with await asyncio.start_server(answer, "127.0.0.1") as server:
-        live = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        monkeypatch.setattr(topology, "management_urls", lambda _: ["http://127.0.0.1:1", live])
-        settings = load(
-            None, {"FOGACTORS_BUS__URL": "amqp://a,b", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True
-        )
-        async with topology.open_management(settings) as management:
-            assert str(management) == Mentions(live)
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+async def chosen(monkeypatch, *urls: str) -> str:
+    monkeypatch.setattr(topology, "management_urls", lambda _: list(urls))
+    settings = load(None, {"FOGACTORS_BUS__URL": "amqp://a,b", "FOGACTORS_STORE__URL": "redis://r"}, default_ok=True)
+    async with topology.open_management(settings) as management:
+        return str(management)
+
+
+@pytest.mark.asyncio
+async def test_management_api_fails_over_to_next_broker(monkeypatch):
+    async with api("200 OK") as live:
+        assert await chosen(monkeypatch, DOWN, live) == Mentions(live)
+
+
+@pytest.mark.asyncio
+async def test_broker_that_rejects_the_login_is_skipped(monkeypatch):
+    async with api("401 Unauthorized") as blank, api("200 OK") as live:
+        assert await chosen(monkeypatch, blank, live) == Mentions(live)
+
+
+@pytest.mark.asyncio
+async def test_rejected_login_is_reported_instead_of_a_broker_that_is_down(monkeypatch):
+    async with api("401 Unauthorized") as rejecting:
+        with pytest.raises(AccessRefused):
+            await chosen(monkeypatch, rejecting, DOWN)
