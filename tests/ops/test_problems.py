@@ -150,7 +150,9 @@ def test_member_in_maintenance_mode_is_reported(second, codes):
         (("unreachable", "confirming", "confirming"), (False, True, True), ["member_down"]),
         (("silent", "silent", "silent"), (), ["quorum_lost"]),
         (("silent", "unreachable", "unreachable"), (True, False, False), ["quorum_lost"]),
-        (("blocked", "untestable", "confirming"), (), []),
+        (("unreachable", "silent", "silent"), (False, True, True), ["member_down"]),
+        (("untestable", "untestable", "confirming"), (), []),
+        (("blocked", "blocked", "blocked"), (), ["broker_alarm"]),
     ],
 )
 def test_silent_host_is_isolated_only_if_another_confirms(states, running, codes):

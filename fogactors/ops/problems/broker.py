@@ -50,17 +50,7 @@ def check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
             fix,
         )
 
-    for node in snapshot.broker.nodes:
-        for alarm in node.alarms:
-            hint = f"rabbitmq-diagnostics -n {node.name} status"
-            if alarm == "disk":
-                hint = f"df -h {node.data_dir}"
-            yield Problem(
-                "broker_alarm",
-                f"{node.name} has a {alarm} alarm",
-                "The whole broker blocks publishing until the alarm clears. Submissions wait and then fail.",
-                f"{hint}    (on its machine)",
-            )
+    yield from _check_alarms(snapshot.broker)
     if snapshot.queues and snapshot.queues.journal_error:
         yield Problem(
             "journal_unwritable",
@@ -72,10 +62,23 @@ def check_broker(snapshot: SystemStatus) -> Iterator[Problem]:
     yield from _check_maintenance(snapshot.broker)
 
 
+def _check_alarms(broker: BrokerStatus) -> Iterator[Problem]:
+    impact = "The whole broker blocks publishing until the alarm clears. Submissions wait and then fail."
+    for node in broker.nodes:
+        for alarm in node.alarms:
+            hint = f"rabbitmq-diagnostics -n {node.name} status"
+            if alarm == "disk":
+                hint = f"df -h {node.data_dir}"
+            yield Problem("broker_alarm", f"{node.name} has a {alarm} alarm", impact, f"{hint}    (on its machine)")
+    # Without the management API, only a blocked canary reveals an alarm.
+    if "blocked" in broker.hosts.values() and not any(node.alarms for node in broker.nodes):
+        fix = "rabbitmq-diagnostics alarms    (on a broker's machine)"
+        yield Problem("broker_alarm", "the broker has a memory or disk alarm", impact, fix)
+
+
 def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
     down = [node.name for node in broker.nodes if not node.running]
     left = len(broker.nodes) - len(down)
-    is_most_down = bool(down) and left <= len(down)
     silent = [host for host, state in broker.hosts.items() if state == "silent"]
     hosts = f"{' and '.join(silent)} {is_or_are(len(silent))} accepting connections but not confirming messages"
     inspect = "rabbitmq-diagnostics cluster_status    (can the brokers reach each other?)"
@@ -91,12 +94,12 @@ def _check_cluster(broker: BrokerStatus) -> Iterator[Problem]:
         )
         if len(down) <= len(silent):  # The majority sees an isolated node as down.
             return
-    elif silent and not is_most_down:
+    elif silent and not broker.nodes:  # If the members are known, they are more reliable than a slow canary.
         yield Problem("quorum_lost", hosts, "Most queues are unavailable.", inspect)
         return
 
     if down:
-        if is_most_down:
+        if left <= len(down):
             code = "quorum_lost"
             impact = "Most queues are unavailable."
         else:
