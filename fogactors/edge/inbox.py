@@ -64,6 +64,8 @@ SPACE_WAIT_S: Final = 1200.0
 CHECK_S: Final = 0.1
 """The interval at which the site checks for finished commands while it has any, in seconds."""
 RETRY_S: Final = 2.0
+RECOVERED_S: Final = 15.0
+"""The time in seconds after which a pending poll counts as successful. An idle poll takes minutes to return."""
 AWAITED_S: Final = 600.0
 """The time in seconds that the site continues to wait for a result after a client's last lookup."""
 HOLD_S: Final = 400 * 86_400
@@ -71,6 +73,7 @@ TRANSFERS: Final = 8
 """The maximum number of concurrent transfers of results, for each priority."""
 MAX_STATUSES: Final = 20
 _COMMANDS: Final = "commands"
+_RECEIVE: Final = "receive tasks and results"
 
 
 class _Saved(Struct, array_like=True):
@@ -114,6 +117,7 @@ class SiteInbox:
         """The key of the last command of each queue that did not fit on the disk, and when it first failed."""
         self._has_commands = asyncio.Event()
         self._must_poll = asyncio.Event()
+        self._polling = anyio.CancelScope()
         self._reset()
 
     def _reset(self) -> None:
@@ -191,6 +195,10 @@ class SiteInbox:
                 self._tasks.start_soon(self._poll, self._latest_poll, self._tasks)
                 await self._must_poll.wait()
 
+    def abandon_poll(self) -> None:
+        """Stop waiting for the latest poll, because it was lost, and send a full one."""
+        self._polling.cancel()
+
     def _prepare_full_poll(self) -> None:
         """Mark all awaited results and all commands as new. Discard the results that no client awaits anymore."""
         oldest = loop_time() - AWAITED_S
@@ -210,16 +218,15 @@ class SiteInbox:
         return poll
 
     async def _poll(self, request: Poll, tasks: TaskGroup) -> None:
+        mail = Mail()
         try:
-            mail: Mail = await self._uplink.request(request, Mail)
+            with anyio.CancelScope() as self._polling:
+                mail = await self._request_mail(request)
         except FogError as error:
             if request.number == 0:  # Any other poll also fails if another gateway has taken over.
-                self.errors["receive tasks and results"] = error
+                self.errors[_RECEIVE] = error
                 await anyio.sleep(RETRY_S)
-            mail = Mail()
             self._is_synchronized = False
-        else:
-            self.errors.pop("receive tasks and results", None)
 
         if request is self._latest_poll or not self._is_synchronized:
             if mail == Mail():  # Resend everything after a quiet period, to discard stale IDs.
@@ -237,6 +244,16 @@ class SiteInbox:
         for task_id in mail.cancelled:
             with suppress(FogError):
                 await self._tracker.cancel(task_id, wait_s=0)
+
+    async def _request_mail(self, request: Poll) -> Mail:
+        """Send a poll, and clear the error of an earlier one unless this one also fails."""
+        recovery = asyncio.get_running_loop().call_later(RECOVERED_S, self.errors.pop, _RECEIVE, None)
+        try:
+            mail: Mail = await self._uplink.request(request, Mail)
+        finally:
+            recovery.cancel()
+        self.errors.pop(_RECEIVE, None)
+        return mail
 
     # -- results
 

@@ -89,10 +89,17 @@ class Beat(SiteRequest, frozen=True):
 
 
 class Welcome(Struct, frozen=True, array_like=True):
-    """The time of the central store. See `Clock.measured`."""
+    """The reply to a heartbeat.
+
+    Attributes:
+        unix_time, epochs: The time of the central store. See `Clock.measured`.
+        has_poll: Whether the gateway has received the site's `Poll`. If another gateway takes over, the broker
+            discards a poll that is older than its queue's TTL instead of redelivering it.
+    """
 
     unix_time: float
     epochs: Epochs | None
+    has_poll: bool = True
 
 
 class HealthRequest(SiteRequest, frozen=True, tag="Health"):

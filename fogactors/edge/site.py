@@ -284,6 +284,8 @@ class ConnectionActor(Actor[Any]):
         welcome: Welcome = await self._uplink.request(beat, Welcome, timeout_s)
         clock.measured(welcome.unix_time, asked, welcome.epochs)
         self._round_trip_s = round(Clock.steady() - asked, 4)
+        if not welcome.has_poll:
+            self._site.inbox.abandon_poll()
 
         skew_s = round(clock.skew_s, 1)
         is_skewed = abs(skew_s) >= SKEW_WARNING_S + clock.error_s

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import anyio
 import pytest
 
 from fogactors import Context, File, chain, gather
-from fogactors.errors import TaskExpired
+from fogactors.core import RemoveChild
+from fogactors.edge.gateway import start_gateway
+from fogactors.edge.gateway.actor import NAME as GATEWAY
+from fogactors.edge.gateway.deliveries import Deliveries
+from fogactors.errors import StoreUnavailable, TaskExpired
 from fogactors.ops import enrollment
+from fogactors.roles.registry import ROOT
 from fogactors.runtime.config.tables import ExecutorSettings
 from fogactors.tasks.client.submitter import Submitter
+from fogactors.wire.sites import ingress
 from fogactors.wire.topology import DLQ_STREAM
 from tests.edge.network import Network
 from tests.support.errors import Mentions
@@ -217,3 +224,24 @@ async def test_gateway_restores_the_deleted_queue_of_a_sites_tasks(tmp_path, mon
         await eventually(net.admin.store.damage.read, "the report")
         [report] = (await net.admin.store.damage.read()).reports
         assert report.restored == f"queue {queue}"
+
+
+async def test_site_polls_again_if_its_poll_expired_while_the_gateway_restarted(tmp_path):
+    async with Network.open(tmp_path) as net, net.cams, net.running_site(ttl_s=9), net.site_worker():
+        await (await net.look.options(on="north").submit("before")).result(TIMEOUT_S)
+        await eventually(lambda: not net.site.inbox._commands, "the outcome is confirmed")
+        await net.center.system.ref(ROOT).ask(RemoveChild(GATEWAY), timeout=TIMEOUT_S)
+        assert net.broker.queues[ingress("north")].purge()
+        await start_gateway(net.center)
+
+        handle = await net.look.options(on="north").submit("after")
+        assert await handle.result(TIMEOUT_S) == "after"
+
+
+async def test_poll_error_clears_although_the_next_poll_has_nothing_to_deliver(tmp_path, monkeypatch):
+    monkeypatch.setattr("fogactors.edge.inbox.RECOVERED_S", 0.1)
+    async with Network.open(tmp_path) as net, net.running_site():
+        with monkeypatch.context() as outage:
+            outage.setattr(Deliveries, "_collect", AsyncMock(side_effect=StoreUnavailable("down")))
+            await eventually(lambda: "cannot receive" in net.report.error, "the error")
+        await eventually(lambda: not net.report.error, "the error clears")

@@ -107,6 +107,10 @@ class Deliveries:
         self._held: list[_Held] = []
         self._invalid: list[Delivery] = []
 
+    @property
+    def has_poll(self) -> bool:
+        return self._latest is not None
+
     def search_queues(self) -> None:
         """Trigger a check for new queues in the current poll."""
         self._searched_at = -math.inf

@@ -224,7 +224,7 @@ class SiteSession:
             await self._store.write_heartbeat(beat, ttl_s)
             await self._store.statuses.update(updates, max(ttl_s, 1))
         self._require_owner(instance)
-        return Welcome(clock.now().timestamp(), clock.epochs)
+        return Welcome(clock.now().timestamp(), clock.epochs, self.deliveries.has_poll)
 
     def _update_owner(self, request: Beat, instance: str) -> None:
         """Accept the sender of a heartbeat as the site, unless a newer instance is online."""
