@@ -208,7 +208,8 @@ async def test_node_without_its_metadata_does_not_form_a_second_cluster(brokers)
         for member in brokers.nodes:
             member.kill9()
         settlements = len(node.events("ClusterSettled"))
-        [config] = node.data.glob(f"{node.name}/coordination/*/RABBIT*/config")
+        configs = node.data.glob(f"{node.name}/coordination/*/*/config")
+        [config] = [path for path in configs if b"rabbitmq_metadata" in path.read_bytes()]
         config.write_bytes(b"")
         node.start()
         assert await wait_problem(load, "cluster_blocked") == Mentions(node.name, "lost its metadata")
