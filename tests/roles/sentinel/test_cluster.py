@@ -60,7 +60,7 @@ async def test_three_blank_nodes_form_one_cluster(brokers):
     assert await brokers.master() in names
     await eventually(lambda: _is(brokers.members, names), "all of them are members in Redis")
     users = {each["name"] for each in await anyio.to_thread.run_sync(brokers.nodes[0].api, "/users")}
-    assert users == {"admin", "sentinel", "worker1", "submitter", "reaper"}  # and no guest
+    assert users == {"admin", "sentinel", "worker1", "submitter", "reaper", "metrics"}  # and no guest
     flags = await anyio.to_thread.run_sync(brokers.nodes[0].api, "/feature-flags")
     assert {each["state"] for each in flags if each["stability"] == "stable"} == {"enabled"}
     async with brokers.store() as store:
