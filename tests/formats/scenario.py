@@ -112,7 +112,9 @@ async def _write_other_records(app: SimpleNamespace, clients: Clients, ids: dict
     await store.acquire(CLUSTER_MASTER, "center", 10)
     await store.loss.keep_survivor(ids["flow"])
     await store.transport.command("record a restore", "SET", "fog:loss:restored", int(START.timestamp()))
-    await store.loss.check()
+    loss = await store.loss.check()
+    assert loss is not None
+    await store.loss.acknowledge(loss)
 
 
 async def _fill_backlog(app: SimpleNamespace) -> None:
