@@ -18,6 +18,7 @@ from tests.cli.test_cli import start, wait_line
 from tests.embedded.up_service import square, squares
 from tests.services import ServiceUnavailable, skip_or_fail
 from tests.services.power import MortalDisk
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.asyncio]
 
@@ -49,6 +50,11 @@ async def submit(confirmed: dict[Handle[int], int], seen: dict[Handle[int], Task
             await anyio.sleep(0.01)
 
 
+async def wait_for_results(seen: dict[Handle[int], TaskResult], minimum: int) -> None:
+    """Wait until enough results have been read. On a slow machine, the kills would otherwise test very little."""
+    await eventually(lambda: len(seen) > minimum, f"more than {minimum} results", 60)
+
+
 async def play(data: Path, sync: str, kills: int, end: Callable[[Process], Awaitable[None]]) -> None:
     """Submit tasks across repeated restarts, and check that every confirmed task has a result."""
     seed = random.SystemRandom().getrandbits(32)
@@ -62,12 +68,12 @@ async def play(data: Path, sync: str, kills: int, end: Callable[[Process], Await
             async with anyio.create_task_group() as submitters:
                 for _ in range(SUBMITTERS):
                     submitters.start_soon(submit, confirmed, seen)
-                for _ in range(kills):
+                for count in range(1, kills + 1):
+                    await wait_for_results(seen, 10 * count)
                     await anyio.sleep(rng.uniform(0.05, 1.5))
                     await end(up)
                     up = await begin("the server is up", *words)
                 submitters.cancel_scope.cancel()
-            assert len(seen) > 10 * kills
             for handle, number in confirmed.items():
                 assert await handle.result(timeout=60) == number**2
                 # A second run would have different timestamps.
