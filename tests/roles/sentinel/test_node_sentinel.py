@@ -119,7 +119,8 @@ async def test_node_with_lost_volume_is_removed_from_cluster_and_rejoins(tmp_pat
             await recorder.wait_for(ClusterSettled, missing=())
             # Without the grow command, the queues would have no replica on this node.
             await eventually(lambda: any(f"grow {A} all" in call for call in here.calls), "its queues grow")
-            await eventually(lambda: not list((tmp_path / "data").glob("fog-*")), "no mark is left")
+            data = tmp_path / "data"
+            await eventually(lambda: list(data.glob("fog-*")) == [data / "fog-clustered"], "only one marker remains")
             assert await here.sentinel.store.holder(blank_lease(A)) is None  # The node no longer counts as blank.
         assert f"rabbitmqctl -n {forget.peer} -q forget_cluster_node {A}" in here.calls
         assert f"-rabbit cluster_nodes {{['{B}','{A}'],disc}}" in (tmp_path / "arguments").read_text()
