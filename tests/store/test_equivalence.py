@@ -36,7 +36,7 @@ from fogactors.store import CLUSTER_MEMBERS, AttemptStart, Lease, Store
 from fogactors.store.budget import Backpressure
 from fogactors.store.client import FeatureStore
 from fogactors.store.damage import DamageReport
-from fogactors.store.loss import marked_flow_id
+from fogactors.store.loss import DataLoss, marked_flow_id
 from fogactors.store.scripts import LuaScript
 from fogactors.store.sites import Enrollment
 from fogactors.store.statuses import StatusUpdate
@@ -323,6 +323,7 @@ FEATURES = [
         call("loss.mark"),
         call("loss.recorded"),
         call("loss.most_recent"),
+        call("loss.acknowledge", st.builds(DataLoss, date, st.none(), date)),
         call("loss.erased", marked_flow, has_step=one(False, True)),
         call("loss.keep_survivor", marked_flow),
         call("loss.adopt_flows"),
