@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 from fogactors.roles.cluster.ctl import CtlFailed
-from fogactors.roles.cluster.data import ARCHIVE, DataDir
+from fogactors.roles.cluster.data import ARCHIVE
 from fogactors.roles.cluster.replicas import inspect_replicas
 from tests.roles.sentinel import load_app
 from tests.roles.sentinel.broker_node import Node
@@ -200,10 +200,9 @@ async def test_damaged_node_is_not_rebuilt_until_its_peers_are_healthy(brokers):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("started", ["4.3"], indirect=True)  # RabbitMQ 4.0 uses Mnesia instead of Khepri.
 async def test_node_without_its_metadata_does_not_form_a_second_cluster(brokers):
     node, *peers = brokers.nodes
-    if not DataDir(node.data, node.name).has_khepri():
-        pytest.skip("Mnesia keeps the cluster's members in a separate file")
     async with under_load(brokers, "metadata lost in a power failure") as load:
         for member in brokers.nodes:
             member.kill9()
